@@ -48,7 +48,7 @@ def preload(cluster: SimCluster, keys: int) -> None:
         version = (1 << wire.COUNTER_BITS) + counter
         entry = pack_entry(version, VALUE, 0)
         for boot in cluster.manager_state.map.shards[shard].replicas:
-            store = cluster.by_boot[boot].core.state.store
+            store = cluster.by_boot[boot].core.state.storage.store
             store.tables[shard][key] = entry
             store.positions[shard] = store.committed[shard] = version
     for process in cluster.nodes.values():
@@ -58,12 +58,12 @@ def preload(cluster: SimCluster, keys: int) -> None:
 def sent(cluster: SimCluster) -> tuple[int, int]:
     """Return the entries and bytes sent to learners so far."""
     locals_ = [process.core.state for process in cluster.by_boot.values()]
-    return sum(local.fill_keys for local in locals_), sum(local.fill_bytes for local in locals_)
+    return sum(local.stats.fill_keys for local in locals_), sum(local.stats.fill_bytes for local in locals_)
 
 
 def held_by(process: NodeProcess) -> int:
     """Return the number of entries on a node."""
-    return process.core.state.store.count()
+    return process.core.state.storage.store.count()
 
 
 def settle(cluster: SimCluster) -> float:

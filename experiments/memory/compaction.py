@@ -110,7 +110,7 @@ def compaction(keys: int, size: int, batch: int, seconds: float) -> dict[str, An
     return {
         "value_bytes": size,
         "keys": keys,
-        "overwrites_per_s": round((host.core.state.operations - keys) / seconds),
+        "overwrites_per_s": round((host.core.state.stats.operations - keys) / seconds),
         "largest_of_live": round((largest - SEGMENT_BYTES) / (keys * (KEY_BYTES + size)), 2),
         "steps": summary(timed.took_ms),
         "steps_own": summary(timed.own_ms),

@@ -39,7 +39,7 @@ class Watch:
         self.cpu_ms.append(1000 * (time.thread_time() - self._began_cpu_s))
         self.ms.append(1000 * (time.perf_counter() - self._began_s))
         self.generations.append(info["generation"])
-        self.keys.append(self.hosts[0].core.state.store.count() if self.hosts else 0)
+        self.keys.append(self.hosts[0].core.state.storage.store.count() if self.hosts else 0)
 
     def write(self, path: Path) -> None:
         """Write all pauses as JSON."""

@@ -173,7 +173,7 @@ class Bench:
 
     def held_by(self, pid: str, key: str) -> tuple[int, Any, int] | None:
         """The entry of `key` in a node's store: (version, value, expiry), or None."""
-        return self.node(pid).state.store.unpacked(shard_of(key, 2)).get(key)
+        return self.node(pid).state.storage.store.unpacked(shard_of(key, 2)).get(key)
 
     # --- the manager by hand --------------------------------------------------------------------------------------
 
@@ -551,3 +551,13 @@ class Bench:
         self._turn(process)
         self.settle()
         return call
+
+
+def enable_wal(node):
+    """Make a node produce WAL records from now on. The test takes the part of the runtime that appends them."""
+    node.state.wal.exists = node.state.wal.is_recording = True
+
+
+def apply_event(node, event):
+    """Apply an event as the start of a step would, without running the step."""
+    node._apply(event)

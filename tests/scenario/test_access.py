@@ -24,7 +24,7 @@ def test_rule_38_only_the_backup_itself_acknowledges() -> None:
     node, backup = bench.node("P"), bench.boot("B")
 
     def commits(source: Address, cluster: int) -> bool:
-        frame = encode(Ack(node.state.outgoing[backup].last_seq, False, ()), cluster, backup, 0, node.map.version)
+        frame = encode(Ack(node.state.peers.outgoing[backup].last_seq, False, ()), cluster, backup, 0, node.map.version)
         return any(one[3] == wire.REPLY for _, one in node.step([(source, frame)], node.state.now_ms))
 
     assert not commits(ClientRoute(b"client"), node.map.cluster)

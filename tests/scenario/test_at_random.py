@@ -143,11 +143,13 @@ class Schedule:
         assert primary
         # Around a change of the map a backup may keep a tombstone that the others have dropped.
         tables = {
-            pid: {key: row for key, row in bench.node(pid).state.store.unpacked(0).items() if row[1] is not None}
+            pid: {
+                key: row for key, row in bench.node(pid).state.storage.store.unpacked(0).items() if row[1] is not None
+            }
             for pid in self.members
         }
         for pid in self.members:
-            store = bench.node(pid).state.store
+            store = bench.node(pid).state.storage.store
             assert tables[pid] == tables[primary], f"{pid} holds something else than {primary}"
             assert store.bytes == sum(
                 store.size_of_entry(key, entry) for table in store.tables for key, entry in table.items()
@@ -176,4 +178,4 @@ def test_and_so_it_is_where_entries_have_to_make_room(seed: int, eviction: str) 
     schedule = Schedule(seed, eviction=eviction, memory_limit_bytes=1700)
     schedule.run(120)
     schedule.check()
-    assert sum(schedule.bench.node(pid).state.evicted for pid in "PBCD") > 0
+    assert sum(schedule.bench.node(pid).state.stats.evicted for pid in "PBCD") > 0

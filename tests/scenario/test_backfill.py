@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.harness import S2, S3, Bench, S, T
+from tests.scenario.harness import S2, S3, Bench, S, T, apply_event, enable_wal
+from zkv.core.node.events import DiskReport
 from zkv.core.node.replication import backfill
 
 
@@ -27,7 +28,7 @@ def filled(bench: Bench, shard: str = "s", *, learners: str = "L") -> bool:
 
 
 def entries(bench: Bench, pid: str) -> dict[Any, tuple[int, Any, int]]:
-    return bench.node(pid).state.store.unpacked(0)
+    return bench.node(pid).state.storage.store.unpacked(0)
 
 
 def test_rule_20_to_22_a_learner_is_filled_and_takes_over() -> None:
@@ -48,15 +49,15 @@ def test_a_new_copy_counts_when_it_is_on_the_disk() -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.put("P", S, "one").status == "OK"
     bench.start("L")
-    local = bench.node("L").state
-    local.wal_records = []
+    learner = bench.node("L")
+    enable_wal(learner)
     bench.change(s="PB+L")
     bench.advance(500)
     assert bench.held_by("L", S) == bench.held_by("P", S)
-    assert local.must_sync
+    assert learner.wal.take_sync_request()
     assert not bench.filled
-    bench.node("L").take_wal_records()
-    local.wal_synced = local.wal_appends
+    learner.wal.take_records()
+    apply_event(learner, DiskReport(synced_appends=learner.state.wal.appends))
     bench.advance(50)
     assert bench.filled == {"s": {"L"}}
 
@@ -148,7 +149,7 @@ def test_rule_20_a_tail_from_a_former_membership_is_not_offered() -> None:
     bench.change(s="L", t="L", dead="B")
     bench.advance(50)
     assert lost.status == "UNANSWERED"
-    assert bench.node("L").state.tails.collect((0,), lambda shard: 0)[0] == []
+    assert bench.node("L").state.storage.tails.collect((0,), lambda shard: 0)[0] == []
     assert bench.get("L", S).value is None
 
 
@@ -181,7 +182,7 @@ def test_rule_21_a_chunk_never_overwrites_what_is_newer() -> None:
 
 
 def test_rule_21_a_chunk_that_was_made_before_a_write_and_comes_after_it() -> None:
-    store = Bench(s="PB", t="BP").node("P").state.store
+    store = Bench(s="PB", t="BP").node("P").state.storage.store
     store.apply((0, 0), ("a", "b"), (7, 8), ("new", None))
     store.apply_chunk(0, ["a", "b", "c"], [3, 4, 5], ["old", "old", "kept"], [0, 0, 0])
     assert {key: store.unpacked(0)[key] for key in "abc"} == {
@@ -337,7 +338,7 @@ def test_a_withheld_shard_keeps_its_data_and_serves_nobody() -> None:
 def bench_with_much(**settings: Any) -> Bench:
     """P, the primary of s, holds 300 values of a thousand bytes. L is not a learner yet."""
     bench = Bench(s="PB", t="BP", others="L", **settings)
-    store = bench.node("P").state.store
+    store = bench.node("P").state.storage.store
     keys = [f"k{number}" for number in range(300)]
     store.apply_chunk(0, keys, [1] * 300, ["x" * 1000] * 300, [0] * 300)
     return bench
@@ -354,7 +355,7 @@ def test_fills_keep_to_their_bandwidth() -> None:
     bench = bench_with_much(fill_bytes_per_s=100_000)
     bench.change(s="PB+L")
     bench.advance(1000)
-    assert 50_000 < bench.node("P").state.fill_bytes < 200_000, "a second's worth, and a chunk"
+    assert 50_000 < bench.node("P").state.stats.fill_bytes < 200_000, "a second's worth, and a chunk"
     assert not bench.filled
     bench.advance(3000)
     assert bench.filled == {"s": {"L"}}
@@ -384,7 +385,7 @@ def test_fills_yield_to_clients_while_chunks_come_late(late: bool) -> None:
         bench.advance(10)
         if acks is not None:
             bench.release(acks)
-    sent = bench.node("P").state.fill_bytes
+    sent = bench.node("P").state.stats.fill_bytes
     # In 0.6 s, 1/32 of the bandwidth is 150 kB. A chunk of a busy node has 16 kB.
     assert sent < 180_000 if late else sent > 180_000
 

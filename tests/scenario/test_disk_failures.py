@@ -43,7 +43,7 @@ def test_stale_wal_that_returns_first_waits_for_the_complete_one(seed) -> None:
     town, client = formed(seed)
     town.drives["server1"].is_failing = True
     town.put(client, NEW)
-    assert town.nodes["server1"].core.state.disk_trouble == "failed"
+    assert town.nodes["server1"].core.state.wal.disk.trouble == "failed"
     stop_all(town)
     town.start_node("server1")
     town.advance(3 * REJOIN_WAIT_MS)

@@ -30,7 +30,7 @@ def test_rule_28_a_read_at_or_after_the_expiry_misses() -> None:
     gone = bench.get("P", S)
     assert gone.value is None
     assert gone.version > put.version, "a delete like any other"
-    assert bench.node("P").state.expired == 1
+    assert bench.node("P").state.stats.expired == 1
 
 
 def test_rule_28_nobody_has_to_ask_for_it() -> None:
@@ -42,7 +42,7 @@ def test_rule_28_nobody_has_to_ask_for_it() -> None:
     bench.advance(1000)
     for pid in "PBC":
         assert [bench.held_by(pid, key) is None for key in (S, S2, S3)] == [True, True, False], "not even a tombstone"
-        assert bench.node(pid).state.store.expiry.count == 0
+        assert bench.node(pid).state.storage.store.expiry.count == 0
 
 
 def test_rule_28_expiry_takes_effect_as_its_committed_delete() -> None:
@@ -82,7 +82,7 @@ def test_rule_28_a_deposed_primary_expires_nothing_for_others() -> None:
     bench.advance(2000)
     assert bench.active("s") == "B"
     assert bench.get("B", S).value is None
-    assert bench.node("B").state.expired == 1
+    assert bench.node("B").state.stats.expired == 1
 
 
 @pytest.mark.parametrize("op", [operations.PUT_IF_ABSENT, operations.INCR, operations.APPEND])
@@ -141,7 +141,7 @@ def test_rule_28_where_more_is_due_than_a_turn_deletes_what_is_met_goes_first(mo
     assert mixed.statuses == ["OK", "OK"]
     assert mixed.results[0] is False
     bench.advance(200)
-    assert bench.node("P").state.expired == 40
+    assert bench.node("P").state.stats.expired == 40
     assert bench.get("P", keys[0]).value == "new"
 
 
@@ -172,11 +172,11 @@ def test_rule_28_a_backup_that_takes_no_more_is_sent_no_more_of_what_expires(mon
     for number in range(3):
         bench.put("P", S3, number)
     bench.advance(400)
-    assert len(bench.node("P").state.outgoing[bench.boot("B")].unacked) == 3
+    assert len(bench.node("P").state.peers.outgoing[bench.boot("B")].unacked) == 3
     bench.heal(deaf)
     bench.advance(1500)
     assert bench.get("P", keys).results == [None] * 20
-    assert not set(keys) & set(bench.node("B").state.store.tables[0])
+    assert not set(keys) & set(bench.node("B").state.storage.store.tables[0])
 
 
 # --- backups ---------------------------------------------------------------------------------------------------------
@@ -289,8 +289,8 @@ def test_rule_28_a_fill_brings_expiries_and_what_expired_meanwhile_goes() -> Non
     bench.heal(slow)
     bench.advance(300)
     assert bench.filled == {"s": {"L"}}
-    assert bench.node("L").state.store.tables[0] == bench.node("P").state.store.tables[0]
-    assert bench.node("L").state.store.expiry.count == 1
+    assert bench.node("L").state.storage.store.tables[0] == bench.node("P").state.storage.store.tables[0]
+    assert bench.node("L").state.storage.store.expiry.count == 1
     bench.change(s="L")
     bench.advance(390)
     assert bench.get("L", [S, S2, S3]).results == ["v", None, "x"]
@@ -305,8 +305,8 @@ def test_rule_28_a_shard_that_leaves_takes_its_expiries_with_it() -> None:
     bench.change(s="BP", t="BP")
     bench.change(s="B", t="B")
     bench.advance(1000)
-    assert bench.node("P").state.store.expiry.count == 0
-    assert bench.node("P").state.store.bytes == 0
+    assert bench.node("P").state.storage.store.expiry.count == 0
+    assert bench.node("P").state.storage.store.bytes == 0
     assert bench.get("B", [S, S2]).results == [None, None]
 
 

@@ -20,7 +20,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Request, read
 
-APART = frozenset(("counters", "tick_due", "seen", "arrivals", "timing", "_unflushed_bytes"))
+APART = frozenset(("counters", "_is_requested", "seen", "arrivals", "timing", "_unflushed_bytes"))
 """Attributes in which the ways may differ: counters of rare paths, whether the periodic tasks run earlier, notes that
 are needed only while a reply is made or timed, and how much of a turn is used up, which small requests never do."""
 

@@ -235,7 +235,7 @@ def test_rule_15_the_wait_counts_from_the_last_grant_given() -> None:
     bench.advance(500)
     bench.drop("P", "B")
     bench.drop("B", "P")
-    granted_ms = bench.node("B").state.grants.granted_ms(bench.boot("P"))
+    granted_ms = bench.node("B").state.peers.grants.granted_ms(bench.boot("P"))
     bench.advance(400)
     bench.change(s="BC")
     bench.advance(granted_ms + WAIT_MS - bench.clock_ms("B") - 1)

@@ -54,11 +54,11 @@ def test_nothing_is_evicted_for_what_is_refused() -> None:
     keys = [f"{S}{number}" for number in range(40)]
     for key in keys:
         bench.put("P", key, "x" * 1000)
-    before = bench.node("P").state.store.count()
+    before = bench.node("P").state.storage.store.count()
     ask = bench.put("P", [S, S2], ["x" * 60_000, "y"])
     assert ask.statuses == ["TOO_LARGE", "OK"]
     bench.advance(100)
-    assert bench.node("P").state.store.count() == before + 1
+    assert bench.node("P").state.storage.store.count() == before + 1
 
 
 def test_an_answer_that_would_be_too_long_comes_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:

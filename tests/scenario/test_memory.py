@@ -12,7 +12,7 @@ from zkv.core.node.replication import streams
 from zkv.core.node.storage import memory_limit
 from zkv.core.node.storage.memory_limit import WRITE_THRESHOLD
 from zkv.core.node.storage.sizes import EXPIRY_BYTES
-from zkv.core.node.storage.tombstones import REMOVED_MS
+from zkv.core.node.storage.tombstone_gc import REMOVED_MS
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -26,7 +26,7 @@ def keys_of(shard: int, count: int, prefix: str = "k") -> list[str]:
 
 
 def used(bench: Bench, pid: str = "P") -> int:
-    return bench.node(pid).state.store.bytes
+    return bench.node(pid).state.storage.store.bytes
 
 
 def fill_up(bench: Bench, size: int = 500) -> list[str]:
@@ -59,7 +59,7 @@ def test_a_write_beyond_the_limit_is_refused_with_the_figures() -> None:
     assert refused.status == "NO_ROOM"
     assert refused.value == [before, LIMIT]
     assert bench.held_by("P", S) is bench.held_by("B", S) is None
-    assert bench.node("P").state.refused == 3
+    assert bench.node("P").state.stats.refused == 3
     assert used(bench, "B") == used(bench)
 
 
@@ -144,12 +144,12 @@ def test_tombstones_go_when_the_memory_is_needed() -> None:
     bench.delete("P", keys)
     assert used(bench) > 0.7 * LIMIT, "only values were given back"
     bench.advance(2 * REMOVED_MS)
-    assert len(bench.node("P").state.store.tables[0]) == 150, "there is no need"
+    assert len(bench.node("P").state.storage.store.tables[0]) == 150, "there is no need"
     more = keys_of(0, 20, "m" * 300)
     bench.put("P", more, [""] * 20)
     bench.advance(2 * REMOVED_MS)
     for pid in "PB":
-        assert set(bench.node(pid).state.store.tables[0]) == set(more), "the backup drops them, too"
+        assert set(bench.node(pid).state.storage.store.tables[0]) == set(more), "the backup drops them, too"
     assert bench.put("P", S, "x" * 20_000).status == "OK"
 
 
@@ -172,7 +172,7 @@ def test_without_a_limit_nothing_is_refused() -> None:
 
 def test_a_backup_over_its_limit_takes_everything() -> None:
     bench = bench_with_limit(limit=0, s="PB", t="BP")
-    bench.node("B").state.limit_bytes = 1000
+    bench.node("B").state.storage.limit_bytes = 1000
     for number in range(20):
         assert bench.put("P", [S, S2], ["x" * 500 * number, number], ttls=[0, 5000]).status == "OK"
     assert bench.held_by("B", S) == bench.held_by("P", S)
@@ -187,7 +187,7 @@ def test_a_backup_over_its_limit_takes_everything() -> None:
 def test_a_learner_and_who_adopts_a_tail_take_everything() -> None:
     bench = bench_with_limit(limit=0, s="PB", t="BP", others="L")
     for pid in "BL":
-        bench.node(pid).state.limit_bytes = 10
+        bench.node(pid).state.storage.limit_bytes = 10
     bench.put("P", [S, S2], ["x" * 500, "y"])
     bench.change(s="PB+L")
     bench.advance(300)
@@ -234,13 +234,13 @@ def test_eviction_makes_room_for_whatever_comes(size: int) -> None:
     assert {ask.status for ask in asks} == {"OK"}
     settled(bench)
     local = bench.node("P").state
-    assert local.evicted > 0
-    assert local.refused == 0
+    assert local.stats.evicted > 0
+    assert local.stats.refused == 0
     assert 0.5 * LIMIT < used(bench) <= WRITE_THRESHOLD * LIMIT, "no more than was needed"
     assert used(bench, "B") == used(bench)
-    assert bench.node("B").state.store.tables == local.store.tables
-    assert all(value is not None for _, value, _ in local.store.unpacked(0).values()), "the tombstones are gone"
-    assert local.evicted + len(local.store.tables[0]) == 700
+    assert bench.node("B").state.storage.store.tables == local.storage.store.tables
+    assert all(value is not None for _, value, _ in local.storage.store.unpacked(0).values()), "the tombstones are gone"
+    assert local.stats.evicted + len(local.storage.store.tables[0]) == 700
 
 
 def test_what_is_named_stays() -> None:
@@ -252,7 +252,7 @@ def test_what_is_named_stays() -> None:
     for start in range(0, 800, 40):
         bench.get("P", mine)
         put_all(bench, others[start : start + 40], "x" * 50)
-    assert bench.node("P").state.evicted > 300
+    assert bench.node("P").state.stats.evicted > 300
     assert bench.get("P", mine).results == ["v"] * 20
 
 
@@ -287,13 +287,13 @@ def test_a_value_that_can_never_fit_throws_nothing_out() -> None:
     keys = keys_of(0, 200)
     put_all(bench, keys, "x" * 100)
     settled(bench)
-    evicted = bench.node("P").state.evicted
+    evicted = bench.node("P").state.stats.evicted
     assert bench.put("P", S, "x" * LIMIT).status == "NO_ROOM"
-    assert bench.node("P").state.evicted == evicted
+    assert bench.node("P").state.stats.evicted == evicted
     ask = bench.put("P", [S, S2], ["x" * LIMIT, "small"])
     assert (ask.statuses[0], ask.statuses[1] in ("OK", "BUSY")) == ("NO_ROOM", True)
     settled(bench)
-    assert len(bench.node("P").state.store.tables[0]) > 150
+    assert len(bench.node("P").state.storage.store.tables[0]) > 150
 
 
 def test_a_large_value_is_put_in_the_end() -> None:
@@ -326,15 +326,15 @@ def test_a_backup_that_takes_no_more_does_not_empty_the_cache(monkeypatch: pytes
     put_all(bench, keys[:300], "x" * 40)
     settled(bench)
     bench.drop("P", "B", "BATCH")
-    evicted = bench.node("P").state.evicted
+    evicted = bench.node("P").state.stats.evicted
     for key in keys[300:]:
         bench.put("P", key, "x" * 40)
     bench.advance(150)
-    assert bench.node("P").state.evicted - evicted < 150
+    assert bench.node("P").state.stats.evicted - evicted < 150
     monkeypatch.setattr(streams, "WINDOW_BATCHES", 1)
-    evicted = bench.node("P").state.evicted
+    evicted = bench.node("P").state.stats.evicted
     bench.advance(2000)
-    assert bench.node("P").state.evicted == evicted, "it is sent nothing while it is behind"
+    assert bench.node("P").state.stats.evicted == evicted, "it is sent nothing while it is behind"
 
 
 def test_what_nobody_holds_is_not_noted_for_ever() -> None:
@@ -347,28 +347,28 @@ def test_what_nobody_holds_is_not_noted_for_ever() -> None:
     noted = bench.node("P").memory
     assert (
         len(noted._recent) + len(noted._former)
-        <= 2 * max(memory_limit.MIN_GENERATION_KEYS, 2 * local.store.count()) + 50
+        <= 2 * max(memory_limit.MIN_GENERATION_KEYS, 2 * local.storage.store.count()) + 50
     )
 
 
 def test_only_the_shards_that_a_node_serves_are_evicted() -> None:
     bench = bench_with_limit("lru", s="PB", t="BP")
-    bench.node("B").state.limit_bytes = 0
+    bench.node("B").state.storage.limit_bytes = 0
     theirs = keys_of(1, 150)
     bench.put("B", theirs, ["t" * 50] * 150)
     put_all(bench, keys_of(0, 400), "x" * 100)
-    assert bench.node("P").state.evicted > 50
+    assert bench.node("P").state.stats.evicted > 50
     assert bench.get("B", theirs).results == ["t" * 50] * 150
 
 
 def test_where_nothing_can_be_evicted_there_is_no_room() -> None:
     bench = bench_with_limit("lru", s="PB", t="BP")
-    bench.node("B").state.limit_bytes = 0
+    bench.node("B").state.storage.limit_bytes = 0
     bench.put("B", keys_of(1, 100), ["t" * 1000] * 100)
     assert used(bench) > LIMIT
     assert put_all(bench, [S], "v")[0].status == "NO_ROOM"
     assert bench.delete("B", keys_of(1, 100)).status == "OK"
-    bench.node("P").state.limit_bytes = 2 * LIMIT
+    bench.node("P").state.storage.limit_bytes = 2 * LIMIT
     assert put_all(bench, [S], "v")[0].status == "OK"
 
 
@@ -387,7 +387,7 @@ def test_what_expires_soonest_goes_first() -> None:
     found = bench.get("P", lasting + later + soon).results
     assert found[:100] == ["v"] * 100, "what does not expire is not evicted"
     gone = [value is None for value in found[100:]]
-    assert bench.node("P").state.evicted == sum(gone) > 20
+    assert bench.node("P").state.stats.evicted == sum(gone) > 20
     assert sum(gone[80:]) in (80, sum(gone)), "none of the later ones before all of the sooner"
 
 
@@ -395,7 +395,7 @@ def test_where_nothing_expires_there_is_no_room() -> None:
     bench = bench_with_limit("ttl")
     fill_up(bench, size=100)
     assert bench.put("P", S, "x" * 100).status == "NO_ROOM"
-    assert bench.node("P").state.evicted == 0
+    assert bench.node("P").state.stats.evicted == 0
 
 
 def test_expiries_are_evicted_from_the_wheel() -> None:
@@ -403,7 +403,7 @@ def test_expiries_are_evicted_from_the_wheel() -> None:
     put_all(bench, keys_of(0, 600), "x" * 50, ttls=[10_000])
     settled(bench)
     for pid in "PB":
-        store = bench.node(pid).state.store
+        store = bench.node(pid).state.storage.store
         assert (
             store.expiry.count == len(store.tables[0]) == sum(until > 0 for _, _, until in store.unpacked(0).values())
         )
@@ -423,7 +423,7 @@ def test_the_account_of_all_members_is_that_of_what_they_hold() -> None:
             bench.change(s="PB+L")
         bench.advance(40)
     for pid in "PBL":
-        store = bench.node(pid).state.store
+        store = bench.node(pid).state.storage.store
         assert store.bytes == sum(
             store.size_of_entry(key, entry) for table in store.tables for key, entry in table.items()
         )

@@ -10,7 +10,7 @@ import pytest
 
 from tests.scenario.harness import S2, S3, Bench, S, T
 from zkv.core import operations
-from zkv.core.node.serving import executor, scan, sessions
+from zkv.core.node.serving import deduplication, scan, sessions
 
 
 def held(bench: Bench, pid: str, key: str) -> object:
@@ -128,7 +128,7 @@ def test_a_retry_is_told_what_was_read_before_a_write_that_was_done(*, dies: boo
 
 
 def test_an_answer_that_was_too_long_to_be_remembered_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "OVERTAKEN_BYTES", 1000)
+    monkeypatch.setattr(deduplication, "OVERTAKEN_BYTES", 1000)
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "x" * 1000)
     first = bench.mixed("P", bytes((operations.GET, operations.PUT, operations.GET)), [S] * 3, [None, "new", None])

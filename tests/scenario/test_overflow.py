@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.harness import S2, S3, Ask, Bench, S, T
+from tests.scenario.harness import S2, S3, Ask, Bench, S, T, apply_event, enable_wal
 from zkv.core import operations
+from zkv.core.node.events import ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.node.storage.entries import WalLocation
-from zkv.core.node.storage.wal_records import entries_in
+from zkv.core.node.wal.records import entries_in
 from zkv.core.protocol import wire
 
 LONG = "x" * 1000
@@ -20,30 +21,30 @@ class Disk:
     def __init__(self, bench: Bench, pid: str = "P") -> None:
         self.bench = bench
         self.node = bench.node(pid)
-        self.node.state.wal_records, self.node.state.has_wal = [], True
-        self.node.state.set_limit(None)
+        enable_wal(self.node)
+        self.node.state.storage.update_limit()
         self.segments: dict[int, bytes] = {}
         self.number = 0
 
     def write(self) -> None:
         """Write the notes of the last turns as a segment of their own."""
-        if notes := self.node.take_wal_records():
+        if notes := self.node.wal.take_records():
             self.number += 1
             self.segments[self.number] = b"head" + notes
-            self.node.on_wal_appended((self.number, 4))
+            self.node.wal.on_appended((self.number, 4))
 
     def clean(self, number: int) -> None:
         """Write again what is still needed of a segment, and drop it."""
         for entries in entries_in([self.segments[number][4:]]):
-            self.node.compact(entries)
+            self.node.wal.compact(entries)
         self.write()
         del self.segments[number]
-        self.node.state.overflow.oldest_segment = number + 1
+        self.node.state.storage.overflow.oldest_segment = number + 1
 
     def read(self) -> int:
         """Read all that is wanted. Returns how many values that were."""
-        wanted = self.node.state.overflow.take_reads()
-        self.node.on_values_read([(name, self._at(place)) for name, place in wanted])
+        wanted = self.node.state.storage.overflow.take_reads()
+        apply_event(self.node, ValuesRead([(name, self._at(place)) for name, place in wanted]))
         self.bench.advance(0.1)
         return len(wanted)
 
@@ -54,7 +55,7 @@ class Disk:
     @property
     def away(self) -> int:
         """Values that are not in memory."""
-        return self.node.state.store.spilled_bytes // len(LONG)
+        return self.node.state.storage.store.spilled_bytes // len(LONG)
 
 
 @pytest.fixture
@@ -66,7 +67,7 @@ def bench() -> Bench:
 def disk(bench: Bench) -> Disk:
     """All long values leave as soon as they are written down."""
     disk = Disk(bench)
-    disk.node.state.overflow.max_bytes = 1
+    disk.node.state.storage.overflow.max_bytes = 1
     for number, key in enumerate((S, S2, S3, T)):
         assert bench.put("P", key, f"{number}{LONG}").status == "OK"
         disk.write()
@@ -86,7 +87,7 @@ def test_a_get_waits_for_the_disk_and_holds_up_nobody(bench: Bench, disk: Disk) 
     assert bench.put("P", S2, "other").status == "OK"
     assert disk.read() == 1
     assert slow.value == f"0{LONG}"
-    assert disk.node.state.overflow.fetched == 1
+    assert disk.node.state.storage.overflow.fetched == 1
 
 
 def test_several_requests_for_a_value_read_it_once(bench: Bench, disk: Disk) -> None:
@@ -127,7 +128,7 @@ def test_a_pipeline_waits_as_a_whole_and_keeps_its_order(bench: Bench, disk: Dis
 
 def test_values_that_clients_use_stay_in_memory(bench: Bench, disk: Disk) -> None:
     used = bench.get("P", S)
-    disk.node.state.overflow.max_bytes = disk.node.state.used_bytes + 5 * len(LONG)
+    disk.node.state.storage.overflow.max_bytes = disk.node.state.storage.used_bytes + 5 * len(LONG)
     disk.read()
     assert used.status == "OK"
     for number in range(20):
@@ -169,7 +170,7 @@ def test_a_value_that_moves_while_it_is_read_is_read_again(bench: Bench, disk: D
     disk.clean(1)
     assert disk.read() == 1
     assert waits(slow)
-    assert disk.node.state.overflow.damage is None
+    assert disk.node.state.storage.overflow.damage is None
     assert disk.read() == 1
     assert slow.value == f"0{LONG}"
     disk.write()
@@ -183,9 +184,9 @@ def test_a_value_that_moves_while_it_is_read_is_read_again(bench: Bench, disk: D
 @pytest.mark.parametrize("what", [None, b"\xda\x03\xe9" + b"0" * 1001])
 def test_a_value_that_the_disk_has_lost_ends_the_node(bench: Bench, disk: Disk, what: bytes | None) -> None:
     slow = bench.get("P", S)
-    ((name, place),) = disk.node.state.overflow.take_reads()
-    disk.node.on_values_read([(name, what)])
-    assert disk.node.state.overflow.damage == place
+    ((name, place),) = disk.node.state.storage.overflow.take_reads()
+    apply_event(disk.node, ValuesRead([(name, what)]))
+    assert disk.node.state.storage.overflow.damage == place
     assert waits(slow)
 
 
@@ -204,22 +205,24 @@ def test_a_new_copy_gets_values_from_the_disk(disk: Disk) -> None:
 def test_the_next_start_finds_values_where_they_are(disk: Disk) -> None:
     again = Node("P", 99, "tcp://P:2", disk=True)
     summary = disk.number + 1
-    disk.segments[summary] = b"head" + disk.node.segment_header()
-    again.recover([(1, 4, disk.node.segment_header())] + [(n, 4, body[4:]) for n, body in disk.segments.items()], 0.0)
-    store, overflow = again.state.store, again.state.overflow
+    disk.segments[summary] = b"head" + disk.node.wal.segment_header()
+    again.wal.recover(
+        [(1, 4, disk.node.wal.segment_header())] + [(n, 4, body[4:]) for n, body in disk.segments.items()], 0.0
+    )
+    store, overflow = again.state.storage.store, again.state.storage.overflow
     assert store.spilled_bytes == 0
     overflow.max_bytes = 1
     overflow.spill()
-    assert store.spilled_bytes == disk.node.state.store.spilled_bytes
-    assert store.tables == disk.node.state.store.tables
+    assert store.spilled_bytes == disk.node.state.storage.store.spilled_bytes
+    assert store.tables == disk.node.state.storage.store.tables
 
 
 def test_tiny_memory_still_serves_requests_for_many_values(bench: Bench, disk: Disk) -> None:
     """None of the values leaves before all that the request needs are there."""
     ask = bench.get("P", [S, S2, S3, T])
-    wanted = disk.node.state.overflow.take_reads()
+    wanted = disk.node.state.storage.overflow.take_reads()
     for name, place in wanted:
-        disk.node.on_values_read([(name, disk._at(place))])
+        apply_event(disk.node, ValuesRead([(name, disk._at(place))]))
         bench.advance(0.1)
     assert ask.results == [f"{number}{LONG}" for number in range(4)]
     disk.write()

@@ -196,7 +196,7 @@ def test_a_member_back_from_a_change_that_was_lost_takes_copies_again() -> None:
     for value in range(5):
         town.put(client, dict.fromkeys(KEYS, value))
         for number, shard in enumerate(town.durable.map.shards):
-            one, other = (town.by_boot[boot].core.state.store.unpacked(number) for boot in shard.replicas)
+            one, other = (town.by_boot[boot].core.state.storage.store.unpacked(number) for boot in shard.replicas)
             assert one == other, "what is acknowledged is on all copies"
 
 

@@ -210,7 +210,7 @@ def test_rule_24_sessions_outlive_every_deadline() -> None:
     bench.advance(790)
     assert bench.again(first, "P").version == first.version
     bench.advance(2500)
-    assert len(bench.node("P").state.sessions) == 0
+    assert len(bench.node("P").state.storage.sessions) == 0
     assert bench.again(first, "P").status == "LATE"
     assert bench.get("P", S, timeout_ms=100).value == "two"
 

@@ -21,7 +21,7 @@ def test_schedule_1_a_refusal_whose_acknowledgement_was_lost() -> None:
     bench.heal(acks)
     on_t = bench.put("P", T, "two")
     assert on_t.status == "OK", "what is refused must not hold up the rest"
-    stream = bench.node("P").state.outgoing[bench.boot("B")]
+    stream = bench.node("P").state.peers.outgoing[bench.boot("B")]
     assert stream.acked == stream.last_seq
     assert on_s.status == "UNANSWERED", "its batch is acknowledged by all, its entry is not"
     bench.crash("P")
@@ -193,7 +193,7 @@ def test_schedule_7_a_first_try_that_arrives_after_everything() -> None:
     bench.put("N", S, "two", client="y")
     for pid in "PN":
         # The settings make sessions outlive all deadlines. Rule 19 must hold without that.
-        bench.node(pid).state.sessions.expire(float("inf"))
+        bench.node(pid).state.storage.sessions.expire(float("inf"))
     bench.change(s="PN")
     bench.advance(50)
     assert bench.get("P", S, client="y").value == "two"

@@ -162,10 +162,10 @@ def test_rule_17_activation_commits_and_members_record_it() -> None:
     bench = bench_with_a_tail(reached="C")
     bench.change(s="BC", t="CB", dead="P")
     bench.advance(50)
-    position = bench.node("B").state.store.positions[0]
+    position = bench.node("B").state.storage.store.positions[0]
     for pid in "BC":
-        assert bench.node(pid).state.store.committed[0] == position
-        assert bench.node(pid).state.tails.collect({0}, lambda shard: 0) == {0: []}
+        assert bench.node(pid).state.storage.store.committed[0] == position
+        assert bench.node(pid).state.storage.tails.collect({0}, lambda shard: 0) == {0: []}
 
 
 def test_rule_17_an_entry_half_refused_stays_in_the_tail_of_who_applied_it() -> None:

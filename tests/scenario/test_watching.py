@@ -439,7 +439,7 @@ def test_shards_that_nobody_watches_cost_nothing() -> None:
     bench = Bench(s="PB", t="PB")
     for shard in "st":
         Watcher(bench, "P", shard).read("P")
-    tracks = bench.node("P").state.history.tracks
+    tracks = bench.node("P").state.storage.history.tracks
     assert set(tracks) == {0, 1}
     bench.advance(watch.IDLE_MS + 1000)
     assert set(tracks) == set()

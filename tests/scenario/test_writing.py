@@ -23,7 +23,7 @@ def test_rule_02_a_frame_for_an_earlier_start_is_refused() -> None:
     ask = bench.put("P", S, "one")
     bench.advance(50)
     assert ask.status == "UNANSWERED"
-    assert bench.node("B'").state.incoming == {}
+    assert bench.node("B'").state.peers.incoming == {}
     assert "B' -> P REFUSED" in bench.trace
 
 
@@ -417,7 +417,7 @@ def test_a_backup_does_not_vouch_for_what_it_lacks_nor_ends() -> None:
     primary, shard = bench.node("P").state, shard_of(S, 2)
     entry = bench.map.shards[shard]
     claim = ActivePart([shard], [entry.epoch], [(entry.epoch << 40) + 2**30])
-    primary.send_batch(bench.boot("B"), packed_parts([claim]))
+    primary.peers.send_batch(bench.boot("B"), packed_parts([claim]))
     bench.advance(1000)
     assert bench.node("B").backup.distrusted == {bench.boot("P")}
     assert bench.held_by("B", S) is not None

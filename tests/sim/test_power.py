@@ -67,7 +67,7 @@ def run_power_failure(seed: int, durability: str) -> int:
     for when_ms, key, number in written:
         assert when_ms > safe_ms or (found[key] or 0) >= number, replay
     for shard, entry in enumerate(town.map.shards):
-        first, *others = (town.by_boot[boot].core.state.store.unpacked(shard) for boot in entry.replicas)
+        first, *others = (town.by_boot[boot].core.state.storage.store.unpacked(shard) for boot in entry.replicas)
         assert others == [first], replay
     return len({key for _, key, number in written if (found[key] or 0) < number})
 

@@ -21,11 +21,12 @@ from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
+from zkv.core.node.events import DiskReport, Event, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.node.replication.takeover import Takeover
-from zkv.core.node.storage.disk_health import FAILED, REWRITING
 from zkv.core.node.storage.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
-from zkv.core.node.storage.wal_records import entries_in
+from zkv.core.node.wal.disk_health import FAILED, REWRITING
+from zkv.core.node.wal.records import entries_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
@@ -218,6 +219,7 @@ class NodeProcess(Process):
         self._disk_state = REWRITING if self.drive is not None and self.drive.is_marked else ""
         self._rewriting: Iterator[None] | None = None
         self._rewritten_from = 0
+        self._synced_appends = 0
         self.synced = 0
         """Number of WAL appends that have been synced."""
         self.core = sim.create_node_core(name, self.boot, self.endpoint)
@@ -226,7 +228,7 @@ class NodeProcess(Process):
             sim.torn.discard(name)
             written = [(place, 0, records) for place, records in enumerate(self.drive)]
             newest = next(((place, self.drive[place]) for place in reversed(self.drive.segments)), None)
-            self.core.recover(
+            self.core.wal.recover(
                 written,
                 self.now_ms(),
                 newest=newest,
@@ -234,30 +236,30 @@ class NodeProcess(Process):
                 is_incomplete=bool(self._disk_state),
             )
             self.drive.segments.append(len(self.drive))
-            self.drive.append(self.core.segment_header())
+            self.drive.append(self.core.wal.segment_header())
             self.synced = len(self.drive)
-            sim.counters["nodes back with data"] += bool(self.core.recovered.shards)
+            sim.counters["nodes back with data"] += bool(self.core.wal.recovered.shards)
         self.wake_in(0.0)
 
     def step(self) -> None:
         now_ms = self.now_ms()
         clock = count(now_ms, self.sim.work_ms).__next__ if self.sim.work_ms else self.clock
         found, self._read = self._read, []
-        self.core.on_values_read(found)
-        if self.core.state.overflow.max_bytes:
-            self.core.state.overflow.max_bytes = self.sim.spill_bytes
+        events: list[Event] = [ValuesRead(found)]
+        if self.core.state.storage.overflow.max_bytes:
+            self.core.state.storage.overflow.max_bytes = self.sim.spill_bytes
         frames = self.drain()
         # With `work_ms`, forged frames would be charged time and so change the run.
         if self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms:
             frames += forged_frames.for_node(self.core)
         if self.drive is not None:
-            self._report_disk(self.drive)
-        out = self.core.step(frames, now_ms, clock)
+            events.append(self._disk_report(self.drive))
+        out = self.core.step(frames, now_ms, clock, events)
         if any(address is forged_frames.ROUTE for address, _ in out):
             raise Violation("forged-frame", f"{self.pid} granted a lease to a client (SAFETY 38)")
         if self.drive is not None:
             self._do_disk_io(self.drive)
-            out = self.core.disk_health.sendable(out)
+            out = self.core.wal.sendable(out)
         die_at = len(out)
         if self.crash_in_batches:
             # Crash after sending to one backup and before the next, so that the takeover finds different tails.
@@ -276,68 +278,68 @@ class NodeProcess(Process):
     def _do_disk_io(self, drive: SimDisk) -> None:
         """Append this step's WAL records, advance compaction, and start reads of spilled values."""
         core, sim = self.core, self.sim
-        records = core.take_wal_records()
+        records = core.wal.take_records()
         if records and (drive.is_failing or self._disk_state == FAILED):
-            core.on_wal_appended(None)
+            core.wal.on_appended(None)
             self._disk_state, self._rewriting = FAILED, None
             drive.is_marked |= drive.takes_mark
-            self._report_disk(drive)
+            core.wal.on_failure(self._disk_report(drive))
         elif records:
             drive.append(records)
-            core.on_wal_appended((len(drive) - 1, 0))
-            if core.state.must_sync:
-                core.state.must_sync = False
-                sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._sync, len(drive), core.state.wal_appends))
+            core.wal.on_appended((len(drive) - 1, 0))
+            if core.wal.take_sync_request():
+                sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._sync, len(drive), core.state.wal.appends))
             if sim.disk_rng.random() < ROLL_RATE:
                 drive.segments.append(len(drive))
-                drive.append(core.segment_header())
+                drive.append(core.wal.segment_header())
         if self._disk_state and not drive.is_failing:
             self._rewrite(drive)
         elif not drive.is_failing:
-            drive.is_marked &= core.recovered.is_incomplete and bool(core.recovered.shards)
+            drive.is_marked &= core.wal.recovered.is_incomplete and bool(core.wal.recovered.shards)
             if len(drive.segments) > 1:
                 self._compact(drive)
-        for name, place in core.state.overflow.take_reads():
+        for name, place in core.wal.take_reads():
             sim.counters["values read from disks"] += 1
             sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._finish_read, drive, name, place))
 
-    def _report_disk(self, drive: SimDisk) -> None:
-        self.core.report_disk(self._disk_state, is_full=False, is_marked=drive.is_marked, is_strict=self.is_strict)
+    def _disk_report(self, drive: SimDisk) -> DiskReport:
+        return DiskReport(self._disk_state, False, drive.is_marked, self.is_strict, self._synced_appends)
 
     def _rewrite(self, drive: SimDisk) -> None:
         """Advance the rewrite of all entries by one step, and drop the older segments when it is complete."""
         if self._rewriting is None:
-            self._disk_state, self._rewriting, drive.is_marked = REWRITING, self.core.rewrite_wal(), True
+            self._disk_state, self._rewriting, drive.is_marked = REWRITING, self.core.wal.rewrite(), True
             self._rewritten_from = len(drive)
             drive.segments.append(len(drive))
-            drive.append(self.core.segment_header())
+            drive.append(self.core.wal.segment_header())
         for _ in self._rewriting:
-            if records := self.core.take_wal_records():
+            if records := self.core.wal.take_records():
                 drive.append(records)
-                self.core.on_wal_appended((len(drive) - 1, 0))
+                self.core.wal.on_appended((len(drive) - 1, 0))
             return
-        first = self.core.state.overflow.oldest_segment = self._rewritten_from
+        first = self._rewritten_from
+        self.core.wal.on_segments_dropped(first)
         drive[:first] = [EMPTY_APPEND] * first
         drive.segments = [begin for begin in drive.segments if begin >= first]
         self._disk_state, self._rewriting, self._compacted = "", None, 0
-        self._sync(len(drive), self.core.state.wal_appends)
+        self._sync(len(drive), self.core.state.wal.appends)
 
     def _sync(self, upto: int, appends: int) -> None:
         """Complete a sync of the first `upto` appends."""
         if self.alive and not self._disk_state:
-            self.synced, self.core.state.wal_synced = max(self.synced, upto), max(self.core.state.wal_synced, appends)
+            self.synced, self._synced_appends = max(self.synced, upto), max(self._synced_appends, appends)
 
     def _compact(self, drive: SimDisk) -> None:
         """Compact one append of the oldest segment, or drop that segment once it is no longer needed."""
         begin, end = drive.segments[:2]
         if begin + self._compacted < end:
             for entries in entries_in([drive[begin + self._compacted]]):
-                self.core.compact(entries)
+                self.core.wal.compact(entries)
             self._compacted += 1
             self._droppable_at = len(drive) + 1 + MAX_LOST_APPENDS
         elif len(drive) >= self._droppable_at:
             drive[begin:end] = [EMPTY_APPEND] * (end - begin)
-            self.core.state.overflow.oldest_segment = end
+            self.core.wal.on_segments_dropped(end)
             del drive.segments[0]
             self._compacted = 0
             self.sim.counters["segments dropped"] += 1

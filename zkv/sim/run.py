@@ -489,7 +489,7 @@ class SimRun:
             local = process.core.state
             horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS / 2
             for shard in process.core.primary.active if process.alive else ():
-                for key, entry in local.store.unpacked(shard).items():
+                for key, entry in local.storage.store.unpacked(shard).items():
                     if 0 < entry[2] < horizon_ms and entry[1] is not None:
                         raise Violation(
                             "late-expiry", f"{process.pid} still has {key!r}, which expired long ago: {entry}"

@@ -13,8 +13,6 @@ from typing import Any
 
 from msgpack import ExtType
 
-from zkv.core.client.calls import Attempt as Attempt
-from zkv.core.client.calls import Batch as Batch
 from zkv.core.client.calls import Call
 
 

@@ -1,7 +1,10 @@
 """The storage node, as a state machine without I/O: frames and the time go in, frames and WAL records come out.
 
-- `node`: the entry point `Node.step`, which dispatches frames, installs shard maps and runs the timers.
-- `state`: `NodeState`, the data and the output buffers that all components of the node share.
+- `node`: the entry point `Node.step`, which dispatches frames and runs the ticks.
+- `events`: the inputs of a step other than frames and the time.
+- `state`: `NodeState`, which joins the owners of shared state: `context`, `outbox`, `stats`, `tick_timer`, and
+  `storage.storage`, `replication.peers` and `wal.buffer`.
+- `map_sync` fetches newer shard maps, and `map_installer` applies them.
 - `fast_path`: a shortcut for frames that carry a single operation.
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
 - `cluster_clock`: this node's estimate of cluster time.
@@ -9,13 +12,15 @@
 - `invariants`: the checks that the simulator runs after every step.
 - `serving/`: client requests, from validation and deduplication to the reply.
 - `replication/`: primary, backup, leases, takeover and backfill.
-- `storage/`: entries, expiration, the memory limit, WAL records and WAL recovery.
+- `storage/`: entries, expiration and the memory limit.
+- `wal/`: WAL records, recovery, compaction, and the interface to the runtime that writes the files.
 
 A write passes through these modules in order:
 
-1. `serving.executor` validates the request and deduplicates retries against `serving.sessions`.
-2. `NodeState.apply` updates the store and queues the WAL record (`storage.wal_records`). The runtime fetches the
-   records with `Node.take_wal_records` and appends them to the WAL (`zkv.runtime.wal`) before it sends any frame.
+1. `serving.admission` validates the request, `serving.deduplication` recognises a retry, and `serving.executor`
+   executes the operations.
+2. `Storage.apply` updates the store and queues a WAL record. The runtime fetches the records through `wal.port`, and
+   appends them to the WAL (`zkv.runtime.wal.writer`) before it sends any frame.
 3. `replication.primary` sends the write to the backups, and `replication.backup` applies it there.
 4. `replication.primary` acknowledges the write to the client once every in-sync replica has it.
 """

@@ -103,7 +103,7 @@ class FastPath:
         if not done:
             return False
         self.manager_link.last_request_ms = self.state.now_ms
-        self.state.operations += 1
+        self.state.stats.operations += 1
         self._on_served(client)
         return True
 
@@ -117,8 +117,8 @@ class FastPath:
             and type(key) in (str, bytes)
             and len(key) <= self._max_key_chars  # type: ignore[arg-type]
             and shard_of(key, len(primary.bases)) == shard  # type: ignore[arg-type]
-            and not (state.limit_bytes or state.disk_full)
-            and not (state.store.expiry.count and (self.expiration.is_behind or not state.cluster_ms))
+            and not (state.storage.limit_bytes or state.wal.disk.is_full)
+            and not (state.storage.store.expiry.count and (self.expiration.is_behind or not state.cluster_ms))
         )
 
     def try_get(self, source: Address, request: int, attempt: int, deadline_ms: float, shard: int, key: Any) -> bool:
@@ -126,12 +126,12 @@ class FastPath:
         if not self._is_eligible(shard, key, deadline_ms):
             return False
         state, primary = self.state, self.primary
-        entry = state.store.tables[shard].get(key, ABSENT)
+        entry = state.storage.store.tables[shard].get(key, ABSENT)
         group = primary.group_of[shard]
         if not isinstance(entry, bytes) or group is None or version_of(entry) > primary.bases[shard] + group.committed:
             return False
-        state.send_packed(source, wire.REPLY, single_get_body(request, attempt, entry, state.now_ms))
-        state.latency.replied.append((operations.GET, 1, key, state.now_ms, state.now_ms, None))
+        state.outbox.send_packed(source, wire.REPLY, single_get_body(request, attempt, entry, state.now_ms))
+        state.stats.latency.replied.append((operations.GET, 1, key, state.now_ms, state.now_ms, None))
         return True
 
     def try_write(self, source: Address, client: int, message: messages.Request) -> bool:
@@ -140,7 +140,7 @@ class FastPath:
         if len(shards) != 1 or type(op) is not int or op not in operations.WRITES or op not in operations.EVALUATIONS:
             return False
         (shard,), (key,), value = shards, message.keys, message.values[0] if message.values else None
-        session = state.sessions.find(client)
+        session = state.storage.sessions.find(client)
         if (
             not self._is_eligible(shard, key, message.deadline_ms)
             or message.indices is not None
@@ -149,7 +149,7 @@ class FastPath:
             or (value is None and op in operations.TAKES_VALUE)
             or session is None
             or type(source) is ReaderRoute
-            or (client, batch) in state.sessions.refused_attempts
+            or (client, batch) in state.storage.sessions.refused_attempts
             or batch in session.records
             or batch < message.watermark
             or admission_status(session, batch)
@@ -164,7 +164,7 @@ class FastPath:
         result, expires_ms = None, ttl_ms and cluster_ms + ttl_ms
         if op != operations.PUT:
             operand, limit_bytes = message.operands[0] if message.operands else 0, state.settings.value_limit_bytes
-            entry = unpack_entry(state.store.tables[shard].get(key, ABSENT))
+            entry = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
             arguments = Arguments(value, operand, expires_ms, limit_bytes, cluster_ms)
             status, changes, value, result, expires_ms = operations.EVALUATIONS[op](*entry, arguments)
             if status or not changes:
@@ -173,7 +173,7 @@ class FastPath:
         columns = shards, versions, message.keys, [value], results, [expires_ms] if expires_ms else None
         part = WritesPart(client, batch, message.watermark, None, *columns)
         waits: dict[Group, int] = {}
-        state.apply(part)
+        state.storage.apply(part)
         primary.replicate(waits, part)
         session.record(batch).attempt = message.attempt
         reply = Reply(source, message.request, message.attempt, shards, message.deadline_ms, writes=True)
@@ -190,7 +190,7 @@ class FastPath:
             found = messages.read_single_write(frame)
         except wire.UNPARSABLE:
             return False
-        stream = self.state.incoming.get(sender)
+        stream = self.state.peers.incoming.get(sender)
         if found is None or stream is None or stream.refused or sender in self.backup.distrusted:
             return False
         seq, committed, part = found
@@ -207,7 +207,7 @@ class FastPath:
             received, gap, refusals = read(Ack, frame)
         except wire.UNPARSABLE:
             return False
-        stream = self.state.outgoing.get(peer)
+        stream = self.state.peers.outgoing.get(peer)
         if stream is None or source != peer or gap or refusals or stream.is_held:
             return False
         self.manager_link.record_peer_reply(peer, self.state.now_ms)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def check_node(node: Node) -> None:
     """Raise AssertionError if `node` violates an invariant."""
-    state, primary, store = node.state, node.primary, node.state.store
+    state, primary, store = node.state, node.primary, node.state.storage.store
     shards = state.map.shards
     for shard in primary.active:
         entry = shards[shard]
@@ -27,17 +27,17 @@ def check_node(node: Node) -> None:
         if node.boot in (*entry.replicas, *entry.learners):
             assert store.committed[shard] <= store.positions[shard], f"shard {shard}: committed beyond its position"
             assert wire.epoch_of(store.positions[shard]) <= entry.epoch, f"shard {shard}: position is in a future epoch"
-        elif shard in node.recovered.shards:
-            assert node.recovered.is_assigned(entry), f"recovered shard {shard} belongs to no former boot"
+        elif shard in node.wal.recovered.shards:
+            assert node.wal.recovered.is_assigned(entry), f"recovered shard {shard} belongs to no former boot"
         else:
             assert not store.tables[shard], f"shard {shard} has data on a node that is not a replica"
     ours = {shard for shard, entry in enumerate(shards) if node.boot in (*entry.replicas, *entry.learners)}
-    assert ours == set(node._held), "the set of held shards does not match the map"
+    assert ours == set(node.installer.held), "the set of held shards does not match the map"
     for group in primary.groups:
         assert group.shards and group.committed <= primary.counter
         assert set(group.backups) <= set(group.members) <= set(group.receivers)
         assert not group.parts, "a batch was not flushed at the end of the step"
-    for stream in state.outgoing.values():
+    for stream in state.peers.outgoing.values():
         assert stream.acked <= stream.last_seq and stream.committed <= stream.last_seq
     for reply in primary.waiting:
         assert reply.pending or reply.blocked, "a held reply waits for neither a commit nor an activation"

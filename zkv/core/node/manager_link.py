@@ -116,7 +116,7 @@ class ManagerLink:
         if (lost or outside or self._rejoin_due) and now_ms - self._join_ms >= JOIN_MS:
             self._rejoin_due = False
             self._join_ms = now_ms
-            state.send(MANAGER, self._make_join(state, lives=is_dead))
+            state.outbox.send(MANAGER, self._make_join(state, lives=is_dead))
             state.clock.record_request(now_ms)
             if lost and self._joined:
                 self.subscription += 1
@@ -128,17 +128,17 @@ class ManagerLink:
                 self._send_heartbeat(state)
             silent = self.silent_peers(state)
             if silent:
-                state.send(MANAGER, Accuse(silent))
+                state.outbox.send(MANAGER, Accuse(silent))
         is_due = state.clock.is_due(now_ms - self.idle_delay_ms(state.settings.dead_ms))
-        if self._joined and (is_due or state.disk_trouble != self._announced_trouble):
+        if self._joined and (is_due or state.wal.disk.trouble != self._announced_trouble):
             self._announce(state)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
         return min(joins_ms, self._heartbeat_ms) if self._joined and not self.is_idle else joins_ms
 
     def _announce(self, state: NodeState) -> None:
         """Send a HELLO that reports this node's release and disk state and requests the time and enabled features."""
-        self._announced_trouble = state.disk_trouble
-        state.send(MANAGER, Announcement(__version__, self.join_template.features or (), state.disk_trouble))
+        self._announced_trouble = state.wal.disk.trouble
+        state.outbox.send(MANAGER, Announcement(__version__, self.join_template.features or (), state.wal.disk.trouble))
         state.clock.record_request(state.now_ms)
 
     def request_rejoin(self) -> None:
@@ -148,7 +148,8 @@ class ManagerLink:
     def on_manager_changed(self, state: NodeState) -> None:
         """Join again at once, because the runtime has switched to another manager."""
         self.heartbeat_endpoint = self.map_endpoint = ""
-        self._rejoin_due = state.tick_due = True
+        self._rejoin_due = True
+        state.timer.request()
         self._join_ms = float("-inf")
 
     def _make_join(self, state: NodeState, *, lives: bool) -> Join:
@@ -161,16 +162,17 @@ class ManagerLink:
         return self.join_template._replace(member=self._was_member, lives=lives, settings=settings)
 
     def _send_heartbeat(self, state: NodeState) -> None:
-        state.send(PUBLISH, self._load._replace(cluster_ms=state.cluster_ms))
+        state.outbox.send(PUBLISH, self._load._replace(cluster_ms=state.cluster_ms))
 
     def enter_idle(self, state: NodeState, lasting_ms: float) -> None:
         """Handle the manager's REST: enter idle mode and send a heartbeat, or decline if clients were recently
         active.
         """
         if state.now_ms < self.last_request_ms + IDLE_AFTER_MS:
-            state.send(MANAGER, Awake())
+            state.outbox.send(MANAGER, Awake())
             return
-        state.tick_due |= not self.is_idle or state.disk_trouble != self._announced_trouble
+        if not self.is_idle or state.wal.disk.trouble != self._announced_trouble:
+            state.timer.request()
         self.is_idle = True
         self.idle_until_ms = state.now_ms + lasting_ms
         self._send_heartbeat(state)
@@ -195,7 +197,7 @@ class ManagerLink:
             if since_ms > horizon_ms or member is None or member.state != UP:
                 continue
             if self.is_idle:
-                no_replies, no_requests = state.leases.waiting_since_ms(peer) < horizon_ms, False
+                no_replies, no_requests = state.peers.leases.waiting_since_ms(peer) < horizon_ms, False
             else:
                 no_replies = peer in self._peers and self._replied_ms.get(peer, 0.0) < horizon_ms
                 no_requests = peer in self._primaries and self._peer_active_ms.get(peer, 0.0) < horizon_ms

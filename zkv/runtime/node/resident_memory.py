@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from zkv.core.node.state import NodeState
+from zkv.core.node.storage.memory_port import MemoryPort
 from zkv.runtime.clock import now_ms
 from zkv.runtime.node.allocator import Pools, disable_huge_pages, trim_heap
 from zkv.runtime.node.cgroup import Cgroup
@@ -68,54 +68,54 @@ class Reclaimer:
         release.
         """
         self._changes = -1
-        """The value of `_changes_of` when the last pass began."""
+        """The value of `MemoryPort.change_count` when the last pass began."""
 
     @property
     def is_busy(self) -> bool:
         """Whether a pass is in progress, so that the node should not wait for frames."""
         return self._pass is not None
 
-    def step(self, state: NodeState, time_ms: float) -> None:
+    def step(self, heap: MemoryPort, time_ms: float) -> None:
         """Start a pass if one is needed, and continue the pass that is in progress."""
         if self._pass is None:
             if time_ms < self._check_ms or not self._base_bytes:
                 return
             self._check_ms = time_ms + CHECK_MS
-            if not self._is_needed(state, time_ms):
+            if not self._is_needed(heap, time_ms):
                 return
-            self._pass, self._spent_ms, self._changes = self._reclaim(state), 0.0, _changes_of(state)
+            self._pass, self._spent_ms, self._changes = self._reclaim(heap), 0.0, heap.change_count()
         began_ms = self._clock()
-        allowed = self._base_bytes + state.settings.history_bytes + WASTE_BYTES + state.limit_bytes
-        until_ms = began_ms + (URGENT_STEP_MS if state.limit_bytes and self._resident() > allowed else STEP_MS)
+        allowed = self._base_bytes + heap.history_bytes + WASTE_BYTES + heap.limit_bytes
+        until_ms = began_ms + (URGENT_STEP_MS if heap.limit_bytes and self._resident() > allowed else STEP_MS)
         for _ in self._pass:
             if self._clock() >= until_ms:
                 self._spent_ms += self._clock() - began_ms
                 return
         self._spent_ms += self._clock() - began_ms
-        self._pass, self._left_bytes = None, max(0, self._waste_bytes(state))
+        self._pass, self._left_bytes = None, max(0, self._waste_bytes(heap))
         self._retry_ms = self._clock() + max(RETRY_MS, RETRY_FACTOR * self._spent_ms)
 
-    def _waste_bytes(self, state: NodeState) -> int:
-        return self._resident() - self._base_bytes - state.settings.history_bytes - state.used_bytes
+    def _waste_bytes(self, heap: MemoryPort) -> int:
+        return self._resident() - self._base_bytes - heap.history_bytes - heap.used_bytes
 
-    def _is_needed(self, state: NodeState, time_ms: float) -> bool:
-        waste, tolerated = self._waste_bytes(state), _tolerated_bytes(state)
+    def _is_needed(self, heap: MemoryPort, time_ms: float) -> bool:
+        waste, tolerated = self._waste_bytes(heap), _tolerated_bytes(heap)
         self._left_bytes = max(0, min(self._left_bytes, waste))
         if waste <= tolerated:
             return False
         has_grown = waste > self._left_bytes + tolerated // 2
-        return has_grown or (time_ms >= self._retry_ms and _changes_of(state) != self._changes)
+        return has_grown or (time_ms >= self._retry_ms and heap.change_count() != self._changes)
 
-    def _reclaim(self, state: NodeState) -> Iterator[None]:
+    def _reclaim(self, heap: MemoryPort) -> Iterator[None]:
         disable_huge_pages()
         yield from self._release()
-        if self._waste_bytes(state) <= _tolerated_bytes(state) * 3 // 4:
+        if self._waste_bytes(heap) <= _tolerated_bytes(heap) * 3 // 4:
             return
         moved = 0
-        for size in state.store.defragment():
+        for size in heap.defragment():
             yield
             moved += size
-            if moved >= _tolerated_bytes(state) // 2:  # copies occupy new pages until the old ones are released
+            if moved >= _tolerated_bytes(heap) // 2:  # copies occupy new pages until the old ones are released
                 moved = 0
                 yield from self._release()
         yield from self._release()
@@ -126,13 +126,8 @@ class Reclaimer:
         yield
 
 
-def _tolerated_bytes(state: NodeState) -> int:
-    return WASTE_BYTES + int(WASTE_PART * state.used_bytes)
-
-
-def _changes_of(state: NodeState) -> int:
-    """Return a number that changes when entries are written or removed."""
-    return sum(state.store.positions.values()) + state.used_bytes
+def _tolerated_bytes(heap: MemoryPort) -> int:
+    return WASTE_BYTES + int(WASTE_PART * heap.used_bytes)
 
 
 class CgroupWarning:
@@ -143,12 +138,12 @@ class CgroupWarning:
         self._check_ms = 0.0
         self._checked: tuple[int, int | None] | None = None
 
-    def check(self, state: NodeState, time_ms: float) -> None:
+    def check(self, heap: MemoryPort, time_ms: float) -> None:
         """Periodically compare the limits, once the node has the cluster's settings. Warn once per pair of limits."""
-        if time_ms < self._check_ms or not state.map.cluster:
+        if time_ms < self._check_ms or not heap.is_configured:
             return
         self._check_ms = time_ms + WARN_MS
-        limit, allowed, history = state.limit_bytes, self._cgroup.limit_bytes(), state.settings.history_bytes
+        limit, allowed, history = heap.limit_bytes, self._cgroup.limit_bytes(), heap.history_bytes
         if (limit, allowed) == self._checked:
             return
         self._checked = limit, allowed

@@ -21,9 +21,10 @@ from zkv.core import features
 from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import STEP_FRAMES
 from zkv.core.manager.admin.status import DURABILITIES
+from zkv.core.node.events import Event, ManagerChanged, ProcessStats, RepliesSent, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
-from zkv.core.protocol.messages import encode
+from zkv.core.protocol.messages import Load, encode
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import NodeConfig, is_loopback
 from zkv.errors import AccessDenied, SettingError, ZkvError
@@ -127,7 +128,7 @@ class NodeServer:
                 raise
             except OSError as error:
                 raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
-        self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core)
+        self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core.wal)
         self.links.poller.register(self.router)
         if self.reader is not None:
             self.links.poller.register(self.reader.fd)
@@ -135,6 +136,10 @@ class NodeServer:
         self._heartbeats_to = ""
         self._listening_to: tuple[str, int] = ("", 0)
         self._map_version = 0
+        self._events: list[Event] = []
+        """Events for the core's next step."""
+        self._load, self._secrets = Load(), 0
+        """What the last `ProcessStats` event was made from."""
         self.links.poller.register(self._listeners.zap_socket)
         self._link_monitor = LinkMonitor(self.links)
         self._unreachable: dict[int, str | None] = {}
@@ -154,7 +159,7 @@ class NodeServer:
         """Replay the WAL into the core, and open a new segment for writing. A damaged WAL is moved aside."""
         began_ms = now_ms()
         try:
-            self.core.recover(
+            self.core.wal.recover(
                 self._records_with_progress(wal),
                 began_ms,
                 newest=wal.newest_summary(),
@@ -172,8 +177,8 @@ class NodeServer:
                 *(error, aside, WITHOUT_DATA, wal.path),
             )
             self.core = new_core()
-        if self.core.recovered.shards:
-            keys, shards = self.core.state.store.count(), len(self.core.recovered.shards)
+        if self.core.wal.recovered.shards:
+            keys, shards = self.core.wal.recovered_entries(), len(self.core.wal.recovered.shards)
             logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
         if wal.is_copy:
             logger.warning(
@@ -183,9 +188,9 @@ class NodeServer:
                 ),
                 *(wal.path, WITHOUT_DATA, wal.path),
             )
-        if wal.is_incomplete and self.core.recovered.shards:
+        if wal.is_incomplete and self.core.wal.recovered.shards:
             logger.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
-        wal.begin(self.core.segment_header())
+        wal.begin(self.core.wal.segment_header())
 
     def _records_with_progress(self, wal: WalWriter) -> Iterator[tuple[int, int, bytes]]:
         """Yield the WAL's records, and periodically report the progress to the manager."""
@@ -204,51 +209,51 @@ class NodeServer:
     def step(self, timeout_ms: float) -> None:
         """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames."""
         began_ms = now_ms()
-        self.core.state.usage = self._load_meter.before_wait(began_ms)
+        events, self._events = self._events, []
+        self._report_load(self._load_meter.before_wait(began_ms), events)
         if (self.reader is not None and self.reader.has_results) or (self.maintenance and self.maintenance.is_busy):
             timeout_ms = 0
         timeout_ms = min(
             timeout_ms, self._link_monitor.due_ms - began_ms, self._listeners.connections.due_ms - began_ms
         )
-        events = self.links.poller.poll(int(timeout_ms) + 1 if timeout_ms > 0 else 0)
+        ready = self.links.poller.poll(int(timeout_ms) + 1 if timeout_ms > 0 else 0)
         woke_ms = now_ms()
         self._load_meter.after_wait(woke_ms)
         frames: list[tuple[Address, bytes]] = []
         partition = self._partition
-        for socket, event in events:
+        for socket, event in ready:
             if socket is self.router and event & READABLE:
                 self._listeners.receiver.read_router(self.router, frames, 1 if self.links.poller.slept else STEP_FRAMES)
             elif socket is self._listeners.zap_socket:
                 self._listeners.authenticate()
             elif self.reader is not None and socket == self.reader.fd:
-                self.core.on_values_read(self.reader.take_results())
+                events.append(ValuesRead(self.reader.take_results()))
             elif partition is not None and socket == partition.fd:
                 partition.reload(self.links.poller)
                 self.links.drop_queued(partition.is_blocked)
-        self.links.drain(events, frames)
+        self.links.drain(ready, frames)
         if self.links.manager_changed:
             self.links.manager_changed, self._heartbeats_to, self._listening_to = False, "", ("", 0)
-            self.core.manager_link.on_manager_changed(self.core.state)
+            events.append(ManagerChanged())
             logger.info("switching to the manager at %s", self.links.leaders.current)
         if partition is not None and partition.active:
             frames = partition.filter_incoming(frames)
         # The clock is read after the sockets, so that no frame is newer than the time that the core gets (SAFETY 11).
         if self.maintenance is not None:
-            self.maintenance.report(woke_ms)
+            events.append(self.maintenance.report(woke_ms))
             if self.reader is not None and self.reader.has_results:
-                self.core.on_values_read(self.reader.take_results())
-        out = self.core.step(frames, now_ms(), now_ms)
-        records = self.core.take_wal_records()
+                events.append(ValuesRead(self.reader.take_results()))
+        out = self.core.step(frames, now_ms(), now_ms, events)
+        records = self.core.wal.take_records()
         if self.wal is not None and self.maintenance is not None:
             if records:
                 # The records must be in the WAL before any frame of this step is sent (SAFETY 34).
-                self.core.on_wal_appended(location := self.wal.append(records, self.core.segment_header))
+                self.core.wal.on_appended(location := self.wal.append(records, self.core.wal.segment_header))
                 if location is None:
-                    self.maintenance.report(woke_ms)
-                if self.core.state.must_sync:
-                    self.core.state.must_sync = False
+                    self.core.wal.on_failure(self.maintenance.report(woke_ms))
+                if self.core.wal.take_sync_request():
                     self.wal.request_sync()
-            out = self.core.disk_health.sendable(out)
+            out = self.core.wal.sendable(out)
             self._read_values(self.wal)
             if features.WAL_3 in self.core.manager_link.features:
                 self.wal.upgrade_format()
@@ -266,15 +271,21 @@ class NodeServer:
                 if address != MANAGER and not self.links.is_open(address):
                     self._connect(address)
                 self.links.send(address, frame)
-        if self.core.state.latency.replied:
-            self.core.state.latency.record_sent(now_ms())
+        if out:
+            self._events.append(RepliesSent(now_ms()))
         if self.maintenance is not None:
             self.maintenance.step(len(records) if records else 0, woke_ms)
-        if self._listeners.tick(self.core.state.rejections, woke_ms):
+        if self._listeners.tick(self.core.rejections, woke_ms):
             self.links.poller.mark_used(self.router)
-        self.core.state.secrets = self._listeners.fingerprint
         if woke_ms >= self._link_monitor.due_ms:
             self._repair_links(woke_ms)
+
+    def _report_load(self, load: Load, events: list[Event]) -> None:
+        """Add a `ProcessStats` event if the measurements or the secrets have changed."""
+        secrets = self._listeners.fingerprint
+        if load is not self._load or secrets != self._secrets:
+            self._load, self._secrets = load, secrets
+            events.append(ProcessStats(load._replace(secrets=secrets)))
 
     def _repair_links(self, time_ms: float) -> None:
         """Reconnect the links that have no connection, or log why that is impossible. Raises AccessDenied."""
@@ -302,11 +313,10 @@ class NodeServer:
 
     def _read_values(self, wal: WalWriter) -> None:
         """Start reading the spilled values that the core has requested. Raises ZkvError if one was unreadable."""
-        overflow = self.core.state.overflow
-        if (wanted := overflow.take_reads()) and self.reader is not None:
+        if (wanted := self.core.wal.take_reads()) and self.reader is not None:
             self.reader.submit(wanted)
-        if overflow.damage is not None:
-            raise ZkvError(f"a value stored in the data directory {wal.path} was lost: {overflow.damage}")
+        if self.core.wal.damage is not None:
+            raise ZkvError(f"a value stored in the data directory {wal.path} was lost: {self.core.wal.damage}")
 
     def _reply(self, route: bytes, frame: bytes) -> None:
         self.links.poller.mark_used(self.router)
@@ -431,8 +441,8 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                 server.step(0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms())
                 gc_tuning.collect_and_freeze()
                 time_ms = now_ms()
-                reclaimer.step(server.core.state, time_ms)
-                warning.check(server.core.state, time_ms)
+                reclaimer.step(server.core.heap, time_ms)
+                warning.check(server.core.heap, time_ms)
                 if server.core.manager_link.released:
                     logger.info("%s %s", config.name, DRAINED)
                     return

@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from zkv.core.node.node import Node
-from zkv.core.node.storage.wal_records import entries_in
+from zkv.core.node.wal.port import WalPort
+from zkv.core.node.wal.records import entries_in
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
@@ -37,9 +37,9 @@ CHECK_BYTES: Final = 1024 * 1024
 class Compactor:
     """Compacts the WAL of one node."""
 
-    def __init__(self, wal: WalWriter, core: Node) -> None:
+    def __init__(self, wal: WalWriter, node: WalPort) -> None:
         self._wal = wal
-        self._core = core
+        self._node = node
         self._work: Iterator[None] | None = None
         self._owed_bytes = 0
         """Bytes that must be compacted to keep up with `PACE`."""
@@ -58,9 +58,14 @@ class Compactor:
         """Whether the next step should follow without a wait."""
         return self._work is not None
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether writes arrive faster than they are compacted, so that the node must slow them down."""
+        return self._owed_bytes > writer.SEGMENT_BYTES // 4
+
     def abandon(self) -> None:
         """Drop the work in progress, because the WAL has failed."""
-        self._work, self._owed_bytes, self._core.work_queue.is_throttled = None, 0, False
+        self._work, self._owed_bytes = None, 0
 
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Do a bounded amount of compaction if any is due. Raises WalDamaged.
@@ -82,26 +87,26 @@ class Compactor:
                 break
         else:
             self._work, self._owed_bytes = None, 0
-        self._core.work_queue.is_throttled = self._owed_bytes > writer.SEGMENT_BYTES // 4
 
     def _is_due(self) -> bool:
-        wal, state = self._wal, self._core.state
+        wal, node = self._wal, self._node
         oldest, size = wal.segments[0][0] if wal.segments else wal.number, wal.size()
-        if state.overflow.lacks_locations:
+        if node.lacks_locations:
             self._forced = self._forced or wal.number
-            state.overflow.lacks_locations = oldest <= self._forced
-        is_oversized = size > SIZE_RATIO * state.store.estimate_wal_bytes() + writer.SEGMENT_BYTES / 2
+            if oldest > self._forced:
+                node.on_locations_known()
+        is_oversized = size > SIZE_RATIO * node.live_bytes() + writer.SEGMENT_BYTES / 2
         is_fragmented = len(wal.segments) > 2 * size / writer.SEGMENT_BYTES + SEGMENTS_SPARE
-        return state.overflow.lacks_locations or (
+        return node.lacks_locations or (
             bool(wal.segments) and oldest <= self._written and (is_oversized or is_fragmented)
         )
 
     def _compact_segments(self) -> Iterator[None]:
         """Compact segments for as long as compaction is due, yielding wherever the work can be paused."""
-        wal, core = self._wal, self._core
+        wal, node = self._wal, self._node
         while wal.failure is None and self._is_due():
             if not wal.segments:
-                wal.roll(core.segment_header())
+                wal.roll(node.segment_header())
                 continue
             number, size = wal.segments[0]
             fetching = wal.prefetch(number)
@@ -110,13 +115,13 @@ class Compactor:
                 yield
             for bodies in self._read_batches(number, size):
                 for entries in entries_in(bodies):
-                    core.compact(entries)
-                    if appended := core.take_wal_records():
-                        core.on_wal_appended(wal.append(appended, core.segment_header, is_awaited=False))
+                    node.compact(entries)
+                    if appended := node.take_records():
+                        node.on_appended(wal.append(appended, node.segment_header, is_awaited=False))
                     yield
                 self._owed_bytes -= sum(map(len, bodies))
             if wal.failure is None:
-                core.state.overflow.oldest_segment = number + 1
+                node.on_segments_dropped(number + 1)
                 wal.retire(number + 1)
             yield
 

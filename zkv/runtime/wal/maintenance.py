@@ -11,8 +11,9 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from zkv.core.node.node import Node
-from zkv.core.node.storage.disk_health import FAILED, FULL, REWRITING
+from zkv.core.node.events import DiskReport
+from zkv.core.node.wal.disk_health import FAILED, FULL, REWRITING
+from zkv.core.node.wal.port import WalPort
 from zkv.errors import UsageError
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.compaction import STEP_S, Compactor
@@ -30,16 +31,18 @@ RETRY_MAX_MS: Final = 30_000.0
 class Maintenance:
     """Compacts and repairs the WAL of one node, and reports its health to the core."""
 
-    def __init__(self, wal: WalWriter, core: Node) -> None:
+    def __init__(self, wal: WalWriter, node: WalPort) -> None:
         self._wal = wal
-        self._core = core
-        self.compactor = Compactor(wal, core)
+        self._node = node
+        self.compactor = Compactor(wal, node)
         self._trouble = FAILED if wal.is_incomplete else ""
         """FAILED, REWRITING, or empty if the WAL is healthy. A WAL that was replayed with gaps starts as FAILED."""
         self._work: Iterator[None] | None = None
         self._retry_ms = float("-inf")
         self._pause_ms = RETRY_MS
         self._logged = ""
+        self._reported = ""
+        """The trouble in the last report."""
 
     @property
     def is_busy(self) -> bool:
@@ -58,24 +61,25 @@ class Maintenance:
             self._start(now_ms)
         return self._trouble != FAILED
 
-    def report(self, now_ms: float) -> None:
-        """Report the WAL's health and sync progress to the core. Called before each step, and after a failed append."""
-        wal, core = self._wal, self._core
+    def report(self, now_ms: float) -> DiskReport:
+        """Return the condition of the WAL for the node. Call this before each step, and again after a failed append."""
+        wal = self._wal
         if wal.failure is not None and self._trouble != FAILED:
             self._trouble, self._work, self._retry_ms = FAILED, None, now_ms + self._pause_ms
             self.compactor.abandon()
             wal.mark_incomplete()
             self._warn(f"cannot write the WAL in {wal.path}: {wal.failure}. The node serves from memory")
         trouble = self._trouble or (FULL if wal.is_full else "")
-        if trouble == FULL != core.state.disk_trouble:
+        if trouble == FULL != self._reported:
             logger.warning("the disk of %s is full: writes are refused until there is space", wal.path)
-        core.state.wal_synced = wal.synced_appends
-        core.report_disk(trouble, is_full=wal.is_full, is_marked=wal.is_incomplete, is_strict=wal.durability == "disk")
+        self._reported = trouble
+        is_strict, is_behind = wal.durability == "disk", self.compactor.is_behind
+        return DiskReport(trouble, wal.is_full, wal.is_incomplete, is_strict, wal.synced_appends, is_behind)
 
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Do a bounded amount of work. Called after each step of the core, with the size of its WAL records."""
         wal = self._wal
-        if self._core.state.overflow.was_on:
+        if self._node.reads_values:
             wal.pin()
         if self._trouble == FAILED:
             if now_ms >= self._retry_ms:
@@ -103,14 +107,14 @@ class Maintenance:
 
     def _mark_complete(self) -> None:
         # Shards that were recovered from an incomplete WAL stay incomplete even after a successful rewrite.
-        recovery = self._core.recovered
+        recovery = self._node.recovered
         if self._wal.is_incomplete and not (recovery.is_incomplete and recovery.shards):
             self._wal.mark_complete()
 
     def _start(self, now_ms: float) -> None:
-        wal, core = self._wal, self._core
+        wal, node = self._wal, self._node
         try:
-            wal.start_rewrite(core.segment_header(), core.state.store.estimate_wal_bytes() + writer.SEGMENT_BYTES)
+            wal.start_rewrite(node.segment_header(), node.live_bytes() + writer.SEGMENT_BYTES)
         except (OSError, UsageError) as error:
             wal.fail(str(error))
             self._retry_ms = now_ms + RETRY_MS
@@ -121,14 +125,14 @@ class Maintenance:
         self._pause_ms = min(2 * self._pause_ms, RETRY_MAX_MS)
 
     def _rewrite(self, first: int) -> Iterator[None]:
-        wal, core = self._wal, self._core
-        for _ in core.rewrite_wal():
-            if records := core.take_wal_records():
-                core.on_wal_appended(wal.append(records, core.segment_header, is_awaited=False))
+        wal, node = self._wal, self._node
+        for _ in node.rewrite():
+            if records := node.take_records():
+                node.on_appended(wal.append(records, node.segment_header, is_awaited=False))
             if wal.failure is not None:
                 return
             yield
-        core.state.overflow.oldest_segment = first
+        node.on_segments_dropped(first)
         wal.finish_rewrite()
 
     def _warn(self, text: str) -> None:

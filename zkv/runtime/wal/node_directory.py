@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zkv.core.node.node import Node
-from zkv.core.node.storage.entries import is_tombstone
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
@@ -156,14 +155,11 @@ def _replay(wal: WalReader) -> ReplayedData:
     core = Node("offline", 2**32, "tcp://127.0.0.1:1", disk=True)
     whole = bool(_lock_matches(wal.path)) and not wal.is_incomplete
     try:
-        core.recover(wal.records(), 0.0, newest=wal.newest_summary(), whole=whole, is_incomplete=wal.is_incomplete)
+        core.wal.recover(wal.records(), 0.0, newest=wal.newest_summary(), whole=whole, is_incomplete=wal.is_incomplete)
     except wire.UNPARSABLE as error:
         raise WalDamaged(f"the WAL in {wal.path} is invalid: {error}") from error
-    store, kept = core.state.store, core.recovered.shards
-    keys = {shard: len(store.tables[shard]) - sum(map(is_tombstone, store.tables[shard].values())) for shard in kept}
-    return ReplayedData(
-        core.map, frozenset(core.recovered.former_boots), {shard: store.positions[shard] for shard in kept}, keys
-    )
+    former_boots = frozenset(core.wal.recovered.former_boots)
+    return ReplayedData(core.map, former_boots, core.wal.recovered_positions(), core.wal.recovered_keys())
 
 
 def recover(directory: Path) -> list[str]:

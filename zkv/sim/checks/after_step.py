@@ -177,7 +177,7 @@ class StepChecker:
     def _check_acknowledged(self, process: NodeProcess, sender: str, frame: bytes) -> None:
         """Check that an ACK lists every refused shard, whose entries it would otherwise acknowledge (SAFETY 6)."""
         peer = self._sim.processes[sender]
-        stream = process.core.state.incoming.get(peer.boot) if isinstance(peer, NodeProcess) else None
+        stream = process.core.state.peers.incoming.get(peer.boot) if isinstance(peer, NodeProcess) else None
         if stream is not None and stream.refused:
             named = {shard for shard, _, _ in read(Ack, frame).refusals}
             if not named.issuperset(stream.refused):

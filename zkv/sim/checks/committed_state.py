@@ -183,14 +183,14 @@ class CommitChecker:
             if not process.alive:
                 continue
             core, key = process.core, self.writes[shard][version].key
-            if core.state.store.positions[shard] < version or self._lacks(core, shard, key, version):
+            if core.state.storage.store.positions[shard] < version or self._lacks(core, shard, key, version):
                 raise Violation(
                     "missing-commit",
                     f"{version:#x} of shard {shard} is committed, but the in-sync replica {process.pid} lacks it",
                 )
 
     def _lacks(self, core: Node, shard: int, key: str, version: int) -> bool:
-        entry = core.state.store.tables[shard].get(key)
+        entry = core.state.storage.store.tables[shard].get(key)
         if entry is not None:
             return version_of(entry) < version
         # If the key was deleted, perhaps in the same step, its tombstone may have been dropped.
@@ -227,7 +227,7 @@ class CommitChecker:
             name = core.boot, core.map.shards[shard].epoch << 16 | shard
             if group is None or not group.learners:
                 continue
-            table, writes = core.state.store.tables[shard], self.writes[shard]
+            table, writes = core.state.storage.store.tables[shard], self.writes[shard]
             deleted = [
                 (key, version)
                 for key, version in self._newest[shard].items()
@@ -242,7 +242,7 @@ class CommitChecker:
                 )
             self._tombstones[name] = tombstoned
         for backfill in core.backfills.running.values():
-            group, acked = backfill.group, core.state.stream_to(backfill.learner).acked
+            group, acked = backfill.group, core.state.peers.stream_to(backfill.learner).acked
             mark = group.committed_seqs[group.receivers.index(backfill.learner)]
             if backfill.reported and acked < mark:
                 raise Violation(
@@ -259,8 +259,8 @@ class CommitChecker:
     def _check_history(self, process: NodeProcess, shard: int) -> None:
         """Check that a node's watch history has every event after the oldest token that it accepts."""
         core = process.core
-        history = core.state.history
-        floor, upto = history.floor(shard), core.state.store.committed[shard]
+        history = core.state.storage.history
+        floor, upto = history.floor(shard), core.state.storage.store.committed[shard]
         known = {event.version for rows, _ in history.export((shard,)) for _, event in rows}
         lacking = [one for one in self._committed[shard] if floor < one <= upto and one not in known]
         if lacking:
@@ -281,7 +281,7 @@ class CommitChecker:
     def check_activation(self, process: NodeProcess, shard: int) -> None:
         """Check after a takeover that the new primary and its backups have all committed writes (SAFETY 16, 17)."""
         core = process.core
-        entry, store = core.map.shards[shard], core.state.store
+        entry, store = core.map.shards[shard], core.state.storage.store
         base = entry.epoch << wire.COUNTER_BITS
         if base < self._epoch_base[shard]:
             return  # the node was paused and has a successor already, so it holds no lease (SAFETY 15)
@@ -306,7 +306,7 @@ class CommitChecker:
         Records of writes that can no longer be retried are ignored, because each node drops them by its own clock.
         `base` is higher than all versions of earlier epochs.
         """
-        tables = [process.core.state.store.tables[shard] for process in (one, other)]
+        tables = [process.core.state.storage.store.tables[shard] for process in (one, other)]
         if tables[0] != tables[1]:
             for key in {**tables[0], **tables[1]}:
                 mine, theirs = one.with_value(tables[0].get(key, ABSENT)), other.with_value(tables[1].get(key, ABSENT))
@@ -318,7 +318,7 @@ class CommitChecker:
                     f"but the in-sync replica {other.pid} has {unpack_entry(theirs)}",
                 )
         retry_horizon_ms = one.sim.clock.now_ms - 2 * one.core.state.settings.timeout_limit_ms
-        sessions = [process.core.state.sessions for process in (one, other)]
+        sessions = [process.core.state.storage.sessions for process in (one, other)]
         for client in sessions[0].clients():
             mine_of, theirs_of = (some.find(client) for some in sessions)
             assert mine_of is not None
@@ -371,10 +371,10 @@ class CommitChecker:
     def check_fenced(self, core: Node) -> None:
         """Check that a primary does not treat writes that a backup refused as committed (SAFETY 6)."""
         for shard in core.primary.fenced:
-            store = core.state.store
+            store = core.state.storage.store
             orphaned = {
                 version
-                for _, parts in core.state.tails._sources.get(ADOPTED, ())
+                for _, parts in core.state.storage.tails._sources.get(ADOPTED, ())
                 for part in parts
                 for of, version in zip(part.shards, part.versions, strict=True)
                 if of == shard
@@ -393,7 +393,8 @@ class CommitChecker:
             version in self._uncommitted[shard]
             and version not in self._maybe_committed[shard]
             and core.boot in core.map.shards[shard].replicas
-            and version_of(core.state.store.tables[shard].get(self.writes[shard][version].key, ABSENT)) == version
+            and version_of(core.state.storage.store.tables[shard].get(self.writes[shard][version].key, ABSENT))
+            == version
             and core.read_leases.is_committed(shard, version, {})
         ):
             raise Violation(

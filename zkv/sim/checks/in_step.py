@@ -9,19 +9,19 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from zkv.core.client.batches import Attempt, Batch
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import Attempt, Batch, Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
+from zkv.core.node.events import Event
 from zkv.core.node.fast_path import FastPath
+from zkv.core.node.map_installer import MapInstaller
 from zkv.core.node.node import Node
 from zkv.core.node.serving.watch_history import History
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts
-from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.lease_safety import ROUNDING_MS
 from zkv.violations import Violation
@@ -60,6 +60,44 @@ class RandomFastPath(FastPath):
         return True
 
 
+class CheckedInstaller(MapInstaller):
+    """Records the changes of a node's roles, and checks that cleared shards are empty."""
+
+    node: CheckedNode
+
+    def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
+        self.node.record_commits()  # the node may lose shards, so record their commits first
+        for shard in changed:
+            after, before = new.shards[shard], old.shards[shard] if old.shards else None
+            if after.primary != self.boot:
+                self.node.primary_since.pop(shard, None)
+            elif before is None or before.primary != self.boot or after.epoch != before.epoch + 1:
+                if before is not None and after.epoch > before.epoch + 1:
+                    self.state.counters["epochs skipped"] += 1
+                self.node.primary_since[shard] = new.version
+        super()._change_roles(old, new, changed)
+        for shard in changed:
+            if self.boot in new.shards[shard].replicas and old.shards and self.boot not in old.shards[shard].replicas:
+                self.node.joined_shards.append(shard)
+            after, before = new.shards[shard], old.shards[shard] if old.shards else None
+            if self.boot in after.learners or (before is not None and after.created_epoch > before.epoch):
+                self._check_empty(shard)
+
+    def _check_empty(self, shard: int) -> None:
+        """Check that a backfill or a reset starts with no entries, tails or session records (SAFETY 20, 33)."""
+        storage = self.state.storage
+        records = [
+            record
+            for client in storage.sessions.clients()
+            for record in storage.sessions.find(client).records.values()  # type: ignore[union-attr]
+        ]
+        left = storage.tails.collect((shard,), lambda _: 0)[shard]
+        if storage.store.tables[shard] or left or any(record.of_shards((shard,)) for record in records):
+            raise Violation(
+                "leftover-state", f"{self.node.name} kept old state of shard {shard}, which must start empty"
+            )
+
+
 class CheckedNode(Node):
     """A node that records the requests that it receives, and checks itself when it installs a map."""
 
@@ -68,6 +106,7 @@ class CheckedNode(Node):
     record_commits: Callable[[], None]
     """Records what this node considers committed."""
     fast_path_class = RandomFastPath
+    installer_class = CheckedInstaller
 
     def __init__(self, name: str, boot: int, *args: Any, **kwargs: Any) -> None:
         self.fast_path_rng = random.Random(boot)
@@ -81,21 +120,25 @@ class CheckedNode(Node):
         self._last_handled: dict[Address, int] = {}
         """Source -> position of the last request from that source that this step has handled."""
 
-    def _create_roles(self, settings: ClusterSettings, shard_map: ShardMap) -> None:
-        super()._create_roles(settings, shard_map)
-        self.recording_history = self.state.history = RecordingHistory(settings.history_bytes)
-        assert isinstance(self.fast_path, RandomFastPath)
-        self.fast_path.node = self
+    def _create_roles(self) -> None:
+        super()._create_roles()
+        self.recording_history = self.state.storage.history = RecordingHistory(self.state.settings.history_bytes)
+        assert isinstance(self.fast_path, RandomFastPath) and isinstance(self.installer, CheckedInstaller)
+        self.fast_path.node = self.installer.node = self
 
     def step(
-        self, frames: Iterable[tuple[Address, bytes]], now_ms: float, clock: Callable[[], float] = float
+        self,
+        frames: Iterable[tuple[Address, bytes]],
+        now_ms: float,
+        clock: Callable[[], float] = float,
+        events: Iterable[Event] = (),
     ) -> list[tuple[Address, bytes]]:
         frames = list(frames)
         self._frame_order, self._last_handled = {}, {}
         for place, (_, frame) in enumerate(frames):
             waits = wire.decode_header(frame).map_version > self.map.version
             self._frame_order[id(frame)] = None if waits or id(frame) in self._frame_order else place
-        return super().step(frames, now_ms, clock)
+        return super().step(frames, now_ms, clock, events)
 
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Record a request, and check that it does not overtake an earlier one on the same connection (SAFETY 24)."""
@@ -106,9 +149,9 @@ class CheckedNode(Node):
             self._last_handled[source] = place
 
     def _on_read_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        before = len(self.state.out)
+        before = len(self.state.outbox.frames)
         super()._on_read_lease(source, header, frame)
-        for _, reply in self.state.out[before:]:
+        for _, reply in self.state.outbox.frames[before:]:
             grant = read(ReadGrant, reply)
             until_ms = min(group.until_ms for shard in grant.shards if (group := self.primary.group_of[shard]))
             if self.state.now_ms + grant.duration_ms > until_ms + ROUNDING_MS:
@@ -124,36 +167,6 @@ class CheckedNode(Node):
         if read(Ack, frame).refusals:
             self.record_commits()  # a refusal may deactivate the shard, so record its commits first
         super()._on_ack(source, header, frame)
-
-    def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
-        self.record_commits()  # the node may lose shards, so record their commits first
-        for shard in changed:
-            after, before = new.shards[shard], old.shards[shard] if old.shards else None
-            if after.primary != self.boot:
-                self.primary_since.pop(shard, None)
-            elif before is None or before.primary != self.boot or after.epoch != before.epoch + 1:
-                if before is not None and after.epoch > before.epoch + 1:
-                    self.state.counters["epochs skipped"] += 1
-                self.primary_since[shard] = new.version
-        super()._change_roles(old, new, changed)
-        for shard in changed:
-            if self.boot in new.shards[shard].replicas and old.shards and self.boot not in old.shards[shard].replicas:
-                self.joined_shards.append(shard)
-            after, before = new.shards[shard], old.shards[shard] if old.shards else None
-            if self.boot in after.learners or (before is not None and after.created_epoch > before.epoch):
-                self._check_empty(shard)
-
-    def _check_empty(self, shard: int) -> None:
-        """Check that a backfill or a reset starts with no entries, tails or session records (SAFETY 20, 33)."""
-        local = self.state
-        records = [
-            record
-            for client in local.sessions.clients()
-            for record in local.sessions.find(client).records.values()  # type: ignore[union-attr]
-        ]
-        left = local.tails.collect((shard,), lambda _: 0)[shard]
-        if local.store.tables[shard] or left or any(record.of_shards((shard,)) for record in records):
-            raise Violation("leftover-state", f"{self.name} kept old state of shard {shard}, which must start empty")
 
     def check_batch_header(self, frame: bytes) -> None:
         """Check that the header of a batch names the map version under which its entries were written (SAFETY 3)."""

@@ -115,7 +115,7 @@ class LeaseChecker:
     def check_leases(self, process: NodeProcess) -> None:
         """Check that a node holds no lease that is longer than granted, or was granted under a newer map."""
         core = process.core
-        for peer, lease in core.state.leases._peers.items():
+        for peer, lease in core.state.peers.leases._peers.items():
             if lease.version < 0 or lease.expiry_ms == NEVER:
                 continue
             if lease.version > core.map.version:
@@ -159,11 +159,11 @@ class LeaseChecker:
             return
         if former.entry.epoch >= entry.epoch:
             return  # the node's map is out of date, so it will not take over
-        local, given = process.core.state, process.core.state.grants
-        local.grants = deepcopy(given)
-        local.grants.on_primary_changed(shard, former.primary.boot)
+        local, given = process.core.state, process.core.state.peers.grants
+        local.peers.grants = deepcopy(given)
+        local.peers.grants.on_primary_changed(shard, former.primary.boot)
         until_ms = process.true_ms(process.core.takeovers.wait_until_ms(shard))
-        local.grants = given
+        local.peers.grants = given
         longest_ms = self._former_lease_end_ms(former, self._ending_version(shard, former.entry.epoch))
         if former.entry.replicas[1:] and until_ms < longest_ms - ROUNDING_MS:
             raise Violation(

@@ -79,7 +79,7 @@ class ReplyChecker:
         if request is None:
             return
         client, batch, places = request[:3]
-        session = core.state.sessions.find(client)
+        session = core.state.storage.sessions.find(client)
         if batch and session is not None and batch < session.watermark:
             return  # a late duplicate, for which no client waits
         for place, status in zip(places, statuses or (), strict=False):

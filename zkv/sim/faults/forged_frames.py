@@ -28,5 +28,5 @@ def for_manager(shard_map: ShardMap) -> Iterable[tuple[bytes, bytes]]:
 
 def for_node(node: Node) -> Iterable[tuple[bytes, bytes]]:
     """Yield forged lease requests from the node's primaries, which claim that everything is committed."""
-    for owner in sorted(node.primaries):
+    for owner in sorted(node.state.peers.primaries):
         yield ROUTE, encode(Lease(0, 2**40), node.map.cluster, owner, node.boot, node.map.version)

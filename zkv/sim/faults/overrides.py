@@ -13,7 +13,7 @@ from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import scheduler
 from zkv.core.mapsync import relay_tree
-from zkv.core.node import manager_link, node
+from zkv.core.node import manager_link, map_sync
 from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, multi_shard_scan, scan, sessions, watch
 from zkv.core.node.storage import expiration, memory_limit
@@ -49,7 +49,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 4096))),
         (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
         (sessions, "RESULTS_BYTES", rng.choice((100, 2**20, 2**20))),
-        (node, "STASH_LIMIT", rng.choice((2, 1024))),
+        (map_sync, "STASH_LIMIT", rng.choice((2, 1024))),
         (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
         (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
         (scheduler, "REBALANCE_TICKS", rng.choice((1, 3))),

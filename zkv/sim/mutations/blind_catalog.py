@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from zkv.core.client.batches import Batch
+from zkv.core.client.calls import Batch
 from zkv.core.client.fast_path import FastPath as ClientAlone
 from zkv.core.client.sending import Sender
 from zkv.core.client.unanswered import Unanswered
@@ -18,6 +18,7 @@ from zkv.core.manager.map_builder import MapBuilder
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.manager.shards import reconfigure, scheduler
 from zkv.core.mapsync.follower import Follower, MapUpdate
+from zkv.core.node.replication.peers import Peers
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeovers
@@ -26,7 +27,6 @@ from zkv.core.node.serving.multi_shard_scan import MultiScanReply, MultiScans
 from zkv.core.node.serving.scan import ShardScan
 from zkv.core.node.serving.sessions import BatchRecord
 from zkv.core.node.serving.watch_history import History
-from zkv.core.node.state import NodeState
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
@@ -241,7 +241,7 @@ def chunks_commit_what_went_before(patch: Patch) -> None:
     chunk. B takes the write for committed: it shows it under a read lease, and forgets it as part of its tail. P dies.
     Nobody can give C what it lacks: the takeover fails or never ends; or C leads, and the value that was seen is gone.
     """
-    patch.edit(NodeState, "send_batch", "elif not stream.uncommitted:", "else:")
+    patch.edit(Peers, "send_batch", "elif not stream.uncommitted:", "else:")
 
 
 @blind_mutation

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.client import failure_outcome
-from zkv.core.client.batches import Batch
+from zkv.core.client.calls import Batch
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
 from zkv.core.manager.cluster_clock import ClusterClock
@@ -29,9 +29,10 @@ from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.state.election import Election
 from zkv.core.manager.state.leadership import Leadership
-from zkv.core.node import node
+from zkv.core.node import map_installer
 from zkv.core.node.cluster_clock import ClusterClock as Clock
 from zkv.core.node.fast_path import FastPath
+from zkv.core.node.map_installer import MapInstaller
 from zkv.core.node.node import Node
 from zkv.core.node.replication import backfill_reuse
 from zkv.core.node.replication.backfill import Backfill, Backfills
@@ -44,18 +45,21 @@ from zkv.core.node.replication.streams import InStream
 from zkv.core.node.replication.tails import Tails
 from zkv.core.node.replication.takeover import Takeover, Takeovers
 from zkv.core.node.serving import scan
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.replies import Reply
 from zkv.core.node.serving.scan import ShardScan
 from zkv.core.node.serving.sessions import Session, Sessions
 from zkv.core.node.serving.watch import Poll, Watches
 from zkv.core.node.serving.watch_history import History, Track
-from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import is_live
 from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.timing_wheel import TimingWheel
-from zkv.core.node.storage.tombstones import Tombstones
+from zkv.core.node.storage.tombstone_gc import TombstoneCollector
+from zkv.core.node.wal.port import WalPort
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump import load_batches
@@ -216,7 +220,7 @@ def rule_11_leases_from_their_arrival(patch: Patch) -> None:
     former = patch.set(Node, "_on_grant", None)
 
     def on_grant(self: Node, source: Any, header: wire.Header, frame: bytes) -> None:
-        lease = self.state.leases._peers.get(header.sender)
+        lease = self.state.peers.leases._peers.get(header.sender)
         if lease is not None:
             lease.pending = dict.fromkeys(lease.pending, self.state.now_ms)
         former(self, source, header, frame)
@@ -304,19 +308,19 @@ def rule_18_demotion_says_not_done(patch: Patch) -> None:
 @mutation
 def rule_19_reigns_over_skipped_epochs(patch: Patch) -> None:
     """A primary that skips an epoch believes that it was primary in that epoch, too."""
-    patch.edit(Node, "_change_roles", "after.epoch == before.epoch + 1", "after.epoch > before.epoch")
+    patch.edit(MapInstaller, "_change_roles", "after.epoch == before.epoch + 1", "after.epoch > before.epoch")
 
 
 @mutation
 def rule_20_fills_onto_what_is_there(patch: Patch) -> None:
     """A learner keeps what it had of the shard from an earlier membership, or from a fill that was broken off."""
 
-    def forget(self: NodeState, shards: Any) -> None:
+    def forget(self: Storage, shards: Any) -> None:
         for shard in shards:
-            if self.boot not in self.map.shards[shard].learners:
+            if self._context.boot not in self._context.map.shards[shard].learners:
                 self.store.clear(shard)
 
-    patch.set(NodeState, "clear_shards", forget)
+    patch.set(Storage, "clear_shards", forget)
 
 
 @mutation
@@ -340,25 +344,25 @@ def rule_20_shards_that_left_count_as_sent(patch: Patch) -> None:
 @mutation
 def rule_20_tombstones_dropped_while_filling(patch: Patch) -> None:
     """A primary drops tombstones although a learner of the shard does not have them yet."""
-    former = patch.set(Tombstones, "drop", None)
+    former = patch.set(TombstoneCollector, "drop", None)
 
-    def drop(self: Tombstones, primary: Primary, **named: Any) -> None:
-        learners = {group: group.learners for group in primary.groups}
+    def drop(self: TombstoneCollector, **named: Any) -> None:
+        learners = {group: group.learners for group in self.primary.groups}
         for group in learners:
             group.learners = ()
-        former(self, primary, **named)
+        former(self, **named)
         for group, filling in learners.items():
             group.learners = filling
 
-    patch.set(Tombstones, "drop", drop)
+    patch.set(TombstoneCollector, "drop", drop)
 
 
 @mutation
 def rule_21_chunks_overwrite_newer(patch: Patch) -> None:
     """Fills send a shard as it was when its turn came, and chunks overwrite newer entries that batches have brought."""
-    now = "table = self.state.store.tables[backfill.shard]"
+    now = "table = self.state.storage.store.tables[backfill.shard]"
     when = "backfill.learner, backfill.shard, self.state.map.shards[backfill.shard].epoch"
-    then = f"table = vars(self).setdefault(({when}), dict(self.state.store.tables[backfill.shard]))"
+    then = f"table = vars(self).setdefault(({when}), dict(self.state.storage.store.tables[backfill.shard]))"
     patch.edit(Backfills, "_next_entries_batch", now, then)
     patch.edit(Store, "apply_chunk", "version_of(table.get(key, ABSENT)) < version", "True")
 
@@ -370,7 +374,7 @@ def rule_22_reported_before_it_has_all(patch: Patch) -> None:
     def promote(self: Backfills, fill: Backfill) -> None:
         if fill.all_sent and not fill.reported:
             fill.joined = fill.reported = True
-            self.primary.join(fill.group, backfill.learner)
+            self.primary.join(fill.group, fill.learner)
             self._report(fill)
 
     patch.set(Backfills, "_promote", promote)
@@ -399,7 +403,7 @@ def rule_22_filled_only_when_nothing_is_under_way(patch: Patch) -> None:
     """A learner counts as filled once it has acknowledged every batch sent, which never happens under load."""
 
     def has_all(self: Backfills, fill: Backfill, acked: int) -> bool:
-        return acked >= self.state.stream_to(backfill.learner).last_seq
+        return acked >= self.state.peers.stream_to(fill.learner).last_seq
 
     patch.set(Backfills, "is_caught_up", has_all)
 
@@ -435,7 +439,7 @@ def rule_24_watermark_ignored(patch: Patch) -> None:
 @mutation
 def misses_of_former_reigns_count(patch: Patch) -> None:
     """The answer of a failed condition still counts after another primary has done an operation that precedes it."""
-    patch.edit(Executor, "_replay_result", "stored_result.version < after", "after >= 2**64")
+    patch.edit(Deduplicator, "replay_result", "stored_result.version < after", "after >= 2**64")
 
 
 @mutation
@@ -443,22 +447,22 @@ def rule_24_any_miss_counts(patch: Patch) -> None:
     """A client takes "missing" from any of its tries."""
     patch.set(Batch, "is_latest", lambda self, index, attempt: True)
 
-    def forget(self: Executor, *rest: Any) -> None:
+    def forget(self: Deduplicator, *rest: Any) -> None:
         """The primary does not remember failures."""
 
-    patch.set(Executor, "_remember_failures", forget)
+    patch.set(Deduplicator, "remember_failures", forget)
 
 
 @mutation
 def rule_25_duplicates_denied(patch: Patch) -> None:
     """A duplicate of a write that waits for its commit gets a definite refusal."""
-    patch.edit(Executor, "_admit", "session, wire.MAYBE", "session, wire.NOT_READY")
+    patch.edit(Deduplicator, "open_session", "session, wire.MAYBE", "session, wire.NOT_READY")
 
 
 @mutation
 def rule_25_turned_away_and_done_later(patch: Patch) -> None:
     """A write that a busy node has refused is done when a duplicate of the request arrives."""
-    patch.edit(Executor, "_refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
+    patch.edit(Admission, "_refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
 
 
 @mutation
@@ -492,7 +496,7 @@ def rule_27_copies_not_counted_again(patch: Patch) -> None:
 @mutation
 def rule_27_early_writes_read(patch: Patch) -> None:
     """A write that was acknowledged early counts as committed for readers, too."""
-    patch.edit(Executor, "_execute", "group.early_acked = counter", "group.early_acked = group.committed = counter")
+    patch.edit(Executor, "execute", "group.early_acked = counter", "group.early_acked = group.committed = counter")
 
 
 @mutation
@@ -540,15 +544,15 @@ def rule_24_results_not_replicated(patch: Patch) -> None:
 @mutation
 def rule_24_results_lost_in_takeovers(patch: Patch) -> None:
     """A node that adopts a tail forgets what its writes returned."""
-    former = patch.set(NodeState, "_remember_adopted", None)
-    patch.set(NodeState, "_remember_adopted", lambda self, shard, row: former(self, shard, row._replace(result=None)))
+    former = patch.set(Storage, "_remember_adopted", None)
+    patch.set(Storage, "_remember_adopted", lambda self, shard, row: former(self, shard, row._replace(result=None)))
 
 
 @mutation
 def rule_24_reads_overtaken_by_their_own_writes(patch: Patch) -> None:
     """A read is done again although a later write of the same call is done."""
-    patch.set(Executor, "_find_overtaken", lambda self, request, record, count: set())
-    patch.set(Executor, "_remember_overtaken", lambda self, reply, request, overtaken: None)
+    patch.set(Deduplicator, "find_overtaken", lambda self, request, record, count: set())
+    patch.set(Deduplicator, "remember_overtaken", lambda self, reply, request, overtaken: None)
 
 
 @mutation
@@ -638,13 +642,13 @@ def rule_28_operations_do_not_look(patch: Patch) -> None:
 @mutation
 def watches_told_before_commit(patch: Patch) -> None:
     """Watches report events before their commit."""
-    patch.set(Watches, "committed", lambda self, shard: self.state.store.positions[shard])
+    patch.set(Watches, "committed", lambda self, shard: self.state.storage.store.positions[shard])
 
 
 @mutation
 def watches_not_told_of_adopted_tails(patch: Patch) -> None:
     """What a takeover adopts is missing in the history."""
-    patch.edit(NodeState, "adopt", "self.history.add(part, 0)", "pass")
+    patch.edit(Storage, "adopt", "self.history.add(part, 0)", "pass")
 
 
 @mutation
@@ -682,7 +686,7 @@ def watches_tokens_run_ahead(patch: Patch) -> None:
     former = patch.set(Watches, "_send_reply", None)
 
     def answer(self: Watches, poll: Poll) -> None:
-        positions, reply = self.state.store.positions, poll.reply
+        positions, reply = self.state.storage.store.positions, poll.reply
         reply.versions = [
             max(version, positions[shard]) for version, shard in zip(reply.versions, reply.shards, strict=True)
         ]
@@ -725,7 +729,7 @@ def rule_32_forwarders_taken_for_nodes(patch: Patch) -> None:
 @mutation
 def rule_33_former_life_kept(patch: Patch) -> None:
     """A member keeps its data of a shard that was created anew since."""
-    patch.edit(node, "_must_clear_copy", " or after.created_epoch > before.epoch", "")
+    patch.edit(map_installer, "_must_clear_copy", " or after.created_epoch > before.epoch", "")
 
 
 @mutation
@@ -737,7 +741,7 @@ def rule_33_reset_on_silence(patch: Patch) -> None:
 @mutation
 def stranded_tails_forgotten(patch: Patch) -> None:
     """A member lets its sender's commit point release entries of a shard whose epoch has changed (SAFETY 17)."""
-    patch.set(NodeState, "orphan_tails", lambda self, shards: None)
+    patch.set(Storage, "orphan_tails", lambda self, shards: None)
 
 
 @mutation
@@ -750,7 +754,7 @@ def epochs_worn_out(patch: Patch) -> None:
 def batches_sent_under_the_next_map(patch: Patch) -> None:
     """A node that learns a map during a turn sends what it made before under the new header, which vouches for its
     epochs."""
-    patch.edit(Node, "_install_map", "self.primary.flush()", "pass")
+    patch.edit(MapInstaller, "install", "self.primary.flush()", "pass")
 
 
 @mutation
@@ -759,10 +763,10 @@ def rule_07_streams_begin_anew(patch: Patch) -> None:
     former = patch.set(Node, "_install_map", None)
 
     def install(self: Node, new: ShardMap, *rest: Any) -> None:
-        holds = any(self.boot in entry.replicas for entry in self._held.values())
+        holds = any(self.boot in entry.replicas for entry in self.installer.held.values())
         if 0 < self.map.version < new.version and not new.follows(self.map) and not holds:
             self._reset(self.state.settings, new.cluster)
-            self.state.outgoing, self.state.incoming = {}, {}
+            self.state.peers.outgoing, self.state.peers.incoming = {}, {}
         former(self, new, *rest)
 
     patch.set(Node, "_install_map", install)
@@ -818,7 +822,7 @@ def rule_07_alone_takes_gaps(patch: Patch) -> None:
     former = patch.set(FastPath, "_try_batch", None)
 
     def batch(self: FastPath, source: Any, sender: int, frame: bytes) -> bool:
-        stream, (seq, _) = self.state.incoming.get(sender), wire.STREAM.unpack_from(frame, wire.HEADER.size)
+        stream, (seq, _) = self.state.peers.incoming.get(sender), wire.STREAM.unpack_from(frame, wire.HEADER.size)
         if stream is None or seq <= stream.received:
             return bool(former(self, source, sender, frame))
         received, stream.received = stream.received, seq - 1
@@ -885,13 +889,13 @@ def rule_20_remnants_taken_for_newer_values(patch: Patch) -> None:
 @disk_mutation
 def rule_34_answers_before_notes(patch: Patch) -> None:
     """What a turn has done is written down when the next one ends."""
-    take = patch.set(Node, "take_wal_records", None)
+    take = patch.set(WalPort, "take_records", None)
 
-    def late(self: Node) -> bytes | None:
-        self.state.wal_records, self.late = getattr(self, "late", []), self.state.wal_records  # type: ignore[attr-defined]
+    def late(self: WalPort) -> bytes | None:
+        self.state.wal.records, self.late = getattr(self, "late", []), self.state.wal.records  # type: ignore[attr-defined]
         return take(self)  # type: ignore[no-any-return]
 
-    patch.set(Node, "take_wal_records", late)
+    patch.set(WalPort, "take_records", late)
 
 
 @disk_mutation

@@ -61,10 +61,10 @@ def test_wal_stores_map_deltas_and_replay_restores_the_map() -> None:
         effects = harness.step([harness.frame(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1"})])
         frames = [one.frame for one in effects if isinstance(one, Send | Publish) and type(one) is kind]
         node.step([(MANAGER, frame) for frame in frames], harness.now_ms)
-        written.append(node.take_wal_records() or b"")
+        written.append(node.wal.take_records() or b"")
     assert len(written[1]) < 200 < len(written[0])
     again = Node("D", boot_of("D'"), "tcp://D:1", disk=True)
-    again.recover([(0, 0, body) for body in written], 0.0)
+    again.wal.recover([(0, 0, body) for body in written], 0.0)
     assert again.map == harness.manager.map
 
 

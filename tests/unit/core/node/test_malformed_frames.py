@@ -16,7 +16,7 @@ from tests.scenario.harness import S2, Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, Frame
 from tests.unit.core.frames import BODIES
 from zkv.core import operations
-from zkv.core.node import node
+from zkv.core.node import map_sync, node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import PARTS, AdoptPart, BackfillPart, WritesPart
@@ -188,7 +188,7 @@ def test_frame_from_other_cluster_is_refused() -> None:
     bench = Bench(s="PB", t="PC")
     frame = wire.encode(wire.LEASE, CLUSTER + 1, bench.boot("B"), 0, 9, [1, 0])
     assert list(reply_kinds(bench, frame)) == ["REFUSED"]
-    assert bench.node("P").state.grants.granted_ms(bench.boot("B")) == float("-inf")
+    assert bench.node("P").state.peers.grants.granted_ms(bench.boot("B")) == float("-inf")
 
 
 def test_refusal_is_never_refused() -> None:
@@ -265,9 +265,9 @@ def test_tail_arriving_after_activation_is_ignored() -> None:
 
 
 def test_stash_is_bounded_and_expires_when_map_never_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node, "STASH_BYTES", 1000)
+    monkeypatch.setattr(map_sync, "STASH_BYTES", 1000)
     bench = Bench(s="PB", t="PB")
-    stash = bench.node("P")._stash
+    stash = bench.node("P").map_sync._stash
     for _ in range(20):
         bench.put("P", S, "x" * 100, routed_by=2**40)
     assert 1 <= len(stash) < 10
@@ -302,9 +302,9 @@ S_TWICE = wire.pack_u16([0, 0])
 def test_invalid_part_is_neither_applied_nor_acknowledged(part: list[Any]) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2], ["old", "old"], ttls=[5000, 0])
-    store = bench.node("B").state.store
+    store = bench.node("B").state.storage.store
     before, used, expiring = dict(store.tables[0]), store.bytes, store.expiry.count
-    stream = bench.node("P").state.outgoing[bench.boot("B")]
+    stream = bench.node("P").state.peers.outgoing[bench.boot("B")]
     header = wire.encode_header(wire.BATCH, CLUSTER, bench.boot("P"), bench.boot("B"), 1)
     data = header + wire.STREAM.pack(stream.last_seq + 1, 0) + wire.pack([part])
     bench.replay(Frame("P", "B", b"P", data))

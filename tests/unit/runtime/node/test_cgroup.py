@@ -85,8 +85,7 @@ def test_free_bytes_in_cgroup_is_lower_of_machine_and_cgroup(tmp_path, monkeypat
 )
 def test_warning_when_node_can_outgrow_cgroup_is_logged_once(tmp_path, caplog, limit_mib, allowed, warnings):
     warning = CgroupWarning(cgroup_of(tmp_path, "0::/", V2, {"memory.max": allowed}))
-    settings = SimpleNamespace(history_bytes=16 * MIB)
-    state = SimpleNamespace(limit_bytes=limit_mib * MIB, settings=settings, map=SimpleNamespace(cluster=1))
+    state = SimpleNamespace(limit_bytes=limit_mib * MIB, history_bytes=16 * MIB, is_configured=True)
     for check in range(3):
         warning.check(state, check * WARN_MS)
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * warnings

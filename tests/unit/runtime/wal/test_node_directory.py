@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.process.support import eventually
-from tests.scenario.harness import Bench
+from tests.scenario.harness import Bench, apply_event, enable_wal
 from zkv.cli.commands.datadir import recover, verify
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
@@ -28,19 +28,19 @@ class WalNode:
     def __init__(self, path, durability="process"):
         self.path, self.bench, self.values, self.steps = path, Bench(s="P", t="P"), {}, 0
         self.core = self.bench.node("P")
-        self.core.state.wal_records = []
+        enable_wal(self.core)
         self.wal = WalWriter(path, durability=durability)
-        self.wal.begin(self.core.segment_header())
-        self.maintenance = Maintenance(self.wal, self.core)
+        self.wal.begin(self.core.wal.segment_header())
+        self.maintenance = Maintenance(self.wal, self.core.wal)
 
     def step(self):
         self.steps += 1
-        records = self.core.take_wal_records()
+        records = self.core.wal.take_records()
         if records:
-            self.core.on_wal_appended(self.wal.append(records, self.core.segment_header))
-        self.maintenance.report(1000.0 * self.steps)
+            self.core.wal.on_appended(self.wal.append(records, self.core.wal.segment_header))
+        apply_event(self.core, self.maintenance.report(1000.0 * self.steps))
         self.maintenance.step(len(records or b""), 1000.0 * self.steps)
-        return self.core.state.disk_trouble
+        return self.core.state.wal.disk.trouble
 
     def write(self, count, keys=1000):
         for _ in range(count):
@@ -48,7 +48,7 @@ class WalNode:
             self.step()
 
     def entries(self):
-        return [dict(table) for table in self.core.state.store.tables]
+        return [dict(table) for table in self.core.state.storage.store.tables]
 
 
 @pytest.fixture
@@ -92,11 +92,11 @@ def replayed(path):
     """Open and replay a directory as a starting node does, and return its entries."""
     with closing(WalWriter(path)) as wal:
         node = Node("P", 2**40, "tcp://P:2", disk=True)
-        node.recover(
+        node.wal.recover(
             wal.records(), 0.0, newest=wal.newest_summary(), whole=wal.is_intact, is_incomplete=wal.is_incomplete
         )
-        wal.begin(node.segment_header())
-    return node.state.store.tables
+        wal.begin(node.wal.segment_header())
+    return node.state.storage.store.tables
 
 
 def copy_files(source, target, names):

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenario.harness import Bench
+from tests.scenario.harness import Bench, apply_event, enable_wal
 from tests.support.wording import raises
+from zkv.core.node.events import DiskReport
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
@@ -245,46 +246,47 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     monkeypatch.setattr(writer, "RETIRED_S", 0.0)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
-    node.state.wal_records = []
+    enable_wal(node)
     wal = WalWriter(tmp_path)
-    wal.begin(node.segment_header())
-    compactor = Compactor(wal, node)
+    wal.begin(node.wal.segment_header())
+    compactor = Compactor(wal, node.wal)
     for step in range(1500):
         bench.put("P", [f"key{step % 40}"], [f"{step} " * 20], watermark=step)
         if step % 7 == 0:
             bench.delete("P", [f"key{(step + 3) % 40}"])
-        body = node.take_wal_records()
+        body = node.wal.take_records()
         assert body is not None
-        wal.append(body, node.segment_header)
+        wal.append(body, node.wal.segment_header)
         compactor.step(len(body), 100.0 * step)
     finish(compactor)
     wal.close()
     assert (
-        sum(file.stat().st_size for file in tmp_path.glob("*.wal")) < 2 * node.state.store.estimate_wal_bytes() + 20_000
+        sum(file.stat().st_size for file in tmp_path.glob("*.wal"))
+        < 2 * node.state.storage.store.estimate_wal_bytes() + 20_000
     )
     again = WalWriter(tmp_path)
     other = Node("P", node.boot + 1, "tcp://P:2", disk=True)
-    other.recover(again.records(), 0.0, newest=again.newest_summary())
+    other.wal.recover(again.records(), 0.0, newest=again.newest_summary())
     again.close()
-    assert other.recovered.shards.keys() == {0, 1}
-    assert other.state.store.tables == node.state.store.tables
-    assert other.state.store.positions == node.state.store.positions
+    assert other.wal.recovered.shards.keys() == {0, 1}
+    assert other.state.storage.store.tables == node.state.storage.store.tables
+    assert other.state.storage.store.positions == node.state.storage.store.positions
 
 
 def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 1000)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
-    node.state.wal_records = []
+    enable_wal(node)
     wal = WalWriter(tmp_path)
-    wal.begin(node.segment_header())
+    wal.begin(node.wal.segment_header())
     for _ in range(20):
         bench.put("P", "key1", "value" * 40)
-        wal.append(node.take_wal_records() or b"", node.segment_header)
+        wal.append(node.wal.take_records() or b"", node.wal.segment_header)
     first = tmp_path / "00000001.wal"
     with first.open("r+b") as file:  # in place, because a truncation would be detected first
         file.write(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
-    compactor = Compactor(wal, node)
+    compactor = Compactor(wal, node.wal)
     with raises(WalDamaged) as caught:
         finish(compactor)
     assert re.search(r"\d+", str(caught.value))[0] == "1"  # the segment's number
@@ -295,41 +297,41 @@ def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.Mo
 def test_segment_header_stays_small_across_restarts() -> None:
     bench = Bench(s="P", t="P")
     node = bench.node("P")
-    node.state.wal_records = []
+    enable_wal(node)
     for step in range(20):
         bench.put("P", [f"key{step}"], ["value"])
-    bodies = [node.take_wal_records() or b"", node.segment_header()]
+    bodies = [node.wal.take_records() or b"", node.wal.segment_header()]
     for start in range(1, 8):
         again = Node("P", node.boot + start, f"tcp://P:{start}", disk=True)
-        again.recover([(number, 0, body) for number, body in enumerate(bodies)], 0.0)
-        bodies.append(again.segment_header())
+        again.wal.recover([(number, 0, body) for number, body in enumerate(bodies)], 0.0)
+        bodies.append(again.wal.segment_header())
     assert len(bodies[-1]) < len(bodies[1]) + 8 * 20, "it grows with each start"
 
 
 def test_recovery_rejects_segment_of_another_node() -> None:
     bench = Bench(s="PB", t="PB")
-    segments = [(1, 0, bench.node("B").segment_header()), (2, 0, bench.node("P").segment_header())]
+    segments = [(1, 0, bench.node("B").wal.segment_header()), (2, 0, bench.node("P").wal.segment_header())]
     with raises(Malformed):
-        Node("P", bench.node("P").boot + 9, "tcp://P:2", disk=True).recover(segments, 0.0)
+        Node("P", bench.node("P").boot + 9, "tcp://P:2", disk=True).wal.recover(segments, 0.0)
 
 
 def test_node_with_nearly_full_disk_refuses_only_puts() -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.put("P", "key1", "old").status == "OK"
-    bench.node("P").state.disk_full = True
+    apply_event(bench.node("P"), DiskReport(is_full=True))
     assert bench.put("P", "key1", "a longer value").status == "NO_ROOM"
     assert bench.get("P", "key1").value == "old"
     assert bench.delete("P", "key1").status == "OK"
-    bench.node("P").state.disk_full = False
+    apply_event(bench.node("P"), DiskReport(is_full=False))
     assert bench.put("P", "key1", "new").status == "OK"
 
 
 def test_recovery_remembers_boot_that_never_joined() -> None:
     """The manager may have assigned shards to that boot anyway, and they wait for its successor."""
     first, second, third = (Node("P", 2**32 + start, "tcp://P:1", disk=True) for start in range(3))
-    second.recover([(1, 0, first.segment_header())], 0.0)
-    records = [(2, 0, second.segment_header())]
+    second.wal.recover([(1, 0, first.wal.segment_header())], 0.0)
+    records = [(2, 0, second.wal.segment_header())]
     second.step([(MANAGER, Bench(s="P", t="P")._welcome())], 0.0)
-    third.recover([*records, (2, 1, second.take_wal_records() or b"")], 0.0)
+    third.wal.recover([*records, (2, 1, second.wal.take_records() or b"")], 0.0)
     assert third.map.cluster
-    assert third.recovered.former_boots == {first.boot, second.boot}
+    assert third.wal.recovered.former_boots == {first.boot, second.boot}

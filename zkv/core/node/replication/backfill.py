@@ -171,7 +171,7 @@ class Backfills:
     def _advance(self) -> float:
         if not self.running and not any(group.learners for group in self.primary.groups):
             return float("inf")
-        self.state.tick_due = True  # any acknowledgement may make room for the next chunk
+        self.state.timer.request()  # any acknowledgement may make room for the next chunk
         self._sync_with_groups()
         self._refill_budget()
         learners: dict[int, list[Backfill]] = defaultdict(list)
@@ -181,7 +181,7 @@ class Backfills:
             self._send_chunks(backfills)
         for backfill in self.running.values():
             self._promote(backfill)
-        self.state.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
+        self.state.stats.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
         if self._budget_bytes > 0:
             return float("inf")
         return self.state.now_ms + 1.0 - self._budget_bytes / self._rate()
@@ -211,7 +211,7 @@ class Backfills:
 
     @property
     def _is_busy(self) -> bool:
-        return self.state.now_ms < self.state.busy_until_ms
+        return self.state.now_ms < self.state.stats.busy_until_ms
 
     def _adapt_rate(self, delay_ms: float) -> None:
         """Adjust the rate used under load, given that a chunk was acknowledged with a queueing delay of `delay_ms`."""
@@ -224,7 +224,7 @@ class Backfills:
         """Send as many chunks as the window and the budget allow. All `backfills` must have the same learner."""
         now_ms, rtt_ms = self.state.now_ms, 0.0
         for backfill in backfills:
-            stream = self.state.stream_to(backfill.learner)
+            stream = self.state.peers.stream_to(backfill.learner)
             rtt_ms = stream.round_trip.estimate_ms
             while backfill.in_flight and backfill.in_flight[0][0] <= stream.acked:
                 self._adapt_rate(now_ms - backfill.in_flight.popleft()[1] - rtt_ms)
@@ -232,11 +232,11 @@ class Backfills:
         window = WINDOW_CHUNKS + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
             while in_flight < window and self._budget_bytes > 0 and (packed := self._next_chunk(backfill)):
-                backfill.last_seq = self.state.send_batch(backfill.learner, packed, commits=False)
+                backfill.last_seq = self.state.peers.send_batch(backfill.learner, packed, commits=False)
                 backfill.in_flight.append((backfill.last_seq, now_ms))
                 in_flight += 1
                 self._budget_bytes -= len(packed)
-                self.state.fill_bytes += len(packed)
+                self.state.stats.fill_bytes += len(packed)
                 self.state.counters["chunks sent"] += 1
 
     # --- building batches ---------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ class Backfills:
             if not fresh:
                 return False
             # The subscription starts at the activation batch, which is already sent: a tick flushes before backfills.
-            backfill.last_seq = self.state.stream_to(backfill.learner).last_seq
+            backfill.last_seq = self.state.peers.stream_to(backfill.learner).last_seq
             backfill.all_sent = backfill.sealed = False
             backfill.sent.update(fresh)
             backfill.shards.extend(fresh)
@@ -277,10 +277,10 @@ class Backfills:
                 fresh, [self.state.map.shards[shard].epoch for shard in fresh]
             )
             backfill.shard = -1
-            backfill.remaining_keys = sum(len(self.state.store.tables[shard]) for shard in fresh)
+            backfill.remaining_keys = sum(len(self.state.storage.store.tables[shard]) for shard in fresh)
             return True
         backfill.shard = backfill.shards.popleft()
-        backfill.keys = iter(list(self.state.store.tables[backfill.shard]))
+        backfill.keys = iter(list(self.state.storage.store.tables[backfill.shard]))
         return True
 
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
@@ -305,8 +305,8 @@ class Backfills:
         Each row reflects the session at the time it is yielded. Records added in the meantime reach the learner through
         its subscription.
         """
-        for client in self.state.sessions.clients():
-            session = self.state.sessions.find(client)
+        for client in self.state.storage.sessions.clients():
+            session = self.state.storage.sessions.find(client)
             if session is None:
                 continue
             records: list[BatchRecord] = []
@@ -328,9 +328,9 @@ class Backfills:
 
     def _iter_history(self, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
         """Yield batches with the watch history of `shards` from before the learner subscribed under `epochs`."""
-        history = self.state.history
+        history = self.state.storage.history
         head = shards, epochs, list(map(history.floor, shards))
-        upto = self.state.store.committed
+        upto = self.state.storage.store.committed
         rows: list[tuple[int, Event]] = []
         examined = size = 0
         for some, cost in history.export(shards):
@@ -345,17 +345,17 @@ class Backfills:
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next chunk of the current shard, empty bytes if values are being read, or None at the end."""
-        table = self.state.store.tables[backfill.shard]
+        table = self.state.storage.store.tables[backfill.shard]
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
-        entries = self.state.overflow.load_values(list(found.values()))
+        entries = self.state.storage.overflow.load_values(list(found.values()))
         if entries is None:
             backfill.pending_keys = chosen
             return b""
         backfill.pending_keys, keys = [], list(found)
         if not keys:
             return None
-        self.state.fill_keys += len(keys)
+        self.state.stats.fill_keys += len(keys)
         epoch = self.state.map.shards[backfill.shard].epoch
         versions, values, expiries = columns_of(entries)
         if offered := self._offers.get(backfill.shard, {}).get(backfill.learner):
@@ -382,9 +382,9 @@ class Backfills:
     def _promote(self, backfill: Backfill) -> None:
         """Join a learner that has every chunk, and report it once it has everything that is committed (SAFETY 22)."""
         state, group = self.state, backfill.group
-        acked = state.stream_to(backfill.learner).acked
+        acked = state.peers.stream_to(backfill.learner).acked
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
-        leased = state.leases.until_ms((backfill.learner,), group.changed) > state.now_ms
+        leased = state.peers.leases.until_ms((backfill.learner,), group.changed) > state.now_ms
         if complete and leased and not backfill.joined:
             backfill.joined = True
             self.primary.join(group, backfill.learner)
@@ -406,7 +406,7 @@ class Backfills:
 
     def is_durable(self, backfill: Backfill) -> bool:
         """Return whether the learner has synced the whole backfill to its WAL, or has no WAL (SAFETY 34)."""
-        return self.state.stream_to(backfill.learner).synced_seq >= backfill.last_seq
+        return self.state.peers.stream_to(backfill.learner).synced_seq >= backfill.last_seq
 
     def awaits_sync(self, learner: int) -> bool:
         """Return whether a report is waiting for `learner` to sync its WAL."""
@@ -431,7 +431,7 @@ class Backfills:
             self._reported_ms = state.now_ms
             for learner, reports in self._unreported.items():
                 shards = list(islice(reports, REPORT_LIMIT))
-                state.send(MANAGER, Filled(learner, shards, [reports[shard] for shard in shards]))
+                state.outbox.send(MANAGER, Filled(learner, shards, [reports[shard] for shard in shards]))
 
     def on_report_acked(self, learner: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
         """Drop the reports that the manager has acknowledged."""

@@ -60,9 +60,9 @@ class Backup:
         if len(frame) < wire.HEADER.size + wire.STREAM.size:
             raise Malformed("invalid batch: the stream header is missing")
         seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
-        stream = state.incoming.get(header.sender)
+        stream = state.peers.incoming.get(header.sender)
         if stream is None:
-            stream = state.incoming[header.sender] = InStream()
+            stream = state.peers.incoming[header.sender] = InStream()
         self._acks_due[header.sender] = route
         if not self._in_order(stream, seq):
             state.counters["batches out of order"] += 1
@@ -78,9 +78,9 @@ class Backup:
         """Apply a stream's next batch for the fast path. It holds one write and was created under the current map."""
         state = self.state
         self._acks_due[sender] = route
-        state.apply(part)
-        state.tails.keep(sender, seq, [part])
-        state.tails.release(sender, committed)
+        state.storage.apply(part)
+        state.storage.tails.keep(sender, seq, [part])
+        state.storage.tails.release(sender, committed)
 
     def _apply_batch(self, stream: InStream, header: wire.Header, seq: int, frame: bytes) -> None:
         """Apply the parts of a stream's next batch."""
@@ -92,7 +92,7 @@ class Backup:
                 if (writes := self._apply_writes(stream, header, seq, part)) is not None:
                     kept.append(writes)
                 continue
-            state.tick_due = True
+            state.timer.request()
             match part:
                 case AdoptPart():
                     self._adopt(stream, header, seq, part)
@@ -109,7 +109,7 @@ class Backup:
                 case NoOpResultsPart():
                     self._apply_results(stream, part)
         if kept:
-            state.tails.keep(header.sender, seq, kept)
+            state.storage.tails.keep(header.sender, seq, kept)
 
     def _in_order(self, stream: InStream, seq: int) -> bool:
         """Accept batch `seq` if it is the next one. Return False for a gap or a duplicate (SAFETY 7)."""
@@ -129,7 +129,7 @@ class Backup:
         Under a newer map the sender may have lost shards, whose uncommitted entries must first be orphaned here.
         """
         if header.map_version <= self.state.map.version:
-            self.state.tails.release(header.sender, committed)
+            self.state.storage.tails.release(header.sender, committed)
 
     def _apply_writes(self, stream: InStream, header: wire.Header, seq: int, part: WritesPart) -> WritesPart | None:
         """Apply the writes that pass the epoch check. Return them, or None if all were refused."""
@@ -140,14 +140,14 @@ class Backup:
                 return None
             if len(accepted) < len(part.shards):
                 part = part.pick(accepted)
-        state.apply(part)
+        state.storage.apply(part)
         return part
 
     def _apply_results(self, stream: InStream, part: NoOpResultsPart) -> None:
         """Store results for retries, except on shards whose entries were refused."""
         kept = [index for index, shard in enumerate(part.shards) if shard not in stream.refused]
         if kept:
-            self.state.record_results(part.pick(kept))
+            self.state.storage.record_results(part.pick(kept))
 
     def _filter_by_epoch(
         self, stream: InStream, sender: int, seq: int, shards: Sequence[int], versions: Sequence[int]
@@ -176,7 +176,7 @@ class Backup:
         """Apply the entries that a takeover found missing here, with their original versions (SAFETY 16)."""
         for shard, epoch, rows in part.missing:
             if self._is_current_primary(header.sender, shard, epoch):
-                self.state.adopt(shard, rows)
+                self.state.storage.adopt(shard, rows)
             else:
                 self._refuse(stream, shard, seq)
 
@@ -185,19 +185,19 @@ class Backup:
 
         For a learner this starts the subscription: its copy is empty, and later batches continue from this position.
         """
-        store, shard_map = self.state.store, self.state.map
+        store, shard_map = self.state.storage.store, self.state.map
         for shard, epoch, position in zip(*part, strict=True):
             if self._is_current_primary(sender, shard, epoch):
                 if self.state.boot in shard_map.shards[shard].learners:
-                    self.state.advance_position(shard, position)
-                    self.state.history.begin(shard, max(position, self.state.incarnation_floor(shard)))
+                    self.state.storage.advance_position(shard, position)
+                    self.state.storage.history.begin(shard, max(position, self.state.storage.incarnation_floor(shard)))
                 if store.positions[shard] < position:
                     # A correct primary never sends this. Accepting it would lose entries, and crashing would lose all
                     # of this node's data.
                     self.distrusted.add(sender)
                     raise Malformed(f"commit position {position} of shard {shard} is beyond this replica's position")
                 store.committed[shard] = max(store.committed[shard], position)
-        self.state.prune_tails()
+        self.state.storage.prune_tails()
 
     def _drop_tombstones(self, header: wire.Header, part: DropPart) -> None:
         """Drop tombstones that every replica has passed. If the maps differ, keep them, which is always safe.
@@ -206,7 +206,7 @@ class Backup:
         """
         if header.map_version == self.state.map.version:
             for shard, version, key in zip(*part, strict=True):
-                self.state.store.drop_tombstone(shard, key, version)
+                self.state.storage.store.drop_tombstone(shard, key, version)
 
     # --- backfill -----------------------------------------------------------------------------------------------------
 
@@ -214,11 +214,11 @@ class Backup:
         """Apply a backfill chunk (SAFETY 21)."""
         shard, state = part.shard, self.state
         if self._is_current_primary(sender, shard, part.epoch):
-            whole = state.reusable.resolve_digests(part)
+            whole = state.storage.reusable.resolve_digests(part)
             state.counters["chunks made of remnants"] += whole is not part
-            state.apply_chunk(whole)
+            state.storage.apply_chunk(whole)
             if not part.keys:
-                state.seal_backfill(stream)
+                state.peers.seal_backfill(stream)
             state.counters["chunks taken"] += 1
         else:
             self._refuse(stream, shard, seq)
@@ -233,7 +233,9 @@ class Backup:
             if not self._is_current_primary(sender, shard, epoch):
                 self._refuse(stream, shard, seq)
             elif self.state.boot in self.state.map.shards[shard].learners:
-                self.state.history.inherit(shard, max(floor, self.state.incarnation_floor(shard)), events[shard])
+                self.state.storage.history.inherit(
+                    shard, max(floor, self.state.storage.incarnation_floor(shard)), events[shard]
+                )
 
     def _apply_sessions(self, stream: InStream, sender: int, seq: int, part: SessionsPart) -> None:
         """Import the primary's client sessions for the shards that are being backfilled (SAFETY 23)."""
@@ -244,19 +246,19 @@ class Backup:
             else:
                 self._refuse(stream, shard, seq)
         if ours:
-            self.state.import_sessions(part, ours)
+            self.state.storage.import_sessions(part, ours)
 
     def send_acks(self) -> None:
         """Send one cumulative acknowledgement, with all refusals, for each stream that had a batch in this step."""
         state = self.state
         for sender, route in self._acks_due.items():
-            stream = state.incoming.get(sender)
+            stream = state.peers.incoming.get(sender)
             if stream is None:
                 continue
             if stream.gap or stream.refused:
-                state.send(route, Ack(stream.received, stream.gap, self.refusals(stream)))
+                state.outbox.send(route, Ack(stream.received, stream.gap, self.refusals(stream)))
             else:
-                state.send_packed(route, wire.ACK, pack_plain_ack(stream.received))
+                state.outbox.send_packed(route, wire.ACK, pack_plain_ack(stream.received))
         self._acks_due.clear()
 
     def refusals(self, stream: InStream) -> list[Refusal]:
@@ -275,14 +277,14 @@ class Backup:
             for shard, epoch in zip(*request, strict=True)
             if self._is_current_primary(header.sender, shard, epoch)
         ]
-        tails = state.tails_of(mine)
-        entries, positions = state.map.shards, state.store.positions
+        tails = state.storage.tails_of(mine)
+        entries, positions = state.map.shards, state.storage.store.positions
         if mine:
-            state.send(route, Tails([Tail(one, entries[one].epoch, positions[one], tails[one]) for one in mine]))
+            state.outbox.send(route, Tails([Tail(one, entries[one].epoch, positions[one], tails[one]) for one in mine]))
 
     def on_fence(self, route: Address, request: Fence) -> None:
         """Confirm the epochs that this node knows, so that the new primary need not wait for leases to expire."""
         entries = self.state.map.shards
         known = [(shard, epoch) for shard, epoch in zip(*request, strict=True) if entries[shard].epoch >= epoch]
         if known:
-            self.state.send(route, Fenced(*zip(*known, strict=True)))
+            self.state.outbox.send(route, Fenced(*zip(*known, strict=True)))

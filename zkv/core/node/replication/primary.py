@@ -96,7 +96,7 @@ class Primary:
         answered = reply.result_shards() if reply.statuses is not None else reply.shards
         if self.covers(answered) and not (reply.writes and self.is_under_replicated(answered)):
             self.unleased.pop(reply, None)
-            self.state.send_reply(reply)
+            self.state.outbox.send_reply(reply)
         else:
             self.unleased[reply] = None
 
@@ -104,7 +104,7 @@ class Primary:
 
     def depend_on_shard(self, waits: dict[Group, int], shard: int) -> None:
         """Add to `waits` the commit of everything written to `shard` so far."""
-        group, version = self.group_of[shard], self.state.store.positions[shard]
+        group, version = self.group_of[shard], self.state.storage.store.positions[shard]
         base = self.bases[shard]
         if group is not None and version > base + group.committed:
             waits[group] = max(version - base, waits.get(group, 0))
@@ -150,7 +150,7 @@ class Primary:
         shards, keys = [shard for shard, _ in rows], [key for _, key in rows]
         versions = self.next_versions(shards)
         part = WritesPart(SYSTEM, kind, 0, None, shards, versions, keys, [None] * len(rows))
-        self.state.apply(part)
+        self.state.storage.apply(part)
         self.replicate({}, part)
 
     def notify(self, group: Group, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
@@ -166,9 +166,11 @@ class Primary:
             packed = packed_parts(group.parts)
             if not group.pending:
                 self._uncommitted_groups += 1
-            group.pending.append((self.counter, tuple([state.send_batch(peer, packed) for peer in group.receivers])))
+            group.pending.append(
+                (self.counter, tuple([state.peers.send_batch(peer, packed) for peer in group.receivers]))
+            )
             if writes := [part for part in group.parts if type(part) is WritesPart]:
-                state.tails.keep(group.source, self.counter, writes)
+                state.storage.tails.keep(group.source, self.counter, writes)
             group.parts = []
             if not group.members:
                 self._advance_commit(group)  # a sole replica commits immediately
@@ -182,7 +184,7 @@ class Primary:
 
     def _advance_commit(self, group: Group) -> None:
         """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
-        outgoing = self.state.outgoing
+        outgoing = self.state.peers.outgoing
         pending = group.pending
         streams = [outgoing[peer] for peer in group.receivers]
         required = group.required
@@ -205,7 +207,7 @@ class Primary:
             return
         if not pending:
             self._uncommitted_groups -= 1
-        self.state.tails.release(group.source, group.committed)
+        self.state.storage.tails.release(group.source, group.committed)
         waiters = group.waiters
         while waiters and waiters[0][0] <= group.committed:
             self._resolve(waiters.popleft()[1])
@@ -224,7 +226,7 @@ class Primary:
         """Recompute each group's lease expiry after a grant or a map change, and send the replies that waited for
         it.
         """
-        leases = self.state.leases
+        leases = self.state.peers.leases
         until = float("inf")
         changed_with = self.changed_with = {}
         for group in self.groups:
@@ -251,14 +253,14 @@ class Primary:
     @property
     def is_full(self) -> bool:
         """Whether some backup's stream is full or the version counter is exhausted."""
-        return self.is_out_of_versions or any(map(_FULL, self.state.outgoing.values()))
+        return self.is_out_of_versions or any(map(_FULL, self.state.peers.outgoing.values()))
 
     def is_covered(self, shard: int, group: Group) -> bool:
         """Return whether leases cover `shard` now (SAFETY 11, 12)."""
         now_ms = self.state.now_ms
         if now_ms < group.until_ms:
             return True
-        if now_ms < self.state.leases.until_ms(group.members, self.state.map.shards[shard].changed):
+        if now_ms < self.state.peers.leases.until_ms(group.members, self.state.map.shards[shard].changed):
             return True
         self.state.counters["lease expiries"] += 1
         return False
@@ -298,7 +300,7 @@ class Primary:
             return
         # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
         self.flush()
-        self.state.orphan_tails((shard,))
+        self.state.storage.orphan_tails((shard,))
         self.active.discard(shard)
         self.deactivated.add(shard)
         self.fenced.add(shard)
@@ -376,7 +378,7 @@ class Primary:
         if self.fenced:
             return
         for peer, seq in self._deferred:
-            stream = self.state.outgoing.get(peer)
+            stream = self.state.peers.outgoing.get(peer)
             if stream is not None:
                 stream.settle(seq)
         self._deferred.clear()

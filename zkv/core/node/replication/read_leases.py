@@ -69,7 +69,7 @@ class ReadLeases:
             if state.now_ms - self._requested_ms.get(primary, float("-inf")) >= interval_ms:
                 self._token += 1
                 self._pending[self._token] = self._requested_ms[primary] = state.now_ms
-                state.send(primary, ReadLease(self._token))
+                state.outbox.send(primary, ReadLease(self._token))
         while len(self._pending) > TOKENS_LIMIT:
             del self._pending[next(iter(self._pending))]
         return min((self._requested_ms[primary] + interval_ms for primary in primaries), default=float("inf"))
@@ -86,7 +86,7 @@ class ReadLeases:
         """Give back a primary's leases up to the grant for request `token`, which may still be in flight."""
         self._held.clear()  # including those of other primaries, which the next request renews
         self._pending = {asked: sent_ms for asked, sent_ms in self._pending.items() if asked > token}
-        self.state.send(route, ReadReturn(token))
+        self.state.outbox.send(route, ReadReturn(token))
 
     def may_read(self, shard: int) -> bool:
         """Return whether a read lease covers `shard` now. A change of epoch invalidates the lease."""
@@ -100,7 +100,7 @@ class ReadLeases:
         If `stale` is true, serve a GET_STALE instead. It needs no lease and may return a committed value that has since
         been overwritten.
         """
-        state, store = self.state, self.state.store
+        state, store = self.state, self.state.storage.store
         if not stale:
             self._renew_until_ms = state.now_ms + RENEW_AFTER_READ_MS
         reply.versions, reply.values, reply.entries = [0] * len(keys), None, [ABSENT] * len(keys)
@@ -117,7 +117,7 @@ class ReadLeases:
                 state.counters["stale reads" if stale else "replica reads"] += 1
             else:
                 reply.set_status(position, wire.MOVED)
-        state.send_reply(reply)
+        state.outbox.send_reply(reply)
 
     def is_in_sync(self, shard: int) -> bool:
         """Return whether this node is an in-sync replica of `shard` according to its map."""
@@ -133,7 +133,7 @@ class ReadLeases:
         The primary itself uses its group's commit point. That does not apply to a fenced shard, because the group has
         continued without it (SAFETY 6).
         """
-        if version <= self.state.store.committed[shard]:
+        if version <= self.state.storage.store.committed[shard]:
             return True
         entry = self.state.map.shards[shard]
         if wire.epoch_of(version) != entry.epoch:
@@ -144,7 +144,7 @@ class ReadLeases:
                 return False
             return version <= self.primary.bases[shard] + group.committed
         if entry.primary not in first:
-            first[entry.primary] = self.state.tails.lowest_counter(entry.primary)
+            first[entry.primary] = self.state.storage.tails.lowest_counter(entry.primary)
         return version & wire.COUNTER_MASK < first[entry.primary]
 
     # --- as a primary ----------------------------------------------------------------------------------------------
@@ -170,7 +170,7 @@ class ReadLeases:
         self._granted_until_ms[sender] = max(until_ms, self._granted_until_ms.get(sender, float("-inf")))
         self._tokens[sender] = max(token, self._tokens.get(sender, 0))  # an older request may arrive twice
         epochs = [state.map.shards[shard].epoch for shard in shards]
-        state.send(route, ReadGrant(token, lasting_ms, shards, epochs))
+        state.outbox.send(route, ReadGrant(token, lasting_ms, shards, epochs))
 
     def has_backup_readers(self, shards: Iterable[int]) -> bool:
         """Return whether a backup may hold a read lease on any of `shards`, which rules out early acknowledgement."""
@@ -181,7 +181,7 @@ class ReadLeases:
         state = self.state
         for peer in sorted(self._backups(shards)):
             if self._granted_until_ms.get(peer, float("-inf")) > state.now_ms:
-                state.send(peer, ReadRecall(self._tokens[peer]))
+                state.outbox.send(peer, ReadRecall(self._tokens[peer]))
 
     def on_return(self, sender: int, token: int) -> None:
         """Record that a backup has given back its read leases up to the one with `token`."""

@@ -129,7 +129,7 @@ class Takeovers:
     def wait_until_ms(self, shard: int) -> float:
         """Return the time by which every lease on `shard` that depended on this node's grant has expired."""
         settings = self.state.settings
-        return self.state.grants.wait_from_ms(shard) + settings.lease_ms * (1 + settings.drift_margin)
+        return self.state.peers.grants.wait_from_ms(shard) + settings.lease_ms * (1 + settings.drift_margin)
 
     def abandon(self, shard: int) -> None:
         """Abort the takeover of `shard`, because its epoch has changed again or it has another primary."""
@@ -150,7 +150,7 @@ class Takeovers:
         self.request_new_epochs()
         due_ms = float("inf")
         if self.running:
-            self.state.tick_due = True  # any acknowledgement may complete a takeover
+            self.state.timer.request()  # any acknowledgement may complete a takeover
             waits_ms = (one.wait_until_ms for one in self.running.values() if one.wait)
             due_ms = min((self._retry_ms, *(ms for ms in waits_ms if ms > self.state.now_ms)))
         if self.unreported:
@@ -172,11 +172,11 @@ class Takeovers:
                     by_peer[peer].append(takeover)
             for peer, takeovers in by_peer.items():
                 if peer in state.map.members:
-                    rtt_ms = max(rtt_ms, state.stream_to(peer).round_trip.bound_ms)
+                    rtt_ms = max(rtt_ms, state.peers.stream_to(peer).round_trip.bound_ms)
                     # Request a grant as well. It is usable if the peer already knows of the change.
-                    state.leases.renew_soon(state.map.version)
+                    state.peers.leases.renew_soon(state.map.version)
                     columns = [takeover.shard for takeover in takeovers], [takeover.epoch for takeover in takeovers]
-                    state.send(peer, message_type(*columns))
+                    state.outbox.send(peer, message_type(*columns))
         self._retry_ms = state.now_ms + RETRY_MS + rtt_ms
 
     def on_fenced(self, sender: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
@@ -195,11 +195,11 @@ class Takeovers:
         if takeover is None or takeover.epoch != tail.epoch or sender not in takeover.lacking:
             return
         _check_tail(tail)
-        own = self.state.store.positions[tail.shard]
+        own = self.state.storage.store.positions[tail.shard]
         if not tail.rows and tail.position > own:
             raise Malformed(f"invalid tail: no entries lead to position {tail.position}")
         if tail.position < own and not any(
-            row.version == own for row in self.state.tails_of((tail.shard,))[tail.shard]
+            row.version == own for row in self.state.storage.tails_of((tail.shard,))[tail.shard]
         ):
             raise Malformed(f"invalid tail: position {tail.position} of an in-sync replica lacks committed entries")
         takeover.lacking.discard(sender)
@@ -227,12 +227,12 @@ class Takeovers:
     def reconcile(self, takeover: Takeover) -> None:
         """Adopt the longest tail and determine the entries that each replica lacks (SAFETY 16)."""
         state, shard = self.state, takeover.shard
-        own = state.store.positions[shard]
+        own = state.storage.store.positions[shard]
         longest = max(takeover.positions, key=takeover.positions.__getitem__, default=None)
         if longest is not None and takeover.positions[longest] > own:
             self.adopt(shard, takeover.rows[longest])
             state.counters["tails adopted"] += 1
-        best = state.store.positions[shard]
+        best = state.storage.store.positions[shard]
         assert longest is None or best >= takeover.positions[longest], (
             f"the tail of shard {shard} from {state.map.name_of(longest)} ends before its own position"
         )
@@ -240,7 +240,7 @@ class Takeovers:
         behind = {peer: position for peer, position in takeover.positions.items() if position < best}
         if behind:
             state.counters["reconciles with a tail"] += 1
-            rows = state.tails_of((shard,))[shard]
+            rows = state.storage.tails_of((shard,))[shard]
             for peer, position in behind.items():
                 missing = [row for row in rows if row.version > position]
                 assert missing and missing[-1].version == best, f"the tail of shard {shard} does not reach its position"
@@ -250,12 +250,12 @@ class Takeovers:
 
     def adopt(self, shard: int, rows: Sequence[Row]) -> None:
         """Apply the entries that another replica has and this node lacks."""
-        self.state.adopt(shard, rows)
+        self.state.storage.adopt(shard, rows)
 
     def _send_lacking(self) -> None:
         """Send each replica its missing entries as one batch of its stream."""
         for peer, lacking in self._resend.items():
-            seq = self.state.send_batch(peer, packed_parts([AdoptPart(lacking)]), commits=False)
+            seq = self.state.peers.send_batch(peer, packed_parts([AdoptPart(lacking)]), commits=False)
             for shard, _, _ in lacking:
                 resent = self.running[shard].resent
                 assert resent is not None
@@ -266,7 +266,7 @@ class Takeovers:
         """Return whether every replica has confirmed under the new epoch that it holds all entries."""
         if takeover.resent is None:
             return False
-        outgoing = self.state.outgoing
+        outgoing = self.state.peers.outgoing
         return all(outgoing[peer].acked >= seq for peer, seq in takeover.resent.items())
 
     def _is_wait_over(self, takeover: Takeover) -> bool:
@@ -277,17 +277,17 @@ class Takeovers:
         state, primary = self.state, self.primary
         for shard in shards:
             takeover = self.running.pop(shard)
-            position = state.store.positions[shard]
-            state.store.committed[shard] = position
+            position = state.storage.store.positions[shard]
+            state.storage.store.committed[shard] = position
             primary.activate(shard, primary.term_start[shard])
-            state.store.expiry.unpark(shard)
+            state.storage.store.expiry.unpark(shard)
             self.activated[shard] = takeover.epoch
             self.unreported[shard] = takeover.epoch
             self._notices[shard] = position
         self._reported_ms = float("-inf")
         # All replicas have replied under the new epoch, so their next grants will cover these shards.
-        state.leases.renew_soon(max(state.map.shards[shard].changed for shard in shards))
-        state.prune_tails()
+        state.peers.leases.renew_soon(max(state.map.shards[shard].changed for shard in shards))
+        state.storage.prune_tails()
         primary.refresh_leases()
         primary.unblock(set(shards))
 
@@ -307,7 +307,7 @@ class Takeovers:
         if self.unreported and state.now_ms - self._reported_ms >= REPORT_MS:
             self._reported_ms = state.now_ms
             shards = list(islice(self.unreported, REPORT_LIMIT))
-            state.send(MANAGER, Active(shards, [self.unreported[shard] for shard in shards]))
+            state.outbox.send(MANAGER, Active(shards, [self.unreported[shard] for shard in shards]))
 
     def on_report_acked(self, shards: Iterable[int], epochs: Iterable[int]) -> None:
         """Drop the reports that the manager has acknowledged."""
@@ -321,7 +321,7 @@ class Takeovers:
         state = self.state
         if self.primary.counter >= COUNTER_RENEW_AT and state.now_ms - self._renewed_ms >= RENEW_MS:
             self._renewed_ms = state.now_ms
-            state.send(MANAGER, Renew(self.primary.counter))
+            state.outbox.send(MANAGER, Renew(self.primary.counter))
 
     def report_again(self) -> None:
         """Repeat all reports, because the manager has restarted."""

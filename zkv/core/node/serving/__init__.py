@@ -1,6 +1,8 @@
-"""Client requests, from validation to the reply. Retries are deduplicated in `executor`, using `sessions`.
+"""Client requests, from validation to the reply. Retries are deduplicated in `deduplication`, using `sessions`.
 
-- `executor`: admits a request, deduplicates it and executes its operations.
+- `admission`: decides whether a request is refused, deferred or executed.
+- `deduplication`: recognises retries and duplicates, and replays their stored results.
+- `executor`: executes the admitted operations.
 - `validation`: rejects malformed requests and finds oversized keys and values.
 - `sessions`: the stored results of each client's writes, which make retries idempotent.
 - `replies`: a reply and what it waits for. `replication.primary` sends it after the commit.

@@ -83,7 +83,8 @@ class DeferredRequests:
                 self._release(self._scans.popleft())
             if self._scans:
                 due_ms = min(due_ms, self._scan_ms)
-        self.state.tick_due |= bool(self._waiting or self._scans)  # any frame may end their wait
+        if self._waiting or self._scans:
+            self.state.timer.request()  # any frame may end their wait
         return due_ms
 
     def _release(self, one: DeferredRequest) -> None:
@@ -117,7 +118,7 @@ class DeferredRequests:
             return False
         queue.append(one)
         self._bytes += len(one.frame)
-        self.state.tick_due = True
+        self.state.timer.request()
         self.state.counters[counter] += 1
         return True
 
@@ -132,7 +133,7 @@ class DeferredRequests:
     def record_request(self, client: int) -> None:
         """Record a client request other than a scan."""
         state = self.state
-        state.busy_until_ms = state.now_ms + BUSY_MS
+        state.stats.busy_until_ms = state.now_ms + BUSY_MS
         if client != self._client:
             self._client, self._others_ms = client, self._client_ms
         self._client_ms = state.now_ms

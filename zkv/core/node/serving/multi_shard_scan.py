@@ -91,7 +91,7 @@ class MultiScans:
         return self.deferred.throttle_scan(reply.shards, reply.route, header, frame)
 
     def _is_small(self, shards: Sequence[int]) -> bool:
-        return sum(map(len, map(self.state.store.tables.__getitem__, shards))) <= SMALL_SCAN_KEYS
+        return sum(map(len, map(self.state.storage.store.tables.__getitem__, shards))) <= SMALL_SCAN_KEYS
 
     def execute(self, reply: MultiScanReply, request: Request) -> None:
         """Scan the shards that are served here now, and list the others as omitted."""
@@ -116,13 +116,13 @@ class MultiScans:
             reply.shards = [shard for shard in reply.shards if shard not in omitted]
         waits: dict[Group, int] = {}
         self.primary.depend_on_groups(waits, reply.shards)
-        self.state.operations += len(reply.shard_lists)
+        self.state.stats.operations += len(reply.shard_lists)
         self.primary.reply_after_commit(reply, waits)
 
     def _unserved(self, shards: Sequence[int], routed_by: int) -> set[int]:
         """Return those of `shards` that cannot be scanned now."""
         state, primary = self.state, self.primary
-        lacks_clock = not state.cluster_ms and state.store.expiry.count > 0
+        lacks_clock = not state.cluster_ms and state.storage.store.expiry.count > 0
         has_overdue = self.expiration.is_behind and not self.expiration.catch_up()
         if lacks_clock or has_overdue or len(primary.waiting) >= REPLIES_LIMIT:
             return set(shards)  # an expired entry must be deleted before a scan can pass it
@@ -134,7 +134,7 @@ class MultiScans:
 
     def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_keys: int) -> tuple[Page, list[int], int]:
         """Return the result of one scan, the omitted shards, and the number of keys examined (at most `max_keys`)."""
-        tables, cluster_ms, kind = self.state.store.tables, self.state.cluster_ms, type(prefix)
+        tables, cluster_ms, kind = self.state.storage.store.tables, self.state.cluster_ms, type(prefix)
         chosen: list[int] = []
         left: list[int] = []
         examined = 0
@@ -157,7 +157,7 @@ class MultiScans:
             return Page(count=len(rows)), left, examined
         with_values = mode == wire.SCAN_ENTRIES
         oversized = set(_oversized_shards(rows, with_values=with_values))
-        if with_values and self.state.store.spilled_bytes:
+        if with_values and self.state.storage.store.spilled_bytes:
             oversized.update(shard for shard, _, entry in rows if location_of(entry) is not None)
         if oversized:
             left += oversized

@@ -84,14 +84,14 @@ class ShardScan:
     )
 
     def __init__(self, state: NodeState, shard: int, prefix: Key, mode: int, cursor: int) -> None:
-        table = state.store.tables[shard]
+        table = state.storage.store.tables[shard]
         self.mode = mode
         self.prefix = prefix
         self.epoch = state.map.shards[shard].epoch
-        self.position = state.store.positions[shard]
+        self.position = state.storage.store.positions[shard]
         self.used_ms = state.now_ms
         self._cursor = cursor
-        self._overflow = state.overflow
+        self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
         self._unsorted: Iterator[Any] | None = iter(list(table.items()) if frozen else list(table))
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
@@ -251,14 +251,14 @@ class Scans:
             scan.used_ms = state.now_ms
             self._scans[name] = scan
             return scan.position, retry_page
-        table, cluster_ms = state.store.tables[shard], state.cluster_ms
+        table, cluster_ms = state.storage.store.tables[shard], state.cluster_ms
         if scan is None:
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page
             scan = ShardScan(state, shard, prefix, scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), cursor)
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
-        position = scan.position if scan.mode == wire.SCAN_FROZEN else state.store.positions[shard]
+        position = scan.position if scan.mode == wire.SCAN_FROZEN else state.storage.store.positions[shard]
         if not scan.is_sorted:
             self._scans[name] = scan
             return position, retry_page
@@ -269,9 +269,9 @@ class Scans:
         self.examined += examined
         values: Sequence[StoredEntry] | None = None
         if scan.mode != wire.SCAN_KEYS:
-            if state.overflow.is_gone(entries):  # compaction outran a frozen scan; the client restarts it
+            if state.storage.overflow.is_gone(entries):  # compaction outran a frozen scan; the client restarts it
                 return 0, retry_page
-            values = state.overflow.load_values(entries)
+            values = state.storage.overflow.load_values(entries)
             if values is None:
                 self._scans[name] = scan
                 return position, retry_page

@@ -12,6 +12,8 @@ from msgpack import ExtType
 
 from zkv.core import operations
 from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.core.shardmap import shard_of
@@ -135,3 +137,11 @@ def _longest(keys: Sequence[str | bytes], limit_bytes: int) -> int:
     """Return the longest key's size in bytes, or in characters if it fits even at four bytes per character."""
     longest = max(map(len, keys))
     return longest if 4 * longest <= limit_bytes else max(map(_size, keys))
+
+
+def limit_details(status: int, memory: MemoryLimit) -> list[int] | None:
+    """Return the numbers that a reply includes when `status` reports an exceeded limit, or None."""
+    if status == wire.NO_ROOM:
+        return memory.limit_details
+    settings = memory.state.settings
+    return [settings.key_limit_bytes, settings.value_limit_bytes] if status == wire.TOO_LARGE else None

@@ -72,7 +72,7 @@ class Watches:
 
     def handle(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
         """Reply to a WATCH or let it wait for events. All of its shards must be served here."""
-        state, history = self.state, self.state.history
+        state, history = self.state, self.state.storage.history
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
         if wire.NOW in tokens:
             waits: dict[Any, int] = {}
@@ -103,7 +103,7 @@ class Watches:
         if token != wire.NOW:
             return token
         self.primary.depend_on_shard(waits, shard)
-        return max(self.state.store.positions[shard], self.state.history.floor(shard))
+        return max(self.state.storage.store.positions[shard], self.state.storage.history.floor(shard))
 
     def on_map_changed(self) -> None:
         """Shorten the waits of idle long polls, which may be at the wrong node after a map change."""
@@ -112,7 +112,7 @@ class Watches:
 
     def tick(self) -> float:
         """Reply to the requests that have events or have timed out. Return the earliest remaining timeout."""
-        state, history = self.state, self.state.history
+        state, history = self.state, self.state.storage.history
         touched, history.touched = history.touched, set()
         left, self.primary.deactivated = self.primary.deactivated, set()
         for poll in list(self._polls):
@@ -127,20 +127,21 @@ class Watches:
         if history.tracks and state.now_ms >= self._untracked_ms + UNTRACK_INTERVAL_MS:
             self._untracked_ms = state.now_ms
             history.untrack(state.now_ms - IDLE_MS)
-        state.tick_due |= bool(self._polls or history.tracks)  # any commit may produce events
+        if self._polls or history.tracks:
+            state.timer.request()  # any commit may produce events
         return min((poll.until_ms for poll in self._polls), default=float("inf"))
 
     def committed(self, shard: int) -> int:
         """Return the version up to which `shard` is known to be committed."""
         group = self.primary.group_of[shard]
-        known = self.state.store.committed[shard]
+        known = self.state.storage.store.committed[shard]
         if group is None or shard not in self.primary.active:
             return known
         return max(known, self.primary.bases[shard] + group.committed)
 
     def _changed_shards(self, poll: Poll) -> list[int]:
         """Return the shards of `poll` that may have new events. Most have none and cost only this check."""
-        positions, tracks, tokens = self.state.store.positions, self.state.history.tracks, poll.tokens
+        positions, tracks, tokens = self.state.storage.store.positions, self.state.storage.history.tracks, poll.tokens
         return [
             shard
             for shard, index in poll.places.items()
@@ -159,7 +160,7 @@ class Watches:
 
     def _collect_shard_events(self, poll: Poll, shard: int, index: int) -> int:
         """Add one shard's new events, or the status GONE, to the reply. Return the size added, or 0 for nothing."""
-        reply, track = poll.reply, self.state.history.tracks.get(shard)
+        reply, track = poll.reply, self.state.storage.history.tracks.get(shard)
         token = poll.tokens[index]
         if track is None or token < track.floor:
             reply.set_status(index, wire.GONE)
@@ -206,4 +207,4 @@ class Watches:
                 versions[index] = max(versions[index], bases[shard] + group.committed)
         if not any(values):
             reply.values = None
-        state.send_reply(reply)
+        state.outbox.send_reply(reply)

@@ -24,6 +24,7 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import ABSENT, expires_ms_of
 from zkv.core.node.storage.timing_wheel import Key
+from zkv.core.node.storage.tombstone_gc import TombstoneCollector
 from zkv.core.protocol import wire
 
 RECLAIMED_AT_ONCE: Final = 512
@@ -37,9 +38,10 @@ WINDOW_MS: Final = 5000.0
 class Expiration:
     """Deletes the expired entries of one node."""
 
-    def __init__(self, state: NodeState, primary: Primary) -> None:
+    def __init__(self, state: NodeState, primary: Primary, tombstones: TombstoneCollector) -> None:
         self.state = state
         self.primary = primary
+        self._tombstones = tombstones
         self._due_ms = float("-inf")
         """When the next reclaim run is due, on this node's clock."""
         self._phase_ms = 0
@@ -55,7 +57,7 @@ class Expiration:
 
     def tick(self) -> None:
         """Reclaim expired entries if a run is due. Called at the start of each step."""
-        if not (self.state.store.expiry.count or self._lags or self.state.lag_us):
+        if not (self.state.storage.store.expiry.count or self._lags or self.state.stats.lag_us):
             return  # no entry has a TTL, and none has expired recently
         if self._has_leftovers or self.state.now_ms >= self._due_ms:
             self._report_lag()
@@ -63,7 +65,7 @@ class Expiration:
 
     def reclaim(self, *, exactly: bool = False) -> None:
         """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
-        state, expiry = self.state, self.state.store.expiry
+        state, expiry = self.state, self.state.storage.store.expiry
         cluster_ms = state.cluster_ms
         if not cluster_ms:
             return
@@ -85,7 +87,7 @@ class Expiration:
                 elif self._is_blocked(shard):
                     expiry.park(shard, key)
                     self._blocked.add(shard)
-                elif 0 < expires_ms_of(state.store.tables[shard].get(key, ABSENT)) <= cluster_ms:
+                elif 0 < expires_ms_of(state.storage.store.tables[shard].get(key, ABSENT)) <= cluster_ms:
                     ours.append((shard, key))
             self._expire(ours, cluster_ms)
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
@@ -100,17 +102,17 @@ class Expiration:
     @property
     def is_behind(self) -> bool:
         """Whether an operation may encounter an expired entry."""
-        expiry = self.state.store.expiry
+        expiry = self.state.storage.store.expiry
         return expiry.count > 0 and (bool(self._blocked) or expiry.is_behind(self.state.cluster_ms))
 
     def _is_blocked(self, shard: int) -> bool:
-        group, outgoing = self.primary.group_of[shard], self.state.outgoing
+        group, outgoing = self.primary.group_of[shard], self.state.peers.outgoing
         return group is not None and any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
     def expire_on_access(self, shards: Iterable[int], keys: Iterable[Key]) -> None:
         """Delete those of the given entries that have expired, before an operation reads them."""
         state, active = self.state, self.primary.active
-        cluster_ms, tables = state.cluster_ms, state.store.tables
+        cluster_ms, tables = state.cluster_ms, state.storage.store.tables
         overdue = {}
         for shard, key in zip(shards, keys, strict=True):
             entry = tables[shard].get(key)
@@ -123,11 +125,11 @@ class Expiration:
     def _expire(self, rows: list[tuple[int, Key]], cluster_ms: int) -> None:
         if not rows:
             return
-        state, tables = self.state, self.state.store.tables
+        state, tables = self.state, self.state.storage.store.tables
         self._lags.update(cluster_ms - expires_ms_of(tables[shard][key]) for shard, key in rows)
         self.primary.remove(rows, wire.EXPIRE_EVENT)
-        state.expired += len(rows)
-        state.tombstones.drop(self.primary, now=True)  # drop earlier tombstones in the same batch
+        state.stats.expired += len(rows)
+        self._tombstones.drop(now=True)  # drop earlier tombstones in the same batch
         state.counters["entries expired"] += len(rows)
 
     def _report_lag(self) -> None:
@@ -137,17 +139,17 @@ class Expiration:
             return
         self._window_ms = state.now_ms
         left = self._lags.total() // 100
-        state.lag_us = 0
+        state.stats.lag_us = 0
         for lag_ms in sorted(self._lags, reverse=True):
             left -= self._lags[lag_ms]
             if left < 0:
-                state.lag_us = 1000 * lag_ms
+                state.stats.lag_us = 1000 * lag_ms
                 break
         self._lags.clear()
 
     def next_ms(self) -> float:
         """Return when the next reclaim run is due."""
-        state, expiry = self.state, self.state.store.expiry
+        state, expiry = self.state, self.state.storage.store.expiry
         if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
             return inf
         if self._has_leftovers:

@@ -45,7 +45,7 @@ from zkv.core.node.storage.key_filter import KeyFilter
 from zkv.core.node.storage.overflow import spillable_bytes_in
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.storage.timing_wheel import Key
-from zkv.core.node.storage.tombstones import REMOVED_MS
+from zkv.core.node.storage.tombstone_gc import REMOVED_MS
 from zkv.core.operations import Outcome
 from zkv.core.protocol import wire
 
@@ -83,38 +83,38 @@ class MemoryLimit:
     @property
     def limited(self) -> bool:
         """Whether writes may be refused for lack of room."""
-        return self.state.limit_bytes > 0 or self.state.disk_full
+        return self.state.storage.limit_bytes > 0 or self.state.wal.disk.is_full
 
     @property
     def limit_details(self) -> list[int]:
         """[bytes used, limit] for a NO_ROOM reply, or an empty list if the cause is a full disk."""
-        return [] if self.state.disk_full else [self.state.used_bytes, self.state.limit_bytes]
+        return [] if self.state.wal.disk.is_full else [self.state.storage.used_bytes, self.state.storage.limit_bytes]
 
     @property
     def max_bytes(self) -> float:
         """The memory use above which writes are refused or cause evictions."""
-        return WRITE_THRESHOLD * self.state.limit_bytes
+        return WRITE_THRESHOLD * self.state.storage.limit_bytes
 
     def fits(self, more_bytes: int) -> bool:
         """Return whether a write may use an additional `more_bytes`."""
         if not self.limited or more_bytes <= 0:
             return True
-        return not self.state.disk_full and self._bytes_over(self.max_bytes - more_bytes) <= 0
+        return not self.state.wal.disk.is_full and self._bytes_over(self.max_bytes - more_bytes) <= 0
 
     def _bytes_over(self, max_bytes: float) -> float:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
-        state, overflow = self.state, self.state.overflow
-        excess = state.used_bytes - max_bytes
+        state, overflow = self.state, self.state.storage.overflow
+        excess = state.storage.used_bytes - max_bytes
         if excess <= 0 or not overflow.max_bytes:
             return excess
         if overflow.lacks_locations:
             return 0
         excess -= overflow.spillable_bytes + overflow.overhead_bytes
-        return excess if excess <= 0 else excess - spillable_bytes_in(state.wal_records or ())
+        return excess if excess <= 0 else excess - spillable_bytes_in(state.wal.records)
 
     def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
         """Return the memory that a new entry would still use after its value has been spilled, if it can be."""
-        leaves = value is SPILLED or (self.state.overflow.max_bytes and is_large(value))
+        leaves = value is SPILLED or (self.state.storage.overflow.max_bytes and is_large(value))
         size = (
             ENTRY_BYTES
             + size_of(key)
@@ -125,17 +125,17 @@ class MemoryLimit:
     def growth(self, key: Key, entry: Entry, outcome: Outcome) -> int:
         """Return how much more room the new entry in `outcome` needs than the old `entry`."""
         size = self.size_of_new(key, outcome.value, outcome.expires_ms)
-        if entry[0] and not self.state.disk_full:  # on disk, the old entry remains until compaction
+        if entry[0] and not self.state.wal.disk.is_full:  # on disk, the old entry remains until compaction
             return size - self.size_of_new(key, *entry[1:])
         return 0 if outcome.value is None else size
 
     def record_access(self, shards: Iterable[int], keys: Sequence[Key]) -> None:
         """Record that operations have accessed `keys`."""
         state = self.state
-        if state.overflow.max_bytes:
-            state.overflow.record_access(zip(shards, keys, strict=False))
-        if self.policy == "lru" and state.used_bytes > TRACK_ACCESS_THRESHOLD * state.limit_bytes > 0:
-            entries = state.store.count()
+        if state.storage.overflow.max_bytes:
+            state.storage.overflow.record_access(zip(shards, keys, strict=False))
+        if self.policy == "lru" and state.storage.used_bytes > TRACK_ACCESS_THRESHOLD * state.storage.limit_bytes > 0:
+            entries = state.storage.store.count()
             self._recent.update(keys, entries)
             if len(self._recent) > max(MIN_GENERATION_KEYS, 2 * entries) or self._recent.is_full:
                 self._rotate_filters()  # the filter is saturated, or lists many keys that no longer exist
@@ -144,7 +144,7 @@ class MemoryLimit:
         """Evict other entries to make room for writes of `sizes` bytes to `keys`. Return whether all the writes fit."""
         self.is_evicting = False
         need, max_bytes = sum(sizes), self.max_bytes
-        if self.fits(need) or self.policy == "none" or self.state.disk_full:
+        if self.fits(need) or self.policy == "none" or self.state.wal.disk.is_full:
             return self.fits(need)
         possible = [size for size in sizes if size <= max_bytes]
         if possible:
@@ -164,10 +164,10 @@ class MemoryLimit:
     def tick(self) -> float:
         """Evict entries ahead of need. Return the time of the next tick."""
         state = self.state
-        if not state.limit_bytes or self.policy == "none":
+        if not state.storage.limit_bytes or self.policy == "none":
             return inf
-        state.tick_due = True  # any write may need room
-        excess = self._excess(0, EVICT_AHEAD_THRESHOLD * state.limit_bytes)
+        state.timer.request()  # any write may need room
+        excess = self._excess(0, EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes)
         return state.now_ms if excess > 0 and self._evict(excess, EVICTED_AT_ONCE // 8) else inf
 
     def _evict(
@@ -177,7 +177,7 @@ class MemoryLimit:
 
         If `include_recent` is true, recently accessed keys are evicted when there are no others.
         """
-        state, tables = self.state, self.state.store.tables
+        state, tables = self.state, self.state.storage.store.tables
         victims: dict[tuple[int, Key], None] = {}
         freed = tombstones = 0
         open_shards = self._open_shards()
@@ -193,20 +193,20 @@ class MemoryLimit:
             if (shard, key) in victims:
                 continue
             victims[shard, key] = None
-            freed += state.store.size_of_entry(key, entry)
-            tombstones += state.store.size_of_entry(key, ABSENT)
+            freed += state.storage.store.size_of_entry(key, entry)
+            tombstones += state.storage.store.size_of_entry(key, ABSENT)
             if freed >= excess_bytes or len(victims) >= limit:
                 break
         if victims:
             self.primary.remove(list(victims), wire.EVICT_EVENT)
             self._tombstone_bytes.append((state.now_ms, tombstones))
-            state.evicted += len(victims)
+            state.stats.evicted += len(victims)
             state.counters["entries evicted"] += len(victims)
         return len(victims)
 
     def _open_shards(self) -> set[int]:
         """Return the active shards for which no receiver's stream is full."""
-        outgoing = self.state.outgoing
+        outgoing = self.state.peers.outgoing
         full = {peer for peer, stream in outgoing.items() if stream.full}
         if not full:
             return self.primary.active
@@ -216,7 +216,7 @@ class MemoryLimit:
     def _ttl_candidates(self, limit: int) -> Iterator[tuple[int, Key]]:
         """Return the entries of active shards that have a TTL, soonest expiry first."""
         active = self.primary.active
-        ours = ((shard, key) for shard, key in self.state.store.expiry.soonest() if shard in active)
+        ours = ((shard, key) for shard, key in self.state.storage.store.expiry.soonest() if shard in active)
         return islice(ours, limit)
 
     def _lru_candidates(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
@@ -246,7 +246,7 @@ class MemoryLimit:
 
     def _sweep(self) -> Iterator[tuple[int, Key]]:
         """Yield all entries of the active shards."""
-        tables, active = self.state.store.tables, self.primary.active
+        tables, active = self.state.storage.store.tables, self.primary.active
         for shard in sorted(active):
             for key in list(tables[shard]):
                 if shard not in active:

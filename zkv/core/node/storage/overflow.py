@@ -35,7 +35,7 @@ from zkv.core.node.storage.entries import (
 )
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.node.storage.store import Store
-from zkv.core.node.storage.wal_records import WalRecord, entry_rows
+from zkv.core.node.wal.records import WalRecord, entry_rows
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 

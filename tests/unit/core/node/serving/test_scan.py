@@ -41,14 +41,14 @@ class Node:
 
     def put(self, key: Any, value: Any = "v", expires_ms: int = 0, shard: int = 0) -> None:
         self.version += 1
-        self.state.store.apply([shard], [key], [self.version], [value], [expires_ms] if expires_ms else None)
+        self.state.storage.store.apply([shard], [key], [self.version], [value], [expires_ms] if expires_ms else None)
 
     def delete(self, key: Any) -> None:
         self.put(key, None)
 
     def drop_tombstones(self) -> None:
-        for key, entry in self.state.store.unpacked(0).items():
-            self.state.store.drop_tombstone(0, key, entry[0])
+        for key, entry in self.state.storage.store.unpacked(0).items():
+            self.state.storage.store.drop_tombstone(0, key, entry[0])
 
     def scan(
         self,
@@ -173,7 +173,7 @@ def test_frozen_scan_returns_snapshot(seed: int) -> None:
     for number in range(30):
         node.put(f"k{number}", number, NOW_MS + 10**6 if number % 2 else 0)
     node.scan("", mode=wire.SCAN_FROZEN)  # this takes the snapshot
-    table = node.state.store.unpacked(0)
+    table = node.state.storage.store.unpacked(0)
     position = node.version
     rows: list[Any] = []
     cursor: Any = 0

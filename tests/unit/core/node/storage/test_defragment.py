@@ -127,21 +127,23 @@ def node(monkeypatch):
 
     def step(*, after_ms=100):
         state.ms += after_ms
-        reclaimer.step(state.local, state.ms)
+        reclaimer.step(state.heap, state.ms)
         return state.passes
 
     monkeypatch.setattr(resident_memory, "trim_heap", trim_heap)
     monkeypatch.setattr(resident_memory, "disable_huge_pages", lambda: None)
     monkeypatch.setattr(resident_memory, "Pools", lambda: SimpleNamespace(release=lambda _: ()))
-    store = SimpleNamespace(defragment=defragment, positions={0: 0})
-    state.local = SimpleNamespace(store=store, used_bytes=0, limit_bytes=0, settings=SimpleNamespace(history_bytes=0))
+    state.changes = 0
+    state.heap = SimpleNamespace(
+        used_bytes=0, limit_bytes=0, history_bytes=0, defragment=defragment, change_count=lambda: state.changes
+    )
     reclaimer = Reclaimer(lambda: state.rss, lambda: state.ms)
     state.step = step
     return state
 
 
 def test_reclaimer_when_growth_is_entries_does_nothing(node):
-    node.rss, node.local.used_bytes, node.trimmed = 1100 * MIB, 1000 * MIB, MIB
+    node.rss, node.heap.used_bytes, node.trimmed = 1100 * MIB, 1000 * MIB, MIB
     assert (node.step(), node.rss) == (0, 1100 * MIB)
 
 
@@ -156,6 +158,6 @@ def test_reclaimer_with_waste_that_stays_retries_only_after_growth_or_changes(no
     assert node.step(after_ms=10**6) == 1
     node.rss += 10 * MIB
     assert node.step() == 2
-    node.local.store.positions[0] += 1
+    node.changes += 1
     assert node.step() == 2
     assert node.step(after_ms=resident_memory.RETRY_MS) == 3

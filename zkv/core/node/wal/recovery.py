@@ -1,12 +1,8 @@
-"""Replay the WAL at startup, track the recovered shards, and produce the records for compaction (SAFETY 34, 35).
+"""Replay WAL records at startup, and track the recovered shards (SAFETY 34, 35).
 
 A node that starts from a WAL is a new member with a new boot id, which holds the data of a *former boot*. It tells the
 manager which shards it has recovered and at which positions. It keeps each of them for as long as the map assigns the
 shard to that former boot, and becomes a replica only when the map says so.
-
-The WAL is compacted segment by segment, oldest first. Each segment starts with a `segment_header`, so older segments
-are needed only for their entries, and only for the newest entry of each key. `compact` appends those again, after which
-the old segment can be deleted.
 """
 
 from __future__ import annotations
@@ -15,33 +11,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Final
 
+from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import ABSENT, MAX_PACKED_BYTES, expires_ms_of, version_of
-from zkv.core.node.storage.wal_records import (
+from zkv.core.node.storage.entries import MAX_PACKED_BYTES
+from zkv.core.node.wal.records import (
     AT_ONCE,
-    CopiesDiscarded,
     Entries,
-    EntryRow,
     MapChanged,
     MapInstalled,
-    NodeStarted,
     Positions,
     ShardsCleared,
     WalRecord,
-    pack_records,
     unpack_merged,
     unpack_records,
 )
-from zkv.core.protocol.messages import (
-    AdoptPart,
-    BackfillPart,
-    BatchRecord,
-    Join,
-    NoOpResultsPart,
-    SessionsPart,
-    WritesPart,
-)
-from zkv.core.protocol.messages import Session as SessionRow
+from zkv.core.protocol.messages import AdoptPart, BackfillPart, Join, NoOpResultsPart, SessionsPart, WritesPart
 from zkv.core.shardmap import Delta, Shard, ShardMap
 
 WalAppend = tuple[int, int, bytes]
@@ -93,12 +77,12 @@ class RecoveredShards:
                 for boot in (*entry.replicas, *entry.learners)
             )
         }
-        state.clear_shards(set(range(len(shards))) - self.shards.keys())
-        state.tails.forget(self.shards.keys())  # drop the entries that earlier takeovers adopted
+        state.storage.clear_shards(set(range(len(shards))) - self.shards.keys())
+        state.storage.tails.forget(self.shards.keys())  # drop the entries that earlier takeovers adopted
         for shard in self.shards:
-            state.store.committed[shard] = 0  # the next activation sets this again (SAFETY 17)
-            state.history.begin(shard, state.store.positions[shard])
-            state.reusable.keep(shard, state.store.tables[shard].values())
+            state.storage.store.committed[shard] = 0  # the next activation sets this again (SAFETY 17)
+            state.storage.history.begin(shard, state.storage.store.positions[shard])
+            state.storage.reusable.keep(shard, state.storage.store.tables[shard].values())
 
     def on_first_map(self, shards: Sequence[Shard]) -> None:
         """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""
@@ -114,7 +98,19 @@ class RecoveredShards:
         del self.shards[shard]
         return boot not in entry.replicas
 
-    def add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
+    def reset(self, *, had_map: bool) -> None:
+        """Forget the recovered data, because the node starts over. `had_map`: it knew a shard map until now."""
+        # An earlier boot that never saw a map has no data, but it may have been assigned shards that now wait for it.
+        if had_map or self.is_copy:
+            self.former_boots = set()
+        self.shards, self.discarded = {}, set()
+        self.is_copy = self.is_incomplete = False
+
+    def advertise(self, state: NodeState, manager_link: ManagerLink) -> None:
+        """Include the recovered shards in every JOIN."""
+        manager_link.join_template = self._add_to_join(manager_link.join_template, state.storage.store.positions)
+
+    def _add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
         """Return the JOIN `about` with the recovered shards and their positions filled in."""
         if not self.former_boots or self.is_copy:
             return about._replace(formers=None, shards=None, positions=None)
@@ -143,22 +139,22 @@ def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
     """Apply one WAL record. `is_old` means that a later segment header, which holds all sessions, will follow."""
     match record:
         case Entries():
-            state.restore(record)
+            state.storage.restore(record)
         case NoOpResultsPart() | SessionsPart() if is_old:
             pass
         case WritesPart():
-            state.apply(record)
+            state.storage.apply(record)
         case BackfillPart():
-            state.apply_chunk(record)
+            state.storage.apply_chunk(record)
         case AdoptPart():
             for shard, _, rows in record.missing:
-                state.adopt(shard, rows)
+                state.storage.adopt(shard, rows)
         case NoOpResultsPart():
-            state.record_results(record)
+            state.storage.record_results(record)
         case SessionsPart():
-            state.import_sessions(record, set(record.shards))
+            state.storage.import_sessions(record, set(record.shards))
         case ShardsCleared():
-            state.clear_shards(set(record.shards))
+            state.storage.clear_shards(set(record.shards))
         case MapInstalled():
             state.map = ShardMap.from_wire(record.map)
         case MapChanged():
@@ -167,52 +163,4 @@ def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
                 state.map = state.map.with_changes(delta)
         case Positions():
             for shard, position in zip(*record, strict=True):
-                state.advance_position(shard, position)
-
-
-def segment_header(state: NodeState, recovered: RecoveredShards) -> bytes:
-    """Return the packed records that start a WAL segment: all of the node's durable state except its entries."""
-    shard_map = state.map
-    records: list[WalRecord] = [
-        NodeStarted(state.boot, shard_map.cluster, state.settings.to_wire(), sorted(recovered.former_boots))
-    ]
-    if shard_map.version:
-        records.append(MapInstalled(shard_map.to_wire()))
-        held = [shard for shard, position in state.store.positions.items() if position]
-        if recovered.discarded:
-            records.append(CopiesDiscarded(*zip(*sorted(recovered.discarded), strict=True)))
-        records.append(ShardsCleared(sorted(set(range(len(shard_map.shards))).difference(held))))
-        records.append(Positions(held, [state.store.positions[shard] for shard in held]))
-        records.append(SessionsPart(range(len(shard_map.shards)), [0] * len(shard_map.shards), _sessions(state)))
-    return pack_records(records)
-
-
-def _sessions(state: NodeState) -> list[SessionRow]:
-    everything = range(len(state.map.shards))
-    rows = []
-    for client in state.sessions.clients():
-        session = state.sessions.find(client)
-        assert session is not None
-        records = []
-        for batch, record in session.records.items():
-            part = record.of_shards(everything)
-            if part is not None:
-                results = False if record.results_dropped else part.results
-                told = list(record.noop_results.values())
-                records.append(BatchRecord(batch, part.indices or (), part.shards, part.versions, results, told))
-        rows.append(SessionRow(client, session.watermark, records))
-    return rows
-
-
-def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
-    """Queue a WAL record with those entries of an old segment that are still the newest of their keys."""
-    tables = state.store.tables
-    alive = [
-        (shard, version, key, value, expires_ms_of(entry))
-        for shard, key, version, value in old
-        if version_of(entry := tables[shard].get(key, ABSENT)) == version
-    ]
-    if alive:
-        assert state.wal_records is not None
-        shards, versions, keys, values, expiries = zip(*alive, strict=True)
-        state.wal_records.append(Entries(shards, versions, keys, values, expiries if any(expiries) else None))
+                state.storage.advance_position(shard, position)

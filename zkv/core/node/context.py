@@ -1,0 +1,31 @@
+"""The facts that every part of a node reads: its identity, the settings, the shard map and the time.
+
+This module reads no clock: `now_ms` is the time that the runtime read after draining its sockets (SAFETY 11).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from zkv.core.node.cluster_clock import ClusterClock
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import ShardMap
+
+
+class NodeContext:
+    """Identity, configuration and time of one node. `MapInstaller` and WAL replay set `map`; `Node` sets the rest."""
+
+    def __init__(self, name: str, boot: int, settings: ClusterSettings, shard_map: ShardMap) -> None:
+        self.name = name
+        self.boot = boot
+        self.settings = settings
+        self.map = shard_map
+        self.now_ms = 0.0
+        self.clock = ClusterClock(settings.drift_margin)
+        self.counters: Counter[str] = Counter()
+        """How often each of the protocol's less common paths has run. The simulator uses this to measure coverage."""
+
+    @property
+    def cluster_ms(self) -> int:
+        """The cluster time of this step, or 0 if it is not known yet."""
+        return self.clock.at(self.now_ms)

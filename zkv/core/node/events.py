@@ -1,0 +1,54 @@
+"""The events that a runtime passes to `Node.step`, in addition to frames and the time.
+
+The node applies them in order, before it handles the frames of the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from zkv.core.protocol.messages import Load
+
+
+class DiskReport(NamedTuple):
+    """The condition of the WAL. A runtime that keeps a WAL passes one to every step."""
+
+    trouble: str = ""
+    """Empty if the WAL is healthy, otherwise `FULL`, `FAILED` or `REWRITING` (see `wal.disk_health`)."""
+    is_full: bool = False
+    """Whether the disk is nearly full."""
+    is_marked: bool = False
+    """Whether the data directory has the marker that tells a later boot that the WAL is incomplete."""
+    is_strict: bool = False
+    """Whether an acknowledgement promises that the write is on disk."""
+    synced_appends: int = 0
+    """Number of WAL appends that have been synced."""
+    is_compaction_behind: bool = False
+    """Whether compaction cannot keep up with the writes, so that the node must slow them down."""
+
+
+class ValuesRead(NamedTuple):
+    """The results of reads that `WalPort.take_reads` has requested."""
+
+    values: Iterable[tuple[bytes, bytes | None]]
+    """(entry, content) for each read. The content is None if the read failed."""
+
+
+class ProcessStats(NamedTuple):
+    """New values of the heartbeat fields that only the runtime can measure, such as CPU load and resident memory."""
+
+    load: Load
+
+
+class RepliesSent(NamedTuple):
+    """The replies of the previous step have been sent. This completes their latency measurements."""
+
+    sent_ms: float
+
+
+class ManagerChanged(NamedTuple):
+    """The runtime has connected to another manager."""
+
+
+Event = DiskReport | ValuesRead | ProcessStats | RepliesSent | ManagerChanged

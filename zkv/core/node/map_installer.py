@@ -1,0 +1,171 @@
+"""Install a newer shard map at a node, and move the changed shards between its roles.
+
+A shard goes from `Backup` through `Takeovers` to `Primary`, and back. The order of the steps in `install` matters:
+everything that was created under the old map is sent or set aside before the new map takes effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.replication.backfill import Backfills
+from zkv.core.node.replication.backup import Backup
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.replication.takeover import Takeovers
+from zkv.core.node.serving.watch import Watches
+from zkv.core.node.state import NodeState
+from zkv.core.node.wal.records import MapChanged, MapInstalled
+from zkv.core.node.wal.recovery import RecoveredShards
+from zkv.core.protocol.wire import Malformed
+from zkv.core.shardmap import Delta, Shard, ShardMap, is_large
+
+
+class MapInstaller:
+    """Applies changes of the shard map to the components of one node."""
+
+    def __init__(
+        self,
+        state: NodeState,
+        manager_link: ManagerLink,
+        recovered: RecoveredShards,
+        primary: Primary,
+        backup: Backup,
+        takeovers: Takeovers,
+        backfills: Backfills,
+        read_leases: ReadLeases,
+        watches: Watches,
+    ) -> None:
+        self.state = state
+        self.boot = state.boot
+        self.manager_link = manager_link
+        self.recovered = recovered
+        self.primary = primary
+        self.backup = backup
+        self.takeovers = takeovers
+        self.backfills = backfills
+        self.read_leases = read_leases
+        self.watches = watches
+        self.held: dict[int, Shard] = {}
+        """The shards of which this node is a replica or learner. It saves a pass over all shards on each map change."""
+
+    def install(self, new: ShardMap, delta: Delta | None = None) -> None:
+        """Install a newer map and update this node's role in each changed shard.
+
+        `delta` is the change that led to `new`. If it is None, any shard may have changed.
+        """
+        state, old = self.state, self.state.map
+        if new.version <= old.version or new.cluster != old.cluster:
+            return
+        if old.version and not new.follows(old):
+            ours = [entry for entry in self.held.values() if self.boot in entry.replicas]
+            ours += self.recovered.shards.values()
+            if not all(new.descends_from(entry.changed) for entry in ours):
+                self.manager_link.trouble = (
+                    f"the manager never knew map {old.version}, under which this node holds data"
+                )
+                return
+            # The manager has only missed changes to shards that other nodes hold, so the map is safe to install.
+        if len(new.shards) != state.settings.shards:
+            raise Malformed(f"invalid map: {len(new.shards)} shards, but the settings specify {state.settings.shards}")
+        # Send entries under the map they were created in: a batch's map version implies the epochs of its entries.
+        self.primary.flush()
+        everything = range(len(new.shards))
+        candidates = everything if delta is None else sorted(delta.shards)
+        # Compare whole entries: a manager that has missed changes may have reused an epoch for a different entry.
+        changed = [s for s in candidates if old.shards[s] != new.shards[s]] if old.shards else everything
+        state.storage.orphan_tails(shard for shard in changed if shard in self.held)
+        state.map = new
+        if state.wal.exists:
+            use_delta = old.version and is_large(len(new.members), len(new.shards))
+            state.wal.add(MapChanged(delta.to_wire()) if delta and use_delta else MapInstalled(new.to_wire()))
+        self._change_roles(old, new, changed)
+        self.takeovers.skip_dead_members()
+        self.watches.on_map_changed()
+        self.primary.settle_deferred()
+        state.peers.leases.on_map_installed(new.version)
+        self.primary.refresh_leases()
+        self._change_peers(old, new, changed)
+
+    def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
+        state, boot = self.state, self.boot
+        if not old.version and self.recovered.former_boots:
+            self.recovered.on_first_map(new.shards)
+            self.manager_link.request_rejoin()
+        suspended: set[int] = set()
+        demoted: set[int] = set()
+        cleared: set[int] = set()
+        begun: list[tuple[int, bool]] = []
+        for shard in changed:
+            after = new.shards[shard]
+            before = old.shards[shard] if old.shards else None
+            if before is not None and before.primary not in (boot, after.primary):
+                state.peers.grants.on_primary_changed(shard, before.primary)
+            if boot in after.replicas and (before is None or boot not in before.replicas):
+                state.peers.grants.on_joined(shard, state.now_ms)
+            if self.recovered.on_shard_changed(shard, after, boot) or _must_clear_copy(boot, before, after):
+                cleared.add(shard)
+            elif before is None and after.created_epoch > 1:
+                state.storage.history.begin(
+                    shard, state.storage.incarnation_floor(shard)
+                )  # history before the reset is unknown
+            if shard not in self.recovered.shards and (
+                offer := state.storage.reusable.on_shard_changed(shard, after, boot, state.now_ms)
+            ):
+                state.outbox.send(after.primary, offer)
+            was_primary = before is not None and before.primary == boot and not before.withheld
+            if after.primary == boot and not after.withheld:
+                follows = before is not None and after.epoch == before.epoch + 1
+                suspended.add(shard)
+                stays = (
+                    was_primary
+                    and follows
+                    and before is not None
+                    and (self.takeovers.activated.get(shard) == before.epoch)
+                )
+                if not (was_primary and follows):
+                    self.primary.term_start[shard] = new.version
+                begun.append((shard, stays))
+            elif was_primary:
+                demoted.add(shard)
+                self.takeovers.abandon(shard)
+        if self.recovered.former_boots:
+            self.recovered.advertise(state, self.manager_link)
+        self.primary.suspend(suspended)
+        if demoted:
+            state.counters["demotions"] += 1
+            self.primary.demote(demoted)
+        self.backfills.abandon(suspended | demoted)
+        if cleared:
+            state.storage.clear_shards(cleared)
+        for shard in changed:
+            if boot not in new.shards[shard].replicas:
+                state.peers.grants.on_left(shard)
+        for shard, stays in begun:
+            self.takeovers.begin(shard, new.shards[shard], stays=stays)
+
+    def _change_peers(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
+        state, boot = self.state, self.boot
+        for shard in changed:
+            entry = new.shards[shard]
+            if boot in entry.replicas or boot in entry.learners:
+                self.held[shard] = entry
+            else:
+                self.held.pop(shard, None)
+        peers = state.peers
+        peers.assign_roles(self.held.values())
+        self.backup.distrusted &= peers.primaries
+        self.manager_link.set_peers(peers.backups, peers.primaries, state.now_ms)
+        gone = [peer for peer in old.members if peer not in new.members]
+        peers.forget(gone)
+        self.read_leases.forget(gone)
+        state.storage.prune_tails()
+
+
+def _must_clear_copy(boot: int, before: Shard | None, after: Shard) -> bool:
+    """Return whether node `boot` must clear its copy of a shard whose map entry has changed (SAFETY 20, 33)."""
+    if before is None:
+        return False  # this node has just started
+    left = boot not in after.replicas and (boot in before.replicas or boot in before.learners)
+    return left or boot in after.learners or after.created_epoch > before.epoch

@@ -1,0 +1,67 @@
+"""Collect the frames that a node sends at the end of a step."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zkv.core.node.context import NodeContext
+from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES, Reply
+from zkv.core.node.stats import NodeStats
+from zkv.core.node.wal.buffer import WalBuffer
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import PUBLISH, Address
+from zkv.core.protocol.messages import KIND_OF, packed
+
+
+class Outbox:
+    """The outgoing frames of the current step, in order."""
+
+    def __init__(self, context: NodeContext, wal: WalBuffer, stats: NodeStats) -> None:
+        self._context = context
+        self._wal = wal
+        self._stats = stats
+        self.frames: list[tuple[Address, bytes]] = []
+        """(destination, frame). Read-only for other classes."""
+        self._reply_bytes = 0
+        """Total size of the large replies in `frames`."""
+        self._manager_boot = 0
+
+    def set_manager(self, boot: int) -> None:
+        """Address frames for the manager to this boot id, so that a successor can detect stale ones."""
+        self._manager_boot = boot
+
+    def send(self, to: Address, message: tuple[Any, ...]) -> None:
+        """Queue a message (see `messages`) to a boot id, MANAGER, PUBLISH or a route. `to` also sets the target."""
+        self.send_packed(to, KIND_OF[type(message)], packed(message))
+
+    def send_packed(self, to: Address, kind: int, packed: bytes) -> None:
+        """Queue a message whose body is already packed."""
+        target = 0 if isinstance(to, bytes) else to if to > PUBLISH else self._manager_boot
+        context = self._context
+        header = wire.encode_header(kind, context.map.cluster, context.boot, target, context.map.version)
+        self.frames.append((to, header + packed))
+
+    def send_reply(self, reply: Reply) -> None:
+        """Queue a REPLY with as many of its values as the size limits allow."""
+        if self._wal.disk.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
+            return  # executed before the WAL failed; the client retries or reports an unknown outcome (SAFETY 34)
+        if self._reply_bytes > MAX_STEP_REPLY_BYTES and (reply.values or reply.entries):
+            reply.withhold()
+        reply.truncate()
+        body = reply.body(self._context.now_ms)
+        if len(body) > wire.SMALL_BYTES:
+            self._reply_bytes += len(body)
+        self.send_packed(reply.route, wire.REPLY, body)
+        if reply.timing is not None:
+            op, key, executed_ms, request_id = reply.timing
+            arrived_ms = self._stats.latency.arrivals.pop(request_id, executed_ms)
+            self._stats.latency.replied.append((op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses))
+
+    def send_frame(self, to: Address, frame: bytes) -> None:
+        """Queue a complete frame."""
+        self.frames.append((to, frame))
+
+    def take(self) -> list[tuple[Address, bytes]]:
+        """Remove and return the frames of this step."""
+        frames, self.frames, self._reply_bytes = self.frames, [], 0
+        return frames

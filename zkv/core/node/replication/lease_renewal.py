@@ -1,0 +1,88 @@
+"""Exchange LEASE and GRANT messages between a primary and its backups (SAFETY 11, 12).
+
+`leases` decides what a grant permits. This module decides when to request one, and answers the requests of others.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.replication.backfill import Backfills
+from zkv.core.node.replication.backup import Backup
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.state import NodeState
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import Grant, Lease
+
+LEASE_RETRY_MS: Final = 20.0
+"""Interval between lease requests to a peer while its grant is urgently needed."""
+
+
+class LeaseRenewal:
+    """Requests leases as a primary, and grants them as a backup."""
+
+    def __init__(
+        self, state: NodeState, primary: Primary, backup: Backup, backfills: Backfills, manager_link: ManagerLink
+    ) -> None:
+        self.state = state
+        self.primary = primary
+        self.backup = backup
+        self.backfills = backfills
+        self.manager_link = manager_link
+
+    def tick(self) -> float:
+        """Request grants from peers, early enough to allow a retry before the lease expires. Return when this is next
+        due.
+
+        In idle mode, request them only occasionally, to check that the peers still reply.
+        """
+        state, leases, settings = self.state, self.state.peers.leases, self.state.settings
+        due_ms = float("inf")
+        for peer in state.peers.backups:
+            if self.manager_link.is_idle:
+                interval_ms = self.manager_link.idle_delay_ms(settings.dead_ms)
+            else:
+                is_awaited = self._needs_grant(peer) or self.backfills.awaits_sync(peer)
+                interval_ms = LEASE_RETRY_MS if is_awaited else settings.lease_ms / 5
+            if state.now_ms >= leases.requested_ms(peer) + interval_ms:
+                self._request_lease(peer)
+            next_ms = (
+                leases.waiting_since_ms(peer) + settings.dead_ms
+                if self.manager_link.is_idle
+                else leases.requested_ms(peer) + interval_ms
+            )
+            due_ms = min(due_ms, next_ms)
+        return due_ms
+
+    def _request_lease(self, peer: int) -> None:
+        token = self.state.peers.leases.record_request(peer, self.state.now_ms)
+        self.state.outbox.send(peer, Lease(token, self.state.peers.stream_to(peer).committed))
+
+    def _needs_grant(self, peer: int) -> bool:
+        """Return whether `peer` is in a group that its current grant does not cover."""
+        changed = self.primary.changed_with.get(peer)
+        return changed is not None and self.state.peers.leases.until_ms((peer,), changed) <= self.state.now_ms
+
+    def on_lease(self, source: Address, header: wire.Header, lease: Lease) -> None:
+        """Grant a lease to a primary, and release the batches that it reports as committed."""
+        token, committed = lease
+        state = self.state
+        if header.sender in self.backup.distrusted:
+            return
+        self.manager_link.record_peer_activity(header.sender, state.now_ms)
+        state.peers.grants.record_grant(header.sender, state.now_ms)
+        state.outbox.send(source, Grant(token, state.peers.synced_seq_of(state.peers.incoming.get(header.sender))))
+        self.backup.release(header, committed)
+
+    def on_grant(self, header: wire.Header, grant: Grant) -> None:
+        """Extend the lease of this node from a backup."""
+        token, kept = grant
+        state = self.state
+        stream = state.peers.stream_to(header.sender)
+        stream.synced_seq = max(stream.synced_seq, kept)
+        if state.peers.leases.record_grant(header.sender, token, header.map_version, state.map.version):
+            self.manager_link.record_peer_reply(header.sender, state.now_ms)
+            stream.round_trip.record(state.now_ms - state.peers.leases.confirmed_ms(header.sender))
+            self.primary.refresh_leases()

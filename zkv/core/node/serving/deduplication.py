@@ -1,0 +1,152 @@
+"""Deduplicate retried writes, so that each is applied at most once (SAFETY 24, 25).
+
+A client numbers each batch of writes and each attempt to send it. `open_session` finds the client's session (see
+`sessions`) and detects a duplicate of an attempt. For a new attempt at a known batch, `replay_result` returns the
+stored result of each operation that has already been executed. This makes retries idempotent, also after a takeover,
+because sessions are replicated with the writes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from zkv.core import operations
+from zkv.core.limits import NEW_SESSIONS
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.sessions import BatchRecord, Session, admission_status
+from zkv.core.node.serving.validation import Request, limit_details
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.sizes import size_of_all
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
+from zkv.core.transport.token_bucket import TokenBuckets
+
+SESSION_RETRY_MS: Final = 1000
+"""How long a client should wait before it retries if no session could be created for it."""
+OVERTAKEN_BYTES: Final = 256 * 1024
+"""Size limit for the values that a request reads and then overwrites, if they are to be stored for its retries."""
+
+
+class Deduplicator:
+    """Recognises retries and duplicates of writes at a primary, and stores what their replies need."""
+
+    def __init__(self, state: NodeState, primary: Primary, memory: MemoryLimit) -> None:
+        self.state = state
+        self.primary = primary
+        self.memory = memory
+        self._session_limiter = TokenBuckets(NEW_SESSIONS, SESSION_RETRY_MS)
+
+    def open_session(self, request: Request, reply: Reply) -> tuple[Session | None, int]:
+        """Return the client's session, and the status for operations that have no stored result (SAFETY 24).
+
+        The status is OK if they may be executed. No operation of a duplicate attempt is executed, because the refusals
+        of the first copy were definite. The duplicate's own refusals are not definite: the first copy may have been
+        executed and be waiting for its commit (SAFETY 25).
+        """
+        sessions, client, batch, now_ms = self.state.storage.sessions, request.client, request.batch, self.state.now_ms
+        session = None
+        if sessions.find(client) or (sessions.has_room(client) and self._session_limiter.take(reply.route, now_ms)):
+            session = sessions.open(client, request.watermark, now_ms)
+        if self.is_duplicate(client, batch, reply.attempt):
+            self.state.counters["duplicate requests"] += 1
+            return session, wire.MAYBE
+        status = wire.BUSY if session is None else admission_status(session, batch)
+        if status == wire.BUSY:
+            reply.busy_ms = SESSION_RETRY_MS if session is None else reply.busy_ms
+            status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
+        return session, status
+
+    def is_duplicate(self, client: int, batch: int, attempt: int) -> bool:
+        """Return whether this attempt at a batch, or a later attempt, has already been handled."""
+        session = self.state.storage.sessions.find(client)
+        record = session.records.get(batch) if session is not None else None
+        refused = self.state.storage.sessions.refused_attempts.get((client, batch))
+        return (record is not None and attempt <= record.attempt) or (refused is not None and attempt <= refused[0])
+
+    def replay_result(self, reply: Reply, request: Request, record: BatchRecord, position: int, after: int) -> bool:
+        """Put the stored result of an earlier attempt into the reply. Return whether there is one (SAFETY 24).
+
+        The result of an operation that changed nothing is used only if it saw version `after` of its key or a later
+        one.
+        """
+        index = request.index_at(position)
+        if (found := record.find(index)) is not None:
+            self.state.counters["retries found"] += 1
+            reply.versions[position], result = found
+            assert reply.values is not None
+            reply.values[position] = result
+            reply.seen[position] = reply.versions[position]
+            if record.results_dropped and request.op_at(position) in operations.RETURNING:
+                reply.set_status(position, wire.OVERTAKEN)
+            return True
+        stored_result = record.noop_results.get(index)
+        if stored_result is None or stored_result.version < after:
+            return False
+        assert reply.values is not None
+        reply.versions[position] = reply.seen[position] = stored_result.version
+        reply.values[position] = (
+            limit_details(stored_result.status, self.memory) if stored_result.status else stored_result.result
+        )
+        if stored_result.status:
+            reply.set_status(position, stored_result.status)
+        return True
+
+    def find_overtaken(self, request: Request, record: BatchRecord | None, count: int) -> set[int]:
+        """Return the positions that are overtaken: an earlier attempt has executed a later write to the same key.
+
+        That attempt also executed these operations, in order, as reads or failed conditions. If they were executed
+        again now, they would see the later write.
+        """
+        overtaken: set[int] = set()
+        if record is None or isinstance(request.op, int):
+            return overtaken
+        done_keys = set()
+        for position in reversed(range(count)):
+            if record.find(request.index_at(position)) is not None:
+                done_keys.add(request.keys[position])
+            elif request.keys[position] in done_keys:
+                overtaken.add(position)
+        return overtaken
+
+    def remember_failures(self, reply: Reply, request: Request, failed: Iterable[tuple[int, int]]) -> None:
+        """Record the failed conditions, so that no later attempt executes those operations (SAFETY 24)."""
+        state = self.state
+        state.storage.sessions.remember(request.client, request.batch, request.watermark, (), (), (), state.now_ms)
+        session = state.storage.sessions.find(request.client)
+        record = session.records.get(request.batch) if session else None
+        if record is not None:
+            for position, status in failed:
+                index = request.index_at(position)
+                record.noop_results[index] = NoOpResult(index, status, reply.versions[position], reply.shards[position])
+
+    def remember_overtaken(self, reply: Reply, request: Request, overtaken: Sequence[int]) -> None:
+        """Store on all replicas the results of operations that were followed by a write to the same key.
+
+        If the reply is lost, a retry then gets the same results.
+        """
+        values, statuses = reply.values or (), reply.statuses or bytes(len(reply.shards))
+        results = [None if statuses[at] else values[at] for at in overtaken]
+        if size_of_all(results) > OVERTAKEN_BYTES:
+            return
+        part = NoOpResultsPart(
+            request.client,
+            request.batch,
+            request.watermark,
+            [request.index_at(at) for at in overtaken],
+            [reply.shards[at] for at in overtaken],
+            bytes(statuses[at] for at in overtaken),
+            [reply.versions[at] for at in overtaken],
+            results,
+        )
+        self.state.storage.record_results(part)
+        by_group: dict[Group | None, list[int]] = defaultdict(list)
+        for index, shard in enumerate(part.shards):
+            by_group[self.primary.group_of[shard]].append(index)
+        for group, places in by_group.items():
+            if group is not None:
+                self.primary.notify(group, part.pick(places))

@@ -1,0 +1,239 @@
+"""The replicated data of a node, and the only methods that change it.
+
+A change must reach the store, the sessions, the watch history and the WAL together. Each method here does that, and
+queues the matching WAL record. WAL recovery replays the records through the same methods.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
+from typing import Any
+
+from zkv.core.node.context import NodeContext
+from zkv.core.node.replication.backfill_reuse import ReusableValues
+from zkv.core.node.replication.tails import ADOPTED, Tails
+from zkv.core.node.serving.sessions import SessionPart, Sessions
+from zkv.core.node.serving.watch_history import SYSTEM, History
+from zkv.core.node.storage.overflow import Overflow
+from zkv.core.node.storage.store import Store
+from zkv.core.node.storage.tombstones import Tombstones
+from zkv.core.node.wal.buffer import WalBuffer
+from zkv.core.node.wal.records import Entries, Positions, ShardsCleared
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import (
+    AdoptPart,
+    BackfillPart,
+    MissingRows,
+    NoOpResultsPart,
+    Row,
+    SessionsPart,
+    WritesPart,
+)
+
+
+class Storage:
+    """The entries of all shards on one node, and the metadata that is replicated with them."""
+
+    def __init__(self, context: NodeContext, wal: WalBuffer, limit_bytes: int | None) -> None:
+        self._context = context
+        self._wal = wal
+        settings = context.settings
+        self.store = Store(settings.shards)
+        self.sessions = Sessions(settings.session_ttl_ms)
+        self.tails = Tails()
+        self.reusable = ReusableValues()
+        self.tombstones = Tombstones(settings.tombstone_ms)
+        self.history = History(settings.history_bytes)
+        self.overflow = Overflow(self.store)
+        self._own_limit_bytes = limit_bytes
+        self.limit_bytes = 0
+        """Memory limit for entries, or 0 for none. It restricts this node only as a primary; a backup accepts
+        everything that it is sent.
+        """
+        self.update_limit()
+
+    def update_limit(self) -> None:
+        """Apply the memory limit of the cluster settings, unless this node has a limit of its own."""
+        settings, own_bytes = self._context.settings, self._own_limit_bytes
+        self.limit_bytes = settings.memory_limit_bytes if own_bytes is None else own_bytes
+        self.overflow.set_limit(self.limit_bytes if settings.overflow == "disk" and self._wal.exists else 0)
+
+    @property
+    def used_bytes(self) -> int:
+        """The memory that counts against the limit."""
+        return self.store.bytes + self.overflow.overhead_bytes
+
+    def apply(self, part: WritesPart) -> None:
+        """Apply writes to the store, the sessions and the watch history, and queue their WAL record. Used by all
+        roles.
+        """
+        store = self.store
+        self._wal.add(part)
+        self.history.prepare_append(store.positions)
+        size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
+        if None in part.values:
+            self._track_deletes(part)
+        if part.client != SYSTEM:
+            self.sessions.remember(
+                part.client,
+                part.batch,
+                part.watermark,
+                part.indices,
+                part.shards,
+                part.versions,
+                self._context.now_ms,
+                part.results,
+            )
+        self.history.add(part, size)
+
+    def restore(self, record: Entries) -> None:
+        """Load entries from the WAL into the store."""
+        self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
+        if None in record.values:
+            deletes = [row[:3] for row in zip(*record[:4], strict=True) if row[3] is None]
+            self.tombstones.add_deleted(self._context.now_ms, *zip(*deletes, strict=True))
+
+    def _track_deletes(self, part: WritesPart) -> None:
+        if part.client == SYSTEM:
+            ours = self._context.map.shards[part.shards[0]].primary == self._context.boot
+            self.tombstones.add_removed(self._context.now_ms, part, here=ours)
+            return
+        deletes = [position for position, value in enumerate(part.values) if value is None]
+        deleted = part if len(deletes) == len(part.values) else part.pick(deletes)
+        self.tombstones.add_deleted(self._context.now_ms, deleted.shards, deleted.versions, deleted.keys)
+
+    def adopt(self, shard: int, rows: Iterable[Row]) -> None:
+        """Apply the rows of a tail received during a takeover, skipping those that are already here (SAFETY 16)."""
+        self.history.prepare_append(self.store.positions)
+        fresh = self.store.adopt(shard, rows)
+        if fresh:
+            self._wal.add(AdoptPart([MissingRows(shard, self._context.map.shards[shard].epoch, fresh)]))
+        self._add_tombstones(shard, [(row.version, row.key) for row in fresh if row.value is None])
+        for row in fresh:
+            if row.client != SYSTEM:
+                self._remember_adopted(shard, row)
+        for part in self.keep_rows({shard: fresh}):
+            self.history.add(part, 0)
+
+    def apply_chunk(self, part: BackfillPart) -> None:
+        """Apply a chunk of a backfill (SAFETY 21)."""
+        self._wal.add(part)
+        taken = self.store.apply_chunk(part.shard, part.keys, part.versions, part.values, part.expiries)
+        self._add_tombstones(
+            part.shard, [(part.versions[at], part.keys[at]) for at in taken if part.values[at] is None]
+        )
+
+    def _add_tombstones(self, shard: int, deletes: list[tuple[int, Any]]) -> None:
+        if deletes:
+            self.tombstones.add_deleted(self._context.now_ms, [shard] * len(deletes), *zip(*deletes, strict=True))
+
+    def clear_shards(self, shards: AbstractSet[int]) -> None:
+        """Clear the copies of `shards`: their entries, tombstones, session results and tails (SAFETY 20)."""
+        self._wal.add(ShardsCleared(sorted(shards)))
+        for shard in shards:
+            self.store.clear(shard)
+            self.history.begin(shard, self.incarnation_floor(shard))
+        self.sessions.forget(shards)
+        self.tails.forget(shards)
+
+    def advance_position(self, shard: int, position: int) -> None:
+        """Raise a shard's position to the point from which a new copy continues its history (SAFETY 21)."""
+        self._wal.add(Positions([shard], [position]))
+        self.store.positions[shard] = max(self.store.positions[shard], position)
+
+    def record_results(self, part: NoOpResultsPart) -> None:
+        """Store the results of operations that changed nothing, for their retries. Used by all roles."""
+        self._wal.add(part)
+        self.sessions.record_results(part, self._context.now_ms)
+
+    def import_sessions(self, part: SessionsPart, ours: AbstractSet[int]) -> None:
+        """Import the parts of another replica's sessions that concern the shards `ours` (SAFETY 23)."""
+        self._wal.add(part._replace(shards=sorted(ours), epochs=[0] * len(ours)))
+        for client, watermark, records in part.clients:
+            session = self.sessions.open(client, watermark, self._context.now_ms)
+            for batch, indices, shards, versions, results, told in records:
+                rows = SessionPart(indices, shards, versions, results or None).rows()
+                kept = [row for row in rows if row[1] in ours]
+                if kept and batch >= session.watermark:
+                    columns = SessionPart.of_rows(kept)
+                    self.sessions.remember(
+                        client, batch, watermark, *columns[:3], self._context.now_ms, columns.results
+                    )
+                    record = session.record(batch)
+                    record.results_dropped |= results is False
+                    record.noop_results.update((one.index, one) for one in told if one.shard in ours)
+
+    def incarnation_floor(self, shard: int) -> int:
+        """Return a version above all of the shard's earlier incarnations and below its current one (SAFETY 33)."""
+        born = self._context.map.shards[shard].created_epoch
+        return born << wire.COUNTER_BITS if born > 1 else 0
+
+    def _remember_adopted(self, shard: int, row: Row) -> None:
+        """Record the write behind an adopted entry in its client's session, to deduplicate retries (SAFETY 24)."""
+        results = None if row.result is None else (row.result,)
+        self.sessions.remember(
+            row.client, row.batch, 0, (row.place,), (shard,), (row.version,), self._context.now_ms, results
+        )
+        if row.no_op_results and (session := self.sessions.find(row.client)) is not None:
+            session.record(row.batch).noop_results.update((told.index, told) for told in row.no_op_results)
+
+    def orphan_tails(self, shards: Iterable[int]) -> None:
+        """Detach the tails of `shards` from the batches in which they arrived.
+
+        A batch is normally released when its sender reports it committed. That report is not valid for a shard whose
+        epoch has changed, or is about to change as a refusal shows: an entry that one replica applied and another
+        refused would be dropped from the tail although no commit position covers it (SAFETY 6, 17). An orphaned tail is
+        released only by a commit position.
+        """
+        chosen = set(shards)
+        tails = self.tails.collect(chosen, self.store.committed.__getitem__)
+        self.keep_rows({shard: rows for shard, rows in tails.items() if rows})
+
+    def tails_of(self, shards: Iterable[int]) -> dict[int, list[Row]]:
+        """Return the entries of `shards` that are not known to be committed, in the form sent to other replicas."""
+        tails = self.tails.collect(set(shards), self.store.committed.__getitem__)
+        for shard, rows in tails.items():
+            batches = set()
+            for index, row in enumerate(rows):
+                if (row.client, row.batch) not in batches:
+                    batches.add((row.client, row.batch))
+                    rows[index] = row._replace(
+                        no_op_results=self.sessions.noop_results_of(row.client, row.batch, shard)
+                    )
+        return tails
+
+    def keep_rows(self, tails: dict[int, list[Any]]) -> list[WritesPart]:
+        """Keep rows as adopted entries until a commit position covers them, and return them as parts."""
+        parts = [
+            WritesPart(
+                row.client,
+                row.batch,
+                0,
+                (row.place,),
+                (shard,),
+                (row.version,),
+                (row.key,),
+                (row.value,),
+                None if row.result is None else (row.result,),
+                (row.expires_ms,) if row.expires_ms else None,
+            )
+            for shard, rows in tails.items()
+            for row in rows
+        ]
+        if parts:
+            self.tails.keep(ADOPTED, 0, parts)
+        return parts
+
+    def prune_tails(self) -> None:
+        """Drop the batches in which every entry is covered by a commit position or belongs to a shard no longer
+        held.
+        """
+        committed = self.store.committed
+        shards, boot = self._context.map.shards, self._context.boot
+
+        def settled(shard: int, version: int) -> bool:
+            entry = shards[shard]
+            return version <= committed[shard] or (boot not in entry.replicas and boot not in entry.learners)
+
+        self.tails.prune(self.tails.sources(), settled)

@@ -1,0 +1,41 @@
+"""Decide when a node runs its periodic work (a *tick*).
+
+A tick costs tens of microseconds, so most steps skip it. It runs when its time has come, or when a component has
+requested one.
+"""
+
+from __future__ import annotations
+
+
+class TickTimer:
+    """The schedule of a node's ticks."""
+
+    __slots__ = ("_is_requested", "due_ms")
+
+    def __init__(self) -> None:
+        self._is_requested = True
+        self.due_ms = 0.0
+        """When the next tick is due, unless one is requested earlier. Read-only for other classes."""
+
+    def request(self) -> None:
+        """Run a tick at the end of this step, or of the next step if the tick is already running.
+
+        A component calls this when it has new work, or when the next frame may give it some.
+        """
+        self._is_requested = True
+
+    def is_due(self, now_ms: float) -> bool:
+        """Return whether the current step must end with a tick."""
+        return self._is_requested or now_ms >= self.due_ms
+
+    def begin(self) -> None:
+        """Record that a tick has started, which satisfies all requests so far."""
+        self._is_requested = False
+
+    def schedule(self, due_ms: float) -> None:
+        """Set the time of the next tick."""
+        self.due_ms = due_ms
+
+    def advance(self, due_ms: float) -> None:
+        """Make the next tick due at `due_ms` at the latest."""
+        self.due_ms = min(self.due_ms, due_ms)

@@ -1,0 +1,198 @@
+"""The interface between a node and the runtime that keeps its WAL.
+
+The node does no I/O. It hands out packed records and read requests here, and is told where the records were written.
+After each step the runtime must:
+
+1. append the result of `take_records` to the WAL, and call `on_appended`;
+2. call `on_failure` if the append failed;
+3. send only the frames that `sendable` returns (SAFETY 34).
+
+Between steps, compaction and rewrites produce further records, which are appended in the same way. No method here
+sends a frame or executes an operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from zkv.core.node.events import DiskReport
+from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import WalLocation, is_tombstone
+from zkv.core.node.wal.disk_health import DiskHealth
+from zkv.core.node.wal.records import CopiesDiscarded, EntryRow, NodeStarted, WalRecord, pack_records, unpack_records
+from zkv.core.node.wal.recovery import RecoveredShards, WalAppend, read_appends, replay
+from zkv.core.node.wal.rewrite import compact, rewrite, segment_header
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.wire import Malformed
+from zkv.core.settings import ClusterSettings
+
+
+class WalPort:
+    """The WAL of one node, as its runtime sees it."""
+
+    def __init__(
+        self, state: NodeState, manager_link: ManagerLink, reset: Callable[[ClusterSettings, int], None]
+    ) -> None:
+        """`reset` discards the node's data and prepares it for a cluster with the given settings and id."""
+        self.state = state
+        self._manager_link = manager_link
+        self._reset = reset
+        self.recovered = RecoveredShards()
+        self.health = DiskHealth()
+        self._last_append: tuple[Sequence[WalRecord], bytes] = (), b""
+        """The records that `take_records` returned last, and their packed form."""
+
+    # --- recovery -----------------------------------------------------------------------------------------------------
+
+    def recover(
+        self,
+        written: Iterable[WalAppend],
+        now_ms: float,
+        *,
+        newest: tuple[int, bytes] | None = None,
+        is_copy: bool = False,
+        whole: bool = True,
+        is_incomplete: bool = False,
+    ) -> None:
+        """Rebuild this node's data by replaying the WAL. Call this before the first step.
+
+        `written` yields the appends of earlier boots as (segment, offset, packed records). `newest` is the number and
+        header of the last segment. `is_copy` means that those boots may still be running with a WAL of their own.
+        `whole` means that nothing they wrote is missing. `is_incomplete` means that the WAL may have gaps or may have
+        stopped before they did. Raises one of `wire.UNPARSABLE` if the WAL is invalid.
+        """
+        formers: dict[int, None] = {}
+        self.state.wal.is_recording = False
+        self.state.now_ms = now_ms
+        last, latest = (newest[0], unpack_records(newest[1])[0]) if newest else (0, None)
+        if is_incomplete and isinstance(latest, NodeStarted):  # the first segment header may be unreadable
+            self._reset(ClusterSettings.from_wire(latest.settings), latest.cluster)
+        for records, (segment, begin, body) in read_appends(written, last):
+            for record in records:
+                if isinstance(record, NodeStarted):
+                    if formers and not is_incomplete and next(reversed(formers)) not in (record.boot, *record.formers):
+                        raise Malformed(f"the WAL segments up to number {segment} were written by different nodes")
+                    if record.cluster != self.state.map.cluster:
+                        # Use the newest settings throughout: older ones may allow more memory than is available.
+                        began = (
+                            latest if isinstance(latest, NodeStarted) and latest.cluster == record.cluster else record
+                        )
+                        self._reset(ClusterSettings.from_wire(began.settings), record.cluster)
+                        formers.clear()
+                        self.recovered.discarded.clear()
+                    formers.update(dict.fromkeys((*record.formers, record.boot)))
+                    self.state.storage.sessions.clear()  # the segment header lists all sessions again
+                elif isinstance(record, CopiesDiscarded):
+                    self.recovered.discarded.update(zip(*record, strict=True))
+                else:
+                    try:
+                        replay(self.state, record, is_old=segment < last)
+                    except wire.UNPARSABLE:
+                        if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
+                            raise
+            self.state.storage.overflow.record_locations(records, body, segment, begin)
+        self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
+        self.recovered.is_incomplete = is_incomplete
+        self.state.wal.is_recording = True
+        self.recovered.advertise(self.state, self._manager_link)
+
+    def recovered_positions(self) -> dict[int, int]:
+        """Return the position of each recovered shard."""
+        return {shard: self.state.storage.store.positions[shard] for shard in self.recovered.shards}
+
+    def recovered_entries(self) -> int:
+        """Return the number of entries that `recover` has loaded, including tombstones."""
+        return self.state.storage.store.count()
+
+    def recovered_keys(self) -> dict[int, int]:
+        """Return the number of keys in each recovered shard. This visits every entry."""
+        tables = self.state.storage.store.tables
+        return {
+            shard: len(tables[shard]) - sum(map(is_tombstone, tables[shard].values()))
+            for shard in self.recovered.shards
+        }
+
+    # --- appends ------------------------------------------------------------------------------------------------------
+
+    def take_records(self) -> bytes | None:
+        """Return the packed WAL records to append before the last step's frames are sent, if any (SAFETY 34)."""
+        if not self.state.wal.records:
+            return None
+        records = self.state.wal.take()
+        body = pack_records(records)
+        self._last_append = records, body
+        return body
+
+    def on_appended(self, location: tuple[int, int] | None) -> None:
+        """Record the (segment, offset) of the last append, or None if it failed."""
+        records, body = self._last_append
+        self._last_append = (), b""
+        if location is None:
+            self.health.is_behind = True
+        else:
+            self.state.storage.overflow.record_locations(records, body, *location)
+
+    def on_failure(self, report: DiskReport) -> None:
+        """Take the report that follows a failed append. It decides which frames of the last step are `sendable`."""
+        self.health.report(self.state, self._manager_link, report)
+
+    def take_sync_request(self) -> bool:
+        """Return whether a peer is waiting for the last append to be synced."""
+        return self.state.wal.take_sync_request()
+
+    def sendable(self, frames: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
+        """Return those frames of the last step that may be sent in the current condition of the WAL."""
+        return self.health.sendable(frames)
+
+    # --- compaction ---------------------------------------------------------------------------------------------------
+
+    def segment_header(self) -> bytes:
+        """Return the first append of a new WAL segment. After it, older segments are needed only for their entries."""
+        return segment_header(self.state, self.recovered)
+
+    def compact(self, old: Iterable[EntryRow]) -> None:
+        """Queue WAL records for those of the `old` entries that are current, so that their segment can be deleted."""
+        compact(self.state, old)
+
+    def rewrite(self) -> Iterator[None]:
+        """Queue WAL records for all entries, yielding after each portion, so that all older segments can be deleted."""
+        storage = self.state.storage
+        for _ in rewrite(self.state):
+            yield
+            if self.state.storage is not storage:
+                return  # the node has joined another cluster and has no entries left
+
+    def live_bytes(self) -> int:
+        """Estimate the size of a fully compacted WAL."""
+        return self.state.storage.store.estimate_wal_bytes()
+
+    def on_segments_dropped(self, oldest: int) -> None:
+        """Record that the segments before number `oldest` can no longer be read."""
+        self.state.storage.overflow.oldest_segment = oldest
+
+    # --- values on disk (see `storage.overflow`) ----------------------------------------------------------------------
+
+    @property
+    def reads_values(self) -> bool:
+        """Whether the node may have dropped values from memory, so that it depends on the WAL's segments."""
+        return self.state.storage.overflow.was_on
+
+    @property
+    def lacks_locations(self) -> bool:
+        """Whether some values cannot leave memory until compaction has appended them again."""
+        return self.state.storage.overflow.lacks_locations
+
+    def on_locations_known(self) -> None:
+        """Record that every segment has been compacted since `lacks_locations` became true."""
+        self.state.storage.overflow.lacks_locations = False
+
+    def take_reads(self) -> list[tuple[bytes, WalLocation]]:
+        """Remove and return the reads to perform. Their results go to `Node.step` as `ValuesRead`."""
+        return self.state.storage.overflow.take_reads()
+
+    @property
+    def damage(self) -> WalLocation | None:
+        """The location of a value that could not be read back. The runtime must stop the node if there is one."""
+        return self.state.storage.overflow.damage

@@ -1,0 +1,100 @@
+"""Produce the WAL records that make old segments unnecessary: segment headers, compaction and full rewrites.
+
+The WAL is compacted segment by segment, oldest first. Each segment starts with a `segment_header`, so older segments
+are needed only for their entries, and only for the newest entry of each key. `compact` appends those again, after which
+the old segment can be deleted. After a disk failure, `rewrite` appends every entry from memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import ABSENT, columns_of, expires_ms_of, version_of
+from zkv.core.node.wal.records import (
+    AT_ONCE,
+    AT_ONCE_BYTES,
+    CopiesDiscarded,
+    Entries,
+    EntryRow,
+    MapInstalled,
+    NodeStarted,
+    Positions,
+    ShardsCleared,
+    WalRecord,
+    pack_records,
+)
+from zkv.core.node.wal.recovery import RecoveredShards
+from zkv.core.protocol.messages import BatchRecord, SessionsPart
+from zkv.core.protocol.messages import Session as SessionRow
+
+
+def segment_header(state: NodeState, recovered: RecoveredShards) -> bytes:
+    """Return the packed records that start a WAL segment: all of the node's durable state except its entries."""
+    shard_map = state.map
+    records: list[WalRecord] = [
+        NodeStarted(state.boot, shard_map.cluster, state.settings.to_wire(), sorted(recovered.former_boots))
+    ]
+    if shard_map.version:
+        records.append(MapInstalled(shard_map.to_wire()))
+        held = [shard for shard, position in state.storage.store.positions.items() if position]
+        if recovered.discarded:
+            records.append(CopiesDiscarded(*zip(*sorted(recovered.discarded), strict=True)))
+        records.append(ShardsCleared(sorted(set(range(len(shard_map.shards))).difference(held))))
+        records.append(Positions(held, [state.storage.store.positions[shard] for shard in held]))
+        records.append(SessionsPart(range(len(shard_map.shards)), [0] * len(shard_map.shards), _sessions(state)))
+    return pack_records(records)
+
+
+def _sessions(state: NodeState) -> list[SessionRow]:
+    everything = range(len(state.map.shards))
+    rows = []
+    for client in state.storage.sessions.clients():
+        session = state.storage.sessions.find(client)
+        assert session is not None
+        records = []
+        for batch, record in session.records.items():
+            part = record.of_shards(everything)
+            if part is not None:
+                results = False if record.results_dropped else part.results
+                told = list(record.noop_results.values())
+                records.append(BatchRecord(batch, part.indices or (), part.shards, part.versions, results, told))
+        rows.append(SessionRow(client, session.watermark, records))
+    return rows
+
+
+def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
+    """Queue a WAL record with those entries of an old segment that are still the newest of their keys."""
+    tables = state.storage.store.tables
+    alive = [
+        (shard, version, key, value, expires_ms_of(entry))
+        for shard, key, version, value in old
+        if version_of(entry := tables[shard].get(key, ABSENT)) == version
+    ]
+    if alive:
+        shards, versions, keys, values, expiries = zip(*alive, strict=True)
+        state.wal.add(Entries(shards, versions, keys, values, expiries if any(expiries) else None))
+
+
+def rewrite(state: NodeState) -> Iterator[None]:
+    """Queue WAL records for the current value of every entry, yielding after each bounded portion.
+
+    After each yield, the caller must append the records before the node's next step.
+    """
+    for shard in range(len(state.storage.store.tables)):
+        keys, done = list(state.storage.store.tables[shard]), 0
+        while done < len(keys):
+            table, chosen, size, end = state.storage.store.tables[shard], {}, 0, done
+            while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
+                if (entry := table.get(keys[end])) is not None:
+                    chosen[keys[end]] = entry
+                    size += state.storage.overflow.size_of_all([entry])
+                end += 1
+            entries = state.storage.overflow.load_values(list(chosen.values()))
+            if entries is not None:  # otherwise some values are still being read from the old segments
+                done = end
+            if entries:
+                versions, values, expiries = columns_of(entries)
+                until = expiries if any(expiries) else None
+                state.wal.add(Entries([shard] * len(chosen), versions, list(chosen), values, until))
+            yield
