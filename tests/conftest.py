@@ -13,7 +13,8 @@ from tests.support.wording import UPDATE
 
 separate_stderr()
 
-pytest_plugins = ["pytester"]  # for tests of our own plugin; pytest allows this line only in the top conftest.py
+# pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
+pytest_plugins = ["pytester", "tests.support.mutations"]
 
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.
 settings.register_profile("zkv", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])

@@ -21,7 +21,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from tests.support import namespaces
-from tests.support.machine_trial import DAEMONS, HOSTS, Trial, torment_on_slurm, torment_over_ssh
+from tests.support.machine_trial import DAEMONS, HOSTS, Trial, inject_slurm_faults, inject_ssh_faults
 from tests.support.services import Site, missing
 
 
@@ -37,7 +37,7 @@ def main(engines: tuple[str, ...]) -> None:
             trial, began_s = Trial(site), time.monotonic()
             site.run(f"zkv-launch start --detach --on {'ssh:hosts' if on == 'ssh' else 'slurm --nodes 3'}")
             trial.figures = {"health": trial.health()["health"], "start_s": round(time.monotonic() - began_s, 1)}
-            (torment_over_ssh if on == "ssh" else torment_on_slurm)(trial)
+            (inject_ssh_faults if on == "ssh" else inject_slurm_faults)(trial)
             site.run("zkv-launch stop")
         click.echo(f"{on}: {json.dumps(trial.figures)}")
         record("machines", key=("on",), on=on, **trial.figures)

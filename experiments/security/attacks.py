@@ -21,7 +21,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from tests.support.attack_trial import withstand
+from tests.support.attack_trial import run_attack
 from tests.support.attackers import ATTACKERS
 from zkv import LocalCluster
 
@@ -45,7 +45,7 @@ def main(names: tuple[str, ...], seconds: float) -> None:
     attacks = {}
     for name in names or ATTACKERS:
         with LocalCluster(3, 3, secure=True) as cluster:
-            one = attacks[name] = withstand(cluster, name, seconds, calm_s=seconds / 2)
+            one = attacks[name] = run_attack(cluster, name, seconds, calm_s=seconds / 2)
         took = f"p99 {one['calm']['p99_ms']:.1f} ms before, {one['attacked']['p99_ms']:.1f} ms meanwhile"
         harm = f"{one['errors']} errors, {one['map_changes']} map changes{', LET IN' * one['let_in']}"
         click.echo(f"{name}: {took}; {one['grown_mb']} MB more; {harm}; rejected: {one['rejected']}")

@@ -269,7 +269,7 @@ class Schedule:
             else:
                 self.bench.drop(one, other, kind)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         if self.bench.faults:
             fault = self.rng.choice(self.bench.faults)
             self.story.append(f"{self.now} heal {fault.kind} from {fault.sender} to {fault.receiver}")

@@ -26,7 +26,7 @@ def rejected(cluster: LocalCluster) -> Counter[str]:
     return sum((Counter(one["rejected"]) for one in (health, *health["nodes"])), Counter())
 
 
-def withstand(cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "") -> dict[str, Any]:
+def run_attack(cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "") -> dict[str, Any]:
     """Run one attack and return its effect. With `until`, extend it up to 30-fold until that kind of rejection is
     counted.
     """

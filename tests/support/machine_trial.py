@@ -69,7 +69,7 @@ class Trial:
         self.figures |= {"faults": faults, "written": load.acknowledged, "lost": load.lost, "errors": load.errors}
 
 
-def torment_on_slurm(trial: Trial) -> None:
+def inject_slurm_faults(trial: Trial) -> None:
     """Cancel a step, take a machine down and cancel a job, in a cluster of three nodes."""
     run = trial.site.run
     with trial.under_load():
@@ -79,14 +79,14 @@ def torment_on_slurm(trial: Trial) -> None:
         trial.strike("job cancelled", "server1", lambda node: run(f"scancel {node['job'].partition('.')[0]}"), 3)
 
 
-def torment_over_ssh(trial: Trial) -> None:
+def inject_ssh_faults(trial: Trial) -> None:
     """Kill a node, partition the leader's host and reconnect it under a new address, in a cluster of five nodes."""
     site = trial.site
 
     def bring_back(node: dict[str, Any]) -> None:
         site.network.renumber(node["host"])
         site.publish_addresses()
-        site.network.mend(node["host"])
+        site.network.heal(node["host"])
 
     with trial.under_load():
         trial.strike("node killed", "server2", lambda node: os.kill(node["pid"], signal.SIGKILL), 5)

@@ -121,7 +121,7 @@ class Network(Closing):
         """Take a namespace off the bridge."""
         ip("-n", self.path_of(BRIDGE).name, "link", "set", f"port{self._numbers[name]}", "nomaster")
 
-    def mend(self, name: str) -> None:
+    def heal(self, name: str) -> None:
         """Put a namespace back on the bridge."""
         ip("-n", self.path_of(BRIDGE).name, "link", "set", f"port{self._numbers[name]}", "master", BRIDGE)
 
@@ -230,7 +230,7 @@ class NamespacedCluster(Closing):
     def reconnect(self) -> None:
         """Heal all partitions."""
         for name in sorted(self._cut):
-            self._network.mend(name)
+            self._network.heal(name)
         self._cut.clear()
 
     def add(self, *, wait: bool = True, zone: str = "") -> str:

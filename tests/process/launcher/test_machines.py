@@ -14,7 +14,7 @@ import pytest
 
 from tests.docs.pages import ROOT, Comparison, blocks_of
 from tests.process.support import gone
-from tests.support.machine_trial import HOSTS, Trial, torment_on_slurm, torment_over_ssh
+from tests.support.machine_trial import HOSTS, Trial, inject_slurm_faults, inject_ssh_faults
 from tests.support.services import Site, missing, until
 from tests.support.wording import check_wording
 from zkv.launcher.remote.slurm import job_state
@@ -109,7 +109,7 @@ def test_failed_ssh_start_reports_reason_and_leaves_no_process(site: Site, line:
 def test_ssh_cluster_survives_host_that_returns_with_new_address(site: Site) -> None:
     (site.home / "hosts").write_text("\n".join(HOSTS))
     site.run("zkv-launch start --on ssh:hosts --detach")
-    torment_over_ssh(trial := Trial(site))
+    inject_ssh_faults(trial := Trial(site))
     assert (trial.figures["lost"], trial.figures["errors"]) == (0, [])
     site.run("zkv-launch stop && zkv-launch start --on ssh:hosts --detach --fresh")
     assert site.run("zkv-client count").split()[0] == "0"
@@ -119,7 +119,7 @@ def test_ssh_cluster_survives_host_that_returns_with_new_address(site: Site) -> 
 @on_slurm
 def test_on_slurm_a_cluster_heals_when_it_gets_another_machine(site: Site) -> None:
     run_manual_block(site, "Slurm")
-    torment_on_slurm(trial := Trial(site))
+    inject_slurm_faults(trial := Trial(site))
     assert (trial.figures["lost"], trial.figures["errors"]) == (0, [])
     site.run("zkv-launch add && zkv-admin drain server3 && zkv-launch stop")
     until(lambda: not site.run("squeue -h"), "no job is left")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.attack_trial import withstand
+from tests.support.attack_trial import run_attack
 from tests.support.attackers import ATTACKERS
 from zkv import LocalCluster
 
@@ -26,7 +26,7 @@ COUNTED_AS = {
 def test_cluster_keeps_serving_under_attack(name: str) -> None:
     assert f"`{name}`" in (Path(__file__).parents[3] / "docs" / "SECURITY.md").read_text()
     with LocalCluster(2, 2, shards=16, secure=True) as cluster:
-        figures = withstand(cluster, name, 0.7, calm_s=0.01, until=COUNTED_AS.get(name, ""))
+        figures = run_attack(cluster, name, 0.7, calm_s=0.01, until=COUNTED_AS.get(name, ""))
         assert (figures["errors"], figures["let_in"]) == (0, False)
         assert figures["grown_mb"] < 500
         assert name not in COUNTED_AS or COUNTED_AS[name] in figures["rejected"]

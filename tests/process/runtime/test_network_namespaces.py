@@ -50,7 +50,7 @@ def test_partition_drops_packets_until_healed(namespaces: Any) -> None:
         network.add("three")
         with bound(network, "three") as three:
             assert arrives(one, three, WAIT_S)
-        network.mend("two")
+        network.heal("two")
         eventually(lambda: arrives(one, two, 0.05), "a datagram arrives after the partition is healed")
 
 

@@ -162,7 +162,7 @@ class NodeServer:
             self.core.wal.recover(
                 self._records_with_progress(wal),
                 began_ms,
-                newest=wal.newest_summary(),
+                newest=wal.newest_header(),
                 is_copy=wal.is_copy,
                 whole=wal.is_intact,
                 is_incomplete=wal.is_incomplete,

@@ -372,7 +372,7 @@ class WalReader:
             if end < size or (number + 1 in self.sizes and not self._continues(number + 1, size)):
                 raise WalDamaged(self._describe(number, end))
 
-    def newest_summary(self) -> tuple[int, bytes] | None:
+    def newest_header(self) -> tuple[int, bytes] | None:
         """Return the last segment whose header is valid, and that header."""
         for number in reversed(self.sizes):
             for _, _, header in read_segment(number, self.files[number]):

@@ -224,9 +224,9 @@ class WalWriter:
         """Yield the records of earlier runs, oldest first. Raises WalDamaged or OSError."""
         return self._existing.records()
 
-    def newest_summary(self) -> tuple[int, bytes] | None:
+    def newest_header(self) -> tuple[int, bytes] | None:
         """Return the last existing segment whose header is valid, and that header."""
-        return self._existing.newest_summary()
+        return self._existing.newest_header()
 
     def read(self, number: int) -> Generator[Record, None, int]:
         """Yield the records of a segment up to the first invalid one. Return the number of valid bytes."""

@@ -93,7 +93,7 @@ def replayed(path):
     with closing(WalWriter(path)) as wal:
         node = Node("P", 2**40, "tcp://P:2", disk=True)
         node.wal.recover(
-            wal.records(), 0.0, newest=wal.newest_summary(), whole=wal.is_intact, is_incomplete=wal.is_incomplete
+            wal.records(), 0.0, newest=wal.newest_header(), whole=wal.is_intact, is_incomplete=wal.is_incomplete
         )
         wal.begin(node.wal.segment_header())
     return node.state.storage.store.tables

@@ -85,13 +85,13 @@ def test_unsynced_segments_after_torn_record_are_dropped(tmp_path: Path, monkeyp
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     first, *_, last = sorted(tmp_path.glob("*.wal"))
     one = WalWriter(tmp_path)
-    assert one.newest_summary() == (int(last.stem), b"header")
+    assert one.newest_header() == (int(last.stem), b"header")
     one.close()
     content = bytearray(first.read_bytes())
     content[content.index(b"two")] ^= 1
     first.write_bytes(content)
     one = WalWriter(tmp_path)
-    assert one.newest_summary() == (1, b"header")
+    assert one.newest_header() == (1, b"header")
     assert [body for _, _, body in one.records()] == [b"header", b"one"]
     one.close()
 
@@ -266,7 +266,7 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     )
     again = WalWriter(tmp_path)
     other = Node("P", node.boot + 1, "tcp://P:2", disk=True)
-    other.wal.recover(again.records(), 0.0, newest=again.newest_summary())
+    other.wal.recover(again.records(), 0.0, newest=again.newest_header())
     again.close()
     assert other.wal.recovered.shards.keys() == {0, 1}
     assert other.state.storage.store.tables == node.state.storage.store.tables

@@ -1,0 +1,100 @@
+"""A pytest plugin that runs directed scenarios again with a mutation, and requires them to fail in a named way.
+
+The tables are in tests/mutations/*.toml. An entry names a mutation of `zkv.sim.mutations` and has these keys:
+
+- `test`: the id of a scenario that passes on the real code.
+- `violation`: the kind of violation (`zkv.violations.KINDS`) that the mutation must cause there.
+- `assertion`: only if the scenario's own assertion detects the violation, and not a check of the simulator. It is a
+  part of that statement's source.
+
+Each entry becomes the test `TEST+MUTATION`, so `pytest -k MUTATION` runs it.
+"""
+
+import tomllib
+from collections import defaultdict
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+TABLES = Path(__file__).parents[1] / "mutations"
+
+
+class Detection(NamedTuple):
+    mutation: str
+    test: str
+    violation: str
+    assertion: str | None = None
+
+
+DETECTION = pytest.StashKey[Detection]()
+
+
+def detections():
+    """Return the entries of all tables."""
+    tables = (tomllib.loads(path.read_text(encoding="utf-8")) for path in sorted(TABLES.glob("*.toml")))
+    return [Detection(name, **entry) for table in tables for name, entry in table.items()]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Add a copy of a collected scenario for each mutation that it must detect."""
+    items = yield
+    if not isinstance(items, list):
+        return items
+    return [*items, *(_mutant_of(item, one) for item in items for one in _BY_TEST.get(item.nodeid, ()))]
+
+
+def _mutant_of(item, detection):
+    mutant = pytest.Function.from_parent(
+        item.parent,
+        name=f"{item.name}+{detection.mutation}",
+        originalname=item.originalname,
+        callspec=getattr(item, "callspec", None),
+        fixtureinfo=item._fixtureinfo,
+    )
+    mutant.stash[DETECTION] = detection
+    return mutant
+
+
+@pytest.fixture(autouse=True)
+def _mutation(request):
+    """Apply the mutation before the scenario's other fixtures build their cores."""
+    if (detection := request.node.stash.get(DETECTION, None)) is None:
+        yield
+        return
+    import zkv.sim.__main__  # noqa: F401  # registers all mutations
+    from zkv.sim.mutations.catalog import mutated
+
+    with mutated(detection.mutation):
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem):
+    """Pass a mutated scenario if and only if it fails as its entry says."""
+    if (detection := pyfuncitem.stash.get(DETECTION, None)) is None:
+        return (yield)
+    try:
+        yield
+    except (AssertionError, pytest.fail.Exception) as error:
+        if not _is_expected(error, detection):
+            raise
+        return True
+    pytest.fail(f"the scenario did not detect the mutation {detection.mutation}")
+
+
+def _is_expected(error, detection):
+    from zkv.violations import Violation, kind_of
+
+    frames = pytest.ExceptionInfo.from_exception(error).traceback
+    if detection.assertion is None:
+        is_from_zkv = isinstance(error, Violation) or frames[-1].frame.f_globals["__name__"].startswith("zkv.")
+        return is_from_zkv and kind_of(error) == detection.violation
+    last_in_test = [frame for frame in frames if frame.frame.f_globals["__name__"].startswith("tests.")][-1]
+    return not isinstance(error, Violation) and detection.assertion in str(last_in_test.statement)
+
+
+_BY_TEST = defaultdict(list)
+for _detection in detections():
+    _BY_TEST[_detection.test].append(_detection)
