@@ -31,7 +31,7 @@ def of_a_kill() -> None:
         kv.mput({f"image:{number}": bytes(20_000) for number in range(5000)})
         kv.mput({f"user:{number}": {"name": "Ada", "cart": ["lamp", "book"]} for number in range(40, 48)}, ttl_s=1800)
         with browsing(cluster.dashboard) as (page, _):
-            page.get_by_label("Keys that begin with").fill("user:")
+            page.get_by_label("Key prefix").fill("user:")
             page.keyboard.press("Enter")
             page.get_by_role("button", name="user:42").click()
             with loaded(cluster.manager, 1, pace_s=0.001):
