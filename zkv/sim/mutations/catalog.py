@@ -1,15 +1,15 @@
-"""Planted bugs: each breaks one rule of docs/SAFETY.md, in the way a plausible mistake would, and must be caught.
+"""Define the registry of mutations, and the mutations that break the rules of docs/SAFETY.md and other guarantees.
 
-A plant is a function that takes a `Patch` and replaces methods of the production classes for the length of a run. If
-the simulator found nothing with a planted bug, it would prove nothing to find nothing without.
+A mutation is a function that uses a `Patch` to put one plausible bug into the production code. Its docstring describes
+that bug. A run without violations is evidence of correctness only if the same checks detect these bugs.
+
+The names of the mutations are the values of `python -m zkv.sim --plant`, so they must not change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from inspect import getsource
-from textwrap import dedent
 from typing import Any, Final
 
 from zkv.core import operations
@@ -30,7 +30,7 @@ from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.state.election import Election
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.node import map_installer
-from zkv.core.node.cluster_clock import ClusterClock as Clock
+from zkv.core.node.cluster_clock import ClusterClock as NodeClock
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.map_installer import MapInstaller
 from zkv.core.node.node import Node
@@ -66,58 +66,20 @@ from zkv.dump import load_batches
 from zkv.dump.load_batches import Batches
 from zkv.dump.snapshots import SnapshotWriter
 from zkv.sim.faults import random_reconfig
-
-
-class Patch:
-    """Replaces attributes and puts them back."""
-
-    def __init__(self) -> None:
-        self.replaced: list[tuple[Any, str, Any]] = []
-        """(class or module, name, what was there), in order."""
-        self._items: list[tuple[dict[Any, Any], Any, Any]] = []
-
-    def set(self, owner: Any, name: str, value: Any) -> Any:
-        """Replace `owner.name`, of a class or a module; returns what was there."""
-        former = owner.__dict__[name]
-        self.replaced.append((owner, name, former))
-        setattr(owner, name, value)
-        return former
-
-    def edit(self, owner: Any, name: str, old: str, new: str) -> None:
-        """Replace `old`, which stands once in the source of the function `owner.name`, by `new`."""
-        function = owner.__dict__[name]
-        source = dedent(getsource(function))
-        assert source.count(old) == 1, f"{old!r} stands {source.count(old)} times in {function.__qualname__}"
-        made: dict[str, Any] = {}
-        # The names of the module are those of the function, and annotations are not evaluated there.
-        exec(f"from __future__ import annotations\n{source.replace(old, new)}", function.__globals__, made)
-        self.set(owner, name, made[name])
-
-    def set_item(self, table: dict[Any, Any], key: Any, value: Any) -> None:
-        """Replace an entry of a table."""
-        self._items.append((table, key, table[key]))
-        table[key] = value
-
-    def undo(self) -> None:
-        """Put everything back."""
-        for owner, name, former in reversed(self.replaced):
-            setattr(owner, name, former)
-        for table, key, item in reversed(self._items):
-            table[key] = item
-
+from zkv.sim.mutations.patch import Patch
 
 Mutation = Callable[[Patch], None]
 MUTATIONS: Final[dict[str, Mutation]] = {}
 
 
 def mutation(function: Mutation) -> Mutation:
-    """Register a plant under its name, with dashes."""
+    """Register a mutation under the name of its function, with hyphens in place of underscores."""
     MUTATIONS[function.__name__.replace("_", "-")] = function
     return function
 
 
 REQUIRED_VARIANT: Final[dict[str, str]] = {}
-"""Plant -> the only kind of campaign that can catch it."""
+"""The simulation variant that a mutation needs, for those that the default variant cannot detect."""
 
 
 def _for_variant(variant: str) -> Callable[[Mutation], Mutation]:
@@ -133,7 +95,7 @@ dump_mutation, disk_mutation, standby_mutation = map(_for_variant, ("dumps", "di
 
 @contextmanager
 def mutated(name: str) -> Iterator[None]:
-    """Run with one bug in place. Raises KeyError for an unknown name."""
+    """Apply the named mutation for the duration of a `with` block. Raise KeyError if the name is unknown."""
     patch = Patch()
     MUTATIONS[name](patch)
     try:
@@ -144,7 +106,7 @@ def mutated(name: str) -> Iterator[None]:
 
 @mutation
 def rule_01_named_learners_join(patch: Patch) -> None:
-    """The manager takes learners for members of the set before they were reported filled."""
+    """The manager promotes learners to in-sync replicas before their backfill is reported complete."""
     patch.edit(
         PrimaryReports,
         "on_delta",
@@ -155,38 +117,38 @@ def rule_01_named_learners_join(patch: Patch) -> None:
 
 @mutation
 def rule_01_wait_list_forgotten(patch: Patch) -> None:
-    """The wait list of every entry is empty."""
+    """The manager leaves the wait list of every map entry empty."""
     for module in (reconfigure, random_reconfig):
-        patch.set(module, "wait_list", lambda *rest, **named: ())
+        patch.set(module, "wait_list", lambda *args, **kwargs: ())
 
 
 @mutation
 def rule_03_stale_epochs_accepted(patch: Patch) -> None:
-    """A backup takes entries of an epoch below the one it knows."""
+    """A backup accepts entries whose epoch is older than the one that it knows."""
     patch.edit(Backup, "_filter_by_epoch", "self._is_current_primary(sender, shard, wire.epoch_of(version))", "True")
 
 
 @mutation
 def rule_05_commit_on_one_ack(patch: Patch) -> None:
-    """A write commits when the first member has acknowledged it."""
+    """A primary commits a write as soon as one backup has acknowledged it."""
     patch.edit(Primary, "_acked_by_all", "return all(", "return any(")
 
 
 @mutation
 def rule_06_refusal_not_counted(patch: Patch) -> None:
-    """A backup forgets to say that it refused: its cumulative acknowledgement covers the refused entry."""
+    """A backup does not report refusals, so its cumulative acknowledgement covers the refused entries."""
     patch.set(Backup, "refusals", lambda self, stream: [])
 
 
 @mutation
 def rule_06_entries_of_the_turn_not_stranded(patch: Patch) -> None:
-    """After a refusal a primary puts aside what it has sent of the shard, but not what it made in the same turn."""
+    """After a refusal, a primary orphans the entries that it has sent, but not those of the current step."""
     patch.edit(Primary, "fence", "self.flush()", "pass")
 
 
 @mutation
 def rule_07_gaps_accepted(patch: Patch) -> None:
-    """A backup takes batches in any order."""
+    """A backup accepts a batch although earlier batches are missing."""
 
     def in_order(self: Backup, stream: InStream, seq: int) -> bool:
         newer = seq > stream.received
@@ -198,87 +160,87 @@ def rule_07_gaps_accepted(patch: Patch) -> None:
 
 @mutation
 def rule_08_reads_before_commit(patch: Patch) -> None:
-    """A read shows what is applied, committed or not."""
+    """A read returns uncommitted writes."""
     patch.set(Executor, "_depend_on_versions", lambda self, waits, shards, shown: None)
 
 
 @mutation
 def rule_08_surveys_before_commit(patch: Patch) -> None:
-    """A survey shows what is applied, committed or not."""
+    """A multi-shard scan returns uncommitted writes."""
     patch.set(Primary, "depend_on_groups", lambda self, waits, shards: None)
 
 
 @mutation
 def rule_11_leases_never_expire(patch: Patch) -> None:
-    """A primary trusts a grant for ever."""
+    """A primary's leases never expire."""
     patch.edit(Leases, "record_grant", "sent_ms + self.lease_ms", "sent_ms + 1e9")
 
 
 @mutation
 def rule_11_leases_from_their_arrival(patch: Patch) -> None:
-    """A primary counts its lease from the arrival of the grant, not from the sending of the request."""
-    former = patch.set(Node, "_on_grant", None)
+    """A primary starts a lease when the grant arrives, instead of when it sent the request."""
+    original = patch.set(Node, "_on_grant", None)
 
     def on_grant(self: Node, source: Any, header: wire.Header, frame: bytes) -> None:
         lease = self.state.peers.leases._peers.get(header.sender)
         if lease is not None:
             lease.pending = dict.fromkeys(lease.pending, self.state.now_ms)
-        former(self, source, header, frame)
+        original(self, source, header, frame)
 
     patch.set(Node, "_on_grant", on_grant)
 
 
 @mutation
 def rule_12_grants_count_for_all(patch: Patch) -> None:
-    """A grant counts whatever map versions the two sides have."""
+    """A primary uses a grant regardless of the map versions of the two nodes."""
     patch.set(Leases, "is_usable", lambda self, grantor_version, own_version: True)
 
 
 @mutation
 def rule_13_read_leases_not_waited_for(patch: Patch) -> None:
-    """A primary drops a member without waiting for the read lease it gave to it."""
+    """A primary does not wait for the read lease of a removed backup to expire."""
     patch.set(ReadLeases, "granted_until_ms", lambda self, members: float("-inf"))
 
 
 @mutation
 def rule_13_newer_epoch_keeps_lease(patch: Patch) -> None:
-    """A backup goes on reading under a lease of an earlier epoch, or after its end."""
+    """A backup serves reads under a lease that has expired or belongs to an earlier epoch."""
     patch.set(ReadLeases, "may_read", lambda self, shard: shard in self._held)
 
 
 @mutation
 def rule_14_replica_shows_uncommitted(patch: Patch) -> None:
-    """A backup shows what it holds, committed or not."""
+    """A replica read returns uncommitted writes."""
     patch.set(ReadLeases, "is_committed", lambda self, shard, version, first: True)
 
 
 @mutation
 def rule_15_no_wait(patch: Patch) -> None:
-    """A new primary does not wait for the old one's lease."""
+    """A new primary does not wait for the former primary's lease to expire."""
     patch.set(Takeovers, "_is_wait_over", lambda self, takeover: True)
 
 
 @mutation
 def rule_15_wait_too_short(patch: Patch) -> None:
-    """A new primary waits a quarter of a lease too little."""
+    """A new primary waits for only three quarters of a lease."""
     patch.edit(Takeovers, "wait_until_ms", "(1 + settings.drift_margin)", "0.75")
 
 
 @mutation
 def rule_15_last_grant_forgotten(patch: Patch) -> None:
-    """A successor forgets when it last granted to the former primary."""
+    """A new primary forgets when it last granted a lease to the former primary."""
     patch.set(LeaseGrants, "on_primary_changed", lambda self, shard, former: None)
 
 
 @mutation
 def rule_15_waits_from_its_last_grant_alone(patch: Patch) -> None:
-    """A successor does not count from when it learned that it is in sync. Others may have granted for longer before."""
+    """A new primary waits only from its last grant, although others may have granted leases until it was in sync."""
     patch.set(LeaseGrants, "wait_from_ms", lambda self, shard: self._wait_from.get(shard, float("-inf")))
 
 
 @mutation
 def rule_16_longest_tail_not_adopted(patch: Patch) -> None:
-    """A new primary keeps its own tail, though another member's is longer."""
+    """A new primary keeps its own tail, although another replica has a longer one."""
 
     def reconcile(self: Takeovers, takeover: Takeover) -> None:
         takeover.resent = {}
@@ -288,7 +250,7 @@ def rule_16_longest_tail_not_adopted(patch: Patch) -> None:
 
 @mutation
 def rule_16_lacking_not_resent(patch: Patch) -> None:
-    """A new primary adopts the longest tail, but does not send it to members who lack it."""
+    """A new primary adopts the longest tail, but does not send it to the replicas that lack it."""
 
     def send_lacking(self: Takeovers) -> None:
         for items in self._resend.values():
@@ -301,124 +263,124 @@ def rule_16_lacking_not_resent(patch: Patch) -> None:
 
 @mutation
 def rule_18_demotion_says_not_done(patch: Patch) -> None:
-    """Held replies of a lost shard are answered "not done here"."""
+    """A demoted primary reports uncommitted writes as not done, although their outcome is unknown."""
     patch.edit(Reply, "demote", "wire.MAYBE", "wire.MOVED")
 
 
 @mutation
 def rule_19_reigns_over_skipped_epochs(patch: Patch) -> None:
-    """A primary that skips an epoch believes that it was primary in that epoch, too."""
+    """A primary that skips an epoch assumes that its primary term includes that epoch."""
     patch.edit(MapInstaller, "_change_roles", "after.epoch == before.epoch + 1", "after.epoch > before.epoch")
 
 
 @mutation
 def rule_20_fills_onto_what_is_there(patch: Patch) -> None:
-    """A learner keeps what it had of the shard from an earlier membership, or from a fill that was broken off."""
+    """A learner keeps the entries that it has from an earlier membership or from an aborted backfill."""
 
-    def forget(self: Storage, shards: Any) -> None:
+    def clear_shards(self: Storage, shards: Any) -> None:
         for shard in shards:
             if self._context.boot not in self._context.map.shards[shard].learners:
                 self.store.clear(shard)
 
-    patch.set(Storage, "clear_shards", forget)
+    patch.set(Storage, "clear_shards", clear_shards)
 
 
 @mutation
 def rule_20_sessions_kept(patch: Patch) -> None:
-    """A learner forgets the entries it had, but its sessions still say that they were made."""
+    """A learner clears its old entries, but keeps the session records of their writes."""
     patch.set(Sessions, "forget", lambda self, shards: None)
 
 
 @mutation
 def rule_20_tails_kept(patch: Patch) -> None:
-    """A learner forgets the entries it had, and still offers their tail to a successor."""
+    """A learner clears its old entries, but still offers their tail to a new primary."""
     patch.set(Tails, "forget", lambda self, shards: None)
 
 
 @mutation
 def rule_20_shards_that_left_count_as_sent(patch: Patch) -> None:
-    """A shard that leaves a group during a fill, and comes back to it, is not sent again."""
+    """A shard that leaves a group during a backfill and then returns to it is not sent again."""
     patch.set(Backfill, "remove_shards", lambda self, shards: None)
 
 
 @mutation
 def rule_20_tombstones_dropped_while_filling(patch: Patch) -> None:
-    """A primary drops tombstones although a learner of the shard does not have them yet."""
-    former = patch.set(TombstoneCollector, "drop", None)
+    """A primary drops tombstones that a learner of the shard has not received yet."""
+    original = patch.set(TombstoneCollector, "drop", None)
 
-    def drop(self: TombstoneCollector, **named: Any) -> None:
+    def drop(self: TombstoneCollector, **kwargs: Any) -> None:
         learners = {group: group.learners for group in self.primary.groups}
         for group in learners:
             group.learners = ()
-        former(self, **named)
-        for group, filling in learners.items():
-            group.learners = filling
+        original(self, **kwargs)
+        for group, saved in learners.items():
+            group.learners = saved
 
     patch.set(TombstoneCollector, "drop", drop)
 
 
 @mutation
 def rule_21_chunks_overwrite_newer(patch: Patch) -> None:
-    """Fills send a shard as it was when its turn came, and chunks overwrite newer entries that batches have brought."""
-    now = "table = self.state.storage.store.tables[backfill.shard]"
-    when = "backfill.learner, backfill.shard, self.state.map.shards[backfill.shard].epoch"
-    then = f"table = vars(self).setdefault(({when}), dict(self.state.storage.store.tables[backfill.shard]))"
-    patch.edit(Backfills, "_next_entries_batch", now, then)
+    """A backfill sends a snapshot of the shard, and its chunks overwrite newer replicated entries."""
+    live = "table = self.state.storage.store.tables[backfill.shard]"
+    key = "backfill.learner, backfill.shard, self.state.map.shards[backfill.shard].epoch"
+    snapshot = f"table = vars(self).setdefault(({key}), dict(self.state.storage.store.tables[backfill.shard]))"
+    patch.edit(Backfills, "_next_entries_batch", live, snapshot)
     patch.edit(Store, "apply_chunk", "version_of(table.get(key, ABSENT)) < version", "True")
 
 
 @mutation
 def rule_22_reported_before_it_has_all(patch: Patch) -> None:
-    """A learner counts as filled once everything was sent to it."""
+    """A backfill is reported complete when all chunks have been sent, before they are acknowledged."""
 
-    def promote(self: Backfills, fill: Backfill) -> None:
-        if fill.all_sent and not fill.reported:
-            fill.joined = fill.reported = True
-            self.primary.join(fill.group, fill.learner)
-            self._report(fill)
+    def promote(self: Backfills, backfill: Backfill) -> None:
+        if backfill.all_sent and not backfill.reported:
+            backfill.joined = backfill.reported = True
+            self.primary.join(backfill.group, backfill.learner)
+            self._report(backfill)
 
     patch.set(Backfills, "_promote", promote)
 
 
 @mutation
 def rule_22_reported_before_the_commit_point(patch: Patch) -> None:
-    """A learner is reported once it has its chunks, though it lacks writes that were committed without it."""
-    patch.set(Backfills, "is_caught_up", lambda self, fill, acked: True)
+    """A backfill is reported complete although the learner lacks writes that were committed without it."""
+    patch.set(Backfills, "is_caught_up", lambda self, backfill, acked: True)
 
 
 @mutation
 def rule_22_stale_reports_count(patch: Patch) -> None:
-    """The manager counts reports of an earlier epoch."""
+    """The manager accepts backfill reports from an earlier epoch."""
     patch.edit(PrimaryReports, "record_backfilled", "shard.epoch == epoch and ", "")
 
 
 @mutation
 def rule_22_filled_learners_not_required(patch: Patch) -> None:
-    """Writes commit without the learner that was reported filled."""
+    """A primary commits writes without a learner whose backfill it has reported complete."""
     patch.set(Group, "join", lambda self, learner: None)
 
 
 @mutation
 def rule_22_filled_only_when_nothing_is_under_way(patch: Patch) -> None:
-    """A learner counts as filled once it has acknowledged every batch sent, which never happens under load."""
+    """A backfill completes only when no batch is in flight, which never happens under load."""
 
-    def has_all(self: Backfills, fill: Backfill, acked: int) -> bool:
-        return acked >= self.state.peers.stream_to(fill.learner).last_seq
+    def is_caught_up(self: Backfills, backfill: Backfill, acked: int) -> bool:
+        return acked >= self.state.peers.stream_to(backfill.learner).last_seq
 
-    patch.set(Backfills, "is_caught_up", has_all)
+    patch.set(Backfills, "is_caught_up", is_caught_up)
 
 
 @mutation
 def rule_23_sessions_not_filled(patch: Patch) -> None:
-    """A fill copies the entries without the sessions: the new holder does not recognise retries."""
-    patch.set(Backfills, "_next_sessions_batch", lambda self, fill: None)
+    """A backfill copies the entries without the sessions, so the new replica cannot deduplicate retries."""
+    patch.set(Backfills, "_next_sessions_batch", lambda self, backfill: None)
 
 
 @mutation
 def rule_24_sessions_not_replicated(patch: Patch) -> None:
-    """Only the primary remembers what it has executed."""
+    """Backups do not record writes in their sessions, so only the primary can deduplicate retries."""
 
-    def remember(self: Sessions, client: int, batch: int, watermark: int, *rest: Any) -> None:
+    def remember(self: Sessions, client: int, batch: int, watermark: int, *args: Any) -> None:
         self.open(client, watermark, 0.0)
 
     patch.set(Sessions, "remember", remember)
@@ -426,55 +388,52 @@ def rule_24_sessions_not_replicated(patch: Patch) -> None:
 
 @mutation
 def rule_24_record_blanked(patch: Patch) -> None:
-    """A demoted primary overwrites the columns of a held reply, which are also the session's record."""
+    """A demoted primary overwrites the columns of a held reply, which the session record shares."""
     patch.edit(Reply, "demote", "self.versions = list(self.versions)", "pass")
 
 
 @mutation
 def rule_24_watermark_ignored(patch: Patch) -> None:
-    """Operations below the watermark are executed, such as late tries of finished batches."""
+    """A primary executes operations below the watermark, such as delayed attempts of finished batches."""
     patch.edit(Session, "advance", "self.watermark = watermark", "pass")
 
 
 @mutation
 def misses_of_former_reigns_count(patch: Patch) -> None:
-    """The answer of a failed condition still counts after another primary has done an operation that precedes it."""
+    """The stored result of a failed condition is replayed after another primary has executed a preceding operation."""
     patch.edit(Deduplicator, "replay_result", "stored_result.version < after", "after >= 2**64")
 
 
 @mutation
 def rule_24_any_miss_counts(patch: Patch) -> None:
-    """A client takes "missing" from any of its tries."""
+    """A client accepts a miss from any attempt, and the primary does not record failed operations."""
     patch.set(Batch, "is_latest", lambda self, index, attempt: True)
 
-    def forget(self: Deduplicator, *rest: Any) -> None:
-        """The primary does not remember failures."""
-
-    patch.set(Deduplicator, "remember_failures", forget)
+    patch.set(Deduplicator, "remember_failures", lambda self, *args: None)
 
 
 @mutation
 def rule_25_duplicates_denied(patch: Patch) -> None:
-    """A duplicate of a write that waits for its commit gets a definite refusal."""
+    """A primary reports a duplicate as not done while the original write waits for its commit."""
     patch.edit(Deduplicator, "open_session", "session, wire.MAYBE", "session, wire.NOT_READY")
 
 
 @mutation
 def rule_25_turned_away_and_done_later(patch: Patch) -> None:
-    """A write that a busy node has refused is done when a duplicate of the request arrives."""
+    """A busy node refuses a write, and then executes it when a duplicate of the request arrives."""
     patch.edit(Admission, "_refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
 
 
 @mutation
 def rule_25_timeouts_reported_as_not_done(patch: Patch) -> None:
-    """A client reports a write as not done when there was only no answer."""
-    patch.set(failure_outcome, "in_doubt", lambda batch, under_way: frozenset())
+    """A client reports a write as not done when its request has only timed out."""
+    patch.set(failure_outcome, "in_doubt", lambda batch, in_flight: frozenset())
 
 
 @mutation
 def rule_25_new_identity_for_retries(patch: Patch) -> None:
-    """A client retries under a new batch number."""
-    former = patch.set(Router, "retry", None)
+    """A client retries with a new batch number, which defeats deduplication."""
+    original = patch.set(Router, "retry", None)
 
     def retry(self: Router, batch: Batch, indices: Any) -> None:
         if batch.number and batch.attempts:
@@ -482,41 +441,41 @@ def rule_25_new_identity_for_retries(patch: Patch) -> None:
             self._batches += 1
             batch.number = self._batches
             self.open_writes[batch.number] = batch
-        former(self, batch, indices)
+        original(self, batch, indices)
 
     patch.set(Router, "retry", retry)
 
 
 @mutation
 def rule_27_copies_not_counted_again(patch: Patch) -> None:
-    """A write is acknowledged although there are too few copies by then."""
+    """A primary acknowledges a write although the shard has become under-replicated since it was executed."""
     patch.edit(Primary, "_send_reply", " and not (reply.writes and self.is_under_replicated(answered))", "")
 
 
 @mutation
 def rule_27_early_writes_read(patch: Patch) -> None:
-    """A write that was acknowledged early counts as committed for readers, too."""
+    """A primary treats a write that it acknowledged early as committed, so reads return it."""
     patch.edit(Executor, "execute", "group.early_acked = counter", "group.early_acked = group.committed = counter")
 
 
 @mutation
 def rule_27_backups_read_beside_early_writes(patch: Patch) -> None:
-    """Backups go on reading under their leases while writes are acknowledged early."""
+    """Backups keep serving reads under their leases while the primary acknowledges writes early."""
     patch.set(ReadLeases, "has_backup_readers", lambda self, shards: False)
-    former = patch.set(ReadLeases, "grant", None)
+    original = patch.set(ReadLeases, "grant", None)
 
-    def grant(self: ReadLeases, *rest: Any) -> None:
+    def grant(self: ReadLeases, *args: Any) -> None:
         self.early_ack_ms = float("-inf")
         for group in self.primary.groups:
             group.early_acked = 0
-        former(self, *rest)
+        original(self, *args)
 
     patch.set(ReadLeases, "grant", grant)
 
 
 @mutation
 def rule_06_stale_reads_of_refused_entries(patch: Patch) -> None:
-    """A primary takes the commit point of a group for that of a shard which a member refused."""
+    """A primary applies the commit point of a group to a shard whose entries a backup has refused."""
     patch.edit(
         ReadLeases, "is_committed", "not in self.primary.active", "not in self.primary.active | self.primary.fenced"
     )
@@ -524,52 +483,52 @@ def rule_06_stale_reads_of_refused_entries(patch: Patch) -> None:
 
 @mutation
 def rule_09_conditions_not_looked_at(patch: Patch) -> None:
-    """A put ignores its condition on the version."""
+    """A compare-and-swap ignores the expected version."""
     patch.set_item(operations.EVALUATIONS, operations.PUT_IF_VERSION, operations.EVALUATIONS[operations.PUT])
 
 
 @mutation
 def rule_09_conditions_looked_at_before_the_batch(patch: Patch) -> None:
-    """Operations of a request see the state before the request, not what earlier ones in it did."""
+    """An operation does not see the effects of earlier operations in the same request."""
     patch.edit(Executor, "_current_entry", "fresh.get(key) or ", "")
 
 
 @mutation
 def rule_24_results_not_replicated(patch: Patch) -> None:
-    """Backups learn what was written, and not what it returned."""
-    former = patch.set(Primary, "replicate", None)
-    patch.set(Primary, "replicate", lambda self, waits, part: former(self, waits, part._replace(results=None)))
+    """A primary replicates writes without their results."""
+    original = patch.set(Primary, "replicate", None)
+    patch.set(Primary, "replicate", lambda self, waits, part: original(self, waits, part._replace(results=None)))
 
 
 @mutation
 def rule_24_results_lost_in_takeovers(patch: Patch) -> None:
-    """A node that adopts a tail forgets what its writes returned."""
-    former = patch.set(Storage, "_remember_adopted", None)
-    patch.set(Storage, "_remember_adopted", lambda self, shard, row: former(self, shard, row._replace(result=None)))
+    """A node that adopts a tail drops the results of its writes."""
+    original = patch.set(Storage, "_remember_adopted", None)
+    patch.set(Storage, "_remember_adopted", lambda self, shard, row: original(self, shard, row._replace(result=None)))
 
 
 @mutation
 def rule_24_reads_overtaken_by_their_own_writes(patch: Patch) -> None:
-    """A read is done again although a later write of the same call is done."""
+    """A retried read is executed again after a later write of the same call has been applied."""
     patch.set(Deduplicator, "find_overtaken", lambda self, request, record, count: set())
     patch.set(Deduplicator, "remember_overtaken", lambda self, reply, request, overtaken: None)
 
 
 @mutation
 def rule_24_batches_of_one_call_not_in_order(patch: Patch) -> None:
-    """The batches of a call whose operations have an order are sent together, and retried separately."""
+    """A client sends the batches of an ordered call concurrently, and retries them independently."""
     patch.edit(Router, "_route_own_batches", "last is None or not ordered", "True")
 
 
 @mutation
 def scans_by_place(patch: Patch) -> None:
-    """A page ends at a position in the table, and the next begins there."""
+    """A scan cursor is a position in the table, although the order of the table differs between replicas."""
 
-    former = patch.set(ShardScan, "page", None)
+    original = patch.set(ShardScan, "page", None)
 
-    def page(self: ShardScan, table: dict[Any, Any], cursor: int, cluster_ms: int, *most: Any) -> Any:
+    def page(self: ShardScan, table: dict[Any, Any], cursor: int, cluster_ms: int, *limits: Any) -> Any:
         if self.mode == wire.SCAN_FROZEN:
-            return former(self, table, cursor, cluster_ms, *most)
+            return original(self, table, cursor, cluster_ms, *limits)
         keys = [key for key, entry in table.items() if is_live(entry, cluster_ms)]
         last = cursor + scan.PAGE_KEYS
         return (
@@ -590,125 +549,125 @@ def rule_09_removals_not_replicated(patch: Patch) -> None:
 
 @mutation
 def rule_28_expiries_lost_in_takeovers(patch: Patch) -> None:
-    """A node that adopts a tail forgets when its entries expire."""
+    """A node that adopts a tail drops the expiry times of its entries."""
     patch.edit(Store, "adopt", "row.expires_ms", "0")
 
 
 @mutation
 def rule_28_expiries_lost_in_fills(patch: Patch) -> None:
-    """Filled copies never expire."""
-    former = patch.set(Store, "apply_chunk", None)
+    """A learner drops the expiry times of backfilled entries."""
+    original = patch.set(Store, "apply_chunk", None)
 
-    def fill(self: Store, shard: int, keys: Any, versions: Any, values: Any, expiries: Any) -> list[int]:
-        return list(former(self, shard, keys, versions, values, [0] * len(keys)))
+    def apply_chunk(self: Store, shard: int, keys: Any, versions: Any, values: Any, expiries: Any) -> list[int]:
+        return list(original(self, shard, keys, versions, values, [0] * len(keys)))
 
-    patch.set(Store, "apply_chunk", fill)
+    patch.set(Store, "apply_chunk", apply_chunk)
 
 
 @mutation
 def rule_28_own_clocks(patch: Patch) -> None:
-    """Each node takes its own clock for cluster time."""
-    patch.set(Clock, "at", lambda self, now_ms: int(now_ms))
+    """Each node uses its own clock as cluster time."""
+    patch.set(NodeClock, "at", lambda self, now_ms: int(now_ms))
 
 
 @mutation
 def rule_28_the_wall_clock_counts(patch: Patch) -> None:
-    """A manager that starts again takes cluster time from the wall clock, and nodes believe it at once."""
+    """A restarted manager takes cluster time from the wall clock, and nodes adopt it at once."""
 
-    def settle(self: ClusterClock, now_ms: float, wall_ms: float, living: Any) -> str:
+    def resolve(self: ClusterClock, now_ms: float, wall_ms: float, living: Any) -> str:
         self._offset_ms = wall_ms - now_ms
         return "the wall clock"
 
-    def learn(self: Clock, cluster_ms: float, now_ms: float) -> None:
+    def record_reply(self: NodeClock, cluster_ms: float, now_ms: float) -> None:
         if cluster_ms:
             self._offset_ms = cluster_ms - now_ms
 
-    patch.set(ClusterClock, "resolve", settle)
-    patch.set(Clock, "record_reply", learn)
+    patch.set(ClusterClock, "resolve", resolve)
+    patch.set(NodeClock, "record_reply", record_reply)
 
 
 @mutation
 def rule_28_due_entries_forgotten_in_takeovers(patch: Patch) -> None:
-    """What had expired at a backup before it became primary is never deleted."""
+    """A new primary never deletes the entries that expired while it was a backup."""
     patch.set(TimingWheel, "unpark", lambda self, shard: None)
 
 
 @mutation
 def rule_28_operations_do_not_look(patch: Patch) -> None:
-    """Operations show expired entries until they are deleted."""
+    """Operations see expired entries until those are deleted in the background."""
     patch.set(Expiration, "expire_on_access", lambda self, shards, keys: None)
 
 
 @mutation
 def watches_told_before_commit(patch: Patch) -> None:
-    """Watches report events before their commit."""
+    """A watch reports uncommitted events."""
     patch.set(Watches, "committed", lambda self, shard: self.state.storage.store.positions[shard])
 
 
 @mutation
 def watches_not_told_of_adopted_tails(patch: Patch) -> None:
-    """What a takeover adopts is missing in the history."""
+    """The entries that a takeover adopts are not added to the watch history."""
     patch.edit(Storage, "adopt", "self.history.add(part, 0)", "pass")
 
 
 @mutation
 def watches_believe_in_any_history(patch: Patch) -> None:
-    """A watch goes on although the history does not reach back to its token."""
+    """A watch resumes although the history does not reach back to its token."""
     patch.set(History, "floor", lambda self, shard: 0)
 
 
 @mutation
 def watches_inherit_nothing(patch: Patch) -> None:
-    """A filled learner claims to know the earlier history, and was sent nothing of it."""
-    former = patch.set(History, "inherit", None)
-    patch.set(History, "inherit", lambda self, shard, floor, events: former(self, shard, floor, ()))
+    """A learner claims to have the history from before its backfill, but stores none of those events."""
+    original = patch.set(History, "inherit", None)
+    patch.set(History, "inherit", lambda self, shard, floor, events: original(self, shard, floor, ()))
 
 
 @mutation
 def watches_inherit_before_they_subscribe(patch: Patch) -> None:
-    """The history sent to a learner names the epoch of the moment of sending, not the one that it was made for."""
-    former = patch.set(Backfills, "_iter_history", None)
+    """The history sent to a learner carries the current epoch instead of the epoch that it was prepared for."""
+    original = patch.set(Backfills, "_iter_history", None)
 
-    def past(self: Backfills, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
-        batches = former(self, shards, epochs)
+    def iter_history(self: Backfills, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
+        batches = original(self, shards, epochs)
         while True:
             epochs[:] = [self.state.map.shards[shard].epoch for shard in shards]
             if (batch := next(batches, None)) is None:
                 return
             yield batch
 
-    patch.set(Backfills, "_iter_history", past)
+    patch.set(Backfills, "_iter_history", iter_history)
 
 
 @mutation
 def watches_tokens_run_ahead(patch: Patch) -> None:
-    """A token names the newest entry, committed or not."""
-    former = patch.set(Watches, "_send_reply", None)
+    """A watch token points to the newest entry, even if that is uncommitted."""
+    original = patch.set(Watches, "_send_reply", None)
 
-    def answer(self: Watches, poll: Poll) -> None:
+    def send_reply(self: Watches, poll: Poll) -> None:
         positions, reply = self.state.storage.store.positions, poll.reply
         reply.versions = [
             max(version, positions[shard]) for version, shard in zip(reply.versions, reply.shards, strict=True)
         ]
-        former(self, poll)
+        original(self, poll)
 
-    patch.set(Watches, "_send_reply", answer)
+    patch.set(Watches, "_send_reply", send_reply)
 
 
 @mutation
 def watches_told_twice(patch: Patch) -> None:
-    """An event is reported again with the next answer."""
-    former = patch.set(Track, "after", None)
-    patch.set(Track, "after", lambda self, version: former(self, version - 1))
+    """A watch repeats the last event in its next reply."""
+    original = patch.set(Track, "after", None)
+    patch.set(Track, "after", lambda self, version: original(self, version - 1))
 
 
 @mutation
 def rule_30_told_before_durable(patch: Patch) -> None:
     """The manager publishes a change before it is durable."""
-    former = patch.set(Manager, "step", None)
+    original = patch.set(Manager, "step", None)
 
-    def step(self: Manager, *rest: Any) -> list[Any]:
-        effects = former(self, *rest)
+    def step(self: Manager, *args: Any) -> list[Any]:
+        effects = original(self, *args)
         return sorted(effects, key=lambda effect: (isinstance(effect, Persist), not isinstance(effect, Publish)))
 
     patch.set(Manager, "step", step)
@@ -716,156 +675,155 @@ def rule_30_told_before_durable(patch: Patch) -> None:
 
 @mutation
 def members_kept_apart_for_changes_of_others(patch: Patch) -> None:
-    """A member that knows a change which the manager has lost is refused, whatever the change was about."""
+    """The manager refuses a member that knows of a lost map change, even if the change does not concern it."""
     patch.set(ForeignNodes, "may_still_adopt", lambda self, boot, now_ms: False)
 
 
 @mutation
 def rule_32_forwarders_taken_for_nodes(patch: Patch) -> None:
-    """A port that refuses connections proves a death, even if it is a forwarder's."""
+    """The manager takes a refused connection as proof of death, even if the port belongs to a forwarder."""
     patch.edit(Probes, "request", "member.owns_port and member.stack", "True")
 
 
 @mutation
 def rule_33_former_life_kept(patch: Patch) -> None:
-    """A member keeps its data of a shard that was created anew since."""
+    """A node keeps its data from an earlier incarnation of a shard."""
     patch.edit(map_installer, "_must_clear_copy", " or after.created_epoch > before.epoch", "")
 
 
 @mutation
 def rule_33_reset_on_silence(patch: Patch) -> None:
-    """Lost shards are created anew although a node that has the data is only silent."""
-    patch.set(lost_shards, "is_proven_lost", lambda *rest: True)
+    """The manager resets a lost shard although a node that has the data is only silent."""
+    patch.set(lost_shards, "is_proven_lost", lambda *args: True)
 
 
 @mutation
 def stranded_tails_forgotten(patch: Patch) -> None:
-    """A member lets its sender's commit point release entries of a shard whose epoch has changed (SAFETY 17)."""
+    """A backup lets the sender's commit point release the tail of a shard whose epoch has changed (SAFETY 17)."""
     patch.set(Storage, "orphan_tails", lambda self, shards: None)
 
 
 @mutation
 def epochs_worn_out(patch: Patch) -> None:
-    """A primary does not ask for new epochs before its versions are used up."""
+    """A primary does not request a new epoch before its version counter is exhausted."""
     patch.set(Takeovers, "request_new_epochs", lambda self: None)
 
 
 @mutation
 def batches_sent_under_the_next_map(patch: Patch) -> None:
-    """A node that learns a map during a turn sends what it made before under the new header, which vouches for its
-    epochs."""
+    """A node that installs a map during a step sends its earlier entries under the new map version."""
     patch.edit(MapInstaller, "install", "self.primary.flush()", "pass")
 
 
 @mutation
 def rule_07_streams_begin_anew(patch: Patch) -> None:
-    """A node without data whose map the manager never knew begins from nothing, and its streams too."""
-    former = patch.set(Node, "_install_map", None)
+    """A node without data restarts its streams when it receives a map that does not follow its own."""
+    original = patch.set(Node, "_install_map", None)
 
-    def install(self: Node, new: ShardMap, *rest: Any) -> None:
+    def install_map(self: Node, new: ShardMap, *args: Any) -> None:
         holds = any(self.boot in entry.replicas for entry in self.installer.held.values())
         if 0 < self.map.version < new.version and not new.follows(self.map) and not holds:
             self._reset(self.state.settings, new.cluster)
             self.state.peers.outgoing, self.state.peers.incoming = {}, {}
-        former(self, new, *rest)
+        original(self, new, *args)
 
-    patch.set(Node, "_install_map", install)
+    patch.set(Node, "_install_map", install_map)
 
 
 @mutation
 def rule_11_old_questions_forgotten(patch: Patch) -> None:
-    """A primary remembers only its last sixteen requests for a grant: later answers never count."""
-    former = patch.set(Leases, "record_request", None)
+    """A primary remembers only its last 16 lease requests, so it ignores grants that arrive late."""
+    original = patch.set(Leases, "record_request", None)
 
-    def ask(self: Leases, peer: int, now_ms: float) -> int:
-        token = int(former(self, peer, now_ms))
-        asked = self._peers[peer].pending
-        for old in list(asked)[:-16]:
-            del asked[old]
+    def record_request(self: Leases, peer: int, now_ms: float) -> int:
+        token = int(original(self, peer, now_ms))
+        pending = self._peers[peer].pending
+        for old in list(pending)[:-16]:
+            del pending[old]
         return token
 
-    patch.set(Leases, "record_request", ask)
+    patch.set(Leases, "record_request", record_request)
 
 
 @mutation
 def rule_26_any_greeting_tells_the_time(patch: Patch) -> None:
-    """A client prefers every new estimate of a node's clock to one that is a second old."""
+    """A client replaces its estimate of a node's clock after one second, even with a less accurate one."""
     patch.edit(
         Link, "record_clock", "self.offset_ms is None", "self.offset_ms is None or now_ms - self.clock_ms > 1000.0"
     )
 
 
-# --- the short way of single operations ------------------------------------------------------------------------------
+# --- the fast path ----------------------------------------------------------------------------------------------------
 
 
 @mutation
 def rule_08_alone_before_the_commit(patch: Patch) -> None:
-    """A single get is answered with what is there, committed or not."""
+    """A get on the fast path returns uncommitted writes."""
     patch.edit(FastPath, "try_get", " or version_of(entry) > primary.bases[shard] + group.committed", "")
 
 
 @mutation
 def rule_24_looks_overtake_writes(patch: Patch) -> None:
-    """The short way takes whatever it can of a turn's frames, before the others."""
+    """A request on the fast path overtakes earlier requests from the same connection."""
     patch.edit(Node, "_try_fast_path", "held.add(source)", "pass")
 
 
 @mutation
 def rule_24_alone_once_more(patch: Patch) -> None:
-    """The retry of a single write is executed like the first try."""
+    """The fast path executes a retried write a second time."""
     patch.edit(FastPath, "try_write", "or batch in session.records", "or False")
 
 
 @mutation
 def rule_07_alone_takes_gaps(patch: Patch) -> None:
-    """A backup takes a single write although the batch before it is missing."""
-    former = patch.set(FastPath, "_try_batch", None)
+    """A backup accepts a write on the fast path although the preceding batch is missing."""
+    original = patch.set(FastPath, "_try_batch", None)
 
-    def batch(self: FastPath, source: Any, sender: int, frame: bytes) -> bool:
+    def try_batch(self: FastPath, source: Any, sender: int, frame: bytes) -> bool:
         stream, (seq, _) = self.state.peers.incoming.get(sender), wire.STREAM.unpack_from(frame, wire.HEADER.size)
         if stream is None or seq <= stream.received:
-            return bool(former(self, source, sender, frame))
+            return bool(original(self, source, sender, frame))
         received, stream.received = stream.received, seq - 1
-        taken = bool(former(self, source, sender, frame))
-        if not taken:
+        accepted = bool(original(self, source, sender, frame))
+        if not accepted:
             stream.received = received
-        return taken
+        return accepted
 
-    patch.set(FastPath, "_try_batch", batch)
+    patch.set(FastPath, "_try_batch", try_batch)
 
 
 @mutation
 def rule_28_alone_does_not_look(patch: Patch) -> None:
-    """Single operations see entries that have expired."""
+    """Operations on the fast path see expired entries."""
     patch.edit(FastPath, "_is_eligible", "(self.expiration.is_behind or not state.cluster_ms)", "False")
 
 
 @dump_mutation
 def dumps_of_several_moments(patch: Patch) -> None:
-    """A picture goes on after a takeover, with what the new primary has now."""
+    """The snapshot of a shard continues after a takeover, with the current data of the new primary."""
     patch.edit(SnapshotWriter, "_write_page", "shard.position != version", "False")
 
 
 @dump_mutation
 def dumps_of_walks_that_thaw(patch: Patch) -> None:
-    """A frozen walk shows the values that its keys have when their page is fetched."""
+    """A frozen scan returns the current values instead of those from its start."""
     patch.edit(ShardScan, "sort", "(_hash_of(key), key, entry)", "(_hash_of(key), key, None)")
 
 
 @dump_mutation
 def loads_renew_lifetimes(patch: Patch) -> None:
-    """Loaded entries live for as long as they had left when they were dumped."""
+    """A load gives each entry the lifetime that remained at the time of the dump."""
     dumped_ms = 0
-    begin = patch.set(Batches, "__init__", None)
-    former = patch.set(load_batches, "remaining_ttls", None)
+    original_init = patch.set(Batches, "__init__", None)
+    original = patch.set(load_batches, "remaining_ttls", None)
 
-    def begun(self: Batches, source: Any, contents: Any, *rest: Any, **named: Any) -> None:
+    def init(self: Batches, source: Any, contents: Any, *args: Any, **kwargs: Any) -> None:
         nonlocal dumped_ms
         dumped_ms = contents.head.cluster_ms
-        begin(self, source, contents, *rest, **named)
+        original_init(self, source, contents, *args, **kwargs)
 
-    patch.set(Batches, "__init__", begun)
-    patch.set(load_batches, "remaining_ttls", lambda expiries, now_ms: former(expiries, dumped_ms or now_ms))
+    patch.set(Batches, "__init__", init)
+    patch.set(load_batches, "remaining_ttls", lambda expiries, now_ms: original(expiries, dumped_ms or now_ms))
 
 
 @dump_mutation
@@ -876,80 +834,80 @@ def loads_drop_expiries(patch: Patch) -> None:
 
 @dump_mutation
 def loads_of_void_attempts(patch: Patch) -> None:
-    """A load also puts the entries of void attempts."""
+    """A load also writes the entries of snapshot attempts that were abandoned."""
     patch.set(Batches, "_is_final_attempt", lambda self, entries: True)
 
 
 @disk_mutation
 def rule_20_remnants_taken_for_newer_values(patch: Patch) -> None:
-    """A value from an earlier start stands in for any other of its length."""
+    """A backfill reuses a recovered value in place of any other value of the same length."""
     patch.set(backfill_reuse, "digest", lambda version, value: len(value))
 
 
 @disk_mutation
 def rule_34_answers_before_notes(patch: Patch) -> None:
-    """What a turn has done is written down when the next one ends."""
-    take = patch.set(WalPort, "take_records", None)
+    """A node writes the WAL records of a step one step late, after the replies have been sent."""
+    original = patch.set(WalPort, "take_records", None)
 
-    def late(self: WalPort) -> bytes | None:
-        self.state.wal.records, self.late = getattr(self, "late", []), self.state.wal.records  # type: ignore[attr-defined]
-        return take(self)  # type: ignore[no-any-return]
+    def take_records(self: WalPort) -> bytes | None:
+        self.state.wal.records, self.held = getattr(self, "held", []), self.state.wal.records  # type: ignore[attr-defined]
+        return original(self)  # type: ignore[no-any-return]
 
-    patch.set(WalPort, "take_records", late)
+    patch.set(WalPort, "take_records", take_records)
 
 
 @disk_mutation
 def rule_35_whoever_comes_back_first(patch: Patch) -> None:
-    """The manager takes the data of whoever had it once, whether its set goes on with others or not."""
+    """The manager restores a shard from any node that once held it, even one that was no longer in sync."""
     patch.edit(DiskRejoin, "restore", " and not replicas.isdisjoint(claim.formers)", "")
 
 
 @disk_mutation
 def rule_36_a_successor_of_the_living(patch: Patch) -> None:
-    """Whoever comes with the data of a member is taken for its next start, though it still speaks."""
+    """The manager lets a node with a copy of a member's data replace that member while it still responds."""
     patch.edit(admission, "_retire_formers", "if roster.is_responsive(former.boot):", "if False:")
 
 
 @disk_mutation
 def rule_37_not_the_furthest(patch: Patch) -> None:
-    """Of those that come back the ones that lack most form the new set."""
+    """The manager restores a shard from the recovered copies that are furthest behind."""
     patch.edit(DiskRejoin, "restore", "max(returned.values())", "min(returned.values())")
 
 
 @mutation
 def rule_38_the_manager_believes_clients(patch: Patch) -> None:
-    """A proof of death counts from anybody."""
+    """The manager accepts members-only messages, such as a proof of death, from clients."""
     patch.edit(FrameHandler, "receive", "isinstance(route, ClientRoute)", "False")
 
 
 @mutation
 def rule_38_nodes_believe_clients(patch: Patch) -> None:
-    """Whoever names the boot id of a member is taken for it."""
+    """A node treats a client that presents a member's boot id as that member."""
     patch.edit(Node, "_receive", "isinstance(source, ClientRoute)", "False")
 
 
 @standby_mutation
 def rule_39_a_refused_swap_is_repeated(patch: Patch) -> None:
-    """A leader whose swap is refused reads the new version, and tries again with that, whoever leads by then."""
+    """A leader retries a failed compare-and-swap with the new version, even if another manager now leads."""
     patch.edit(Election, "_observe", "not (self.leads and is_same)", "not self.leads")
 
 
 @standby_mutation
 def rule_39_claims_on_an_earlier_reading(patch: Patch) -> None:
-    """A standby takes over with the pages that it has read a while ago."""
+    """A standby claims leadership with an outdated copy of the state."""
     patch.edit(Election, "_as_standby", "if self._is_whole else", "if self._is_whole or self.pages else")
 
 
 @standby_mutation
 def rule_39_told_before_it_is_durable(patch: Patch) -> None:
-    """What the leader says does not wait for the register."""
+    """The leader sends messages before the state store has made their changes durable."""
     patch.edit(Leadership, "_release", " and self._held[0][0] <= self.election.durable", "")
 
 
 @standby_mutation
 def rule_40_unanswered_counts_as_done(patch: Patch) -> None:
-    """If the head still names this leader, its swap is taken to have succeeded."""
+    """A leader assumes that a compare-and-swap without a reply succeeded if the head still names it."""
     patch.edit(Election, "_observe", "(self._boot, self._writing.head.serial)", "(self._boot, head.serial)")
 
 
-__all__ = ["REQUIRED_VARIANT", "MUTATIONS", "mutated"]
+__all__ = ["MUTATIONS", "REQUIRED_VARIANT", "Patch", "mutated"]

@@ -1,7 +1,7 @@
-"""The hunt: measures after how many random seeds, run with the same options, each planted bug is caught.
+"""Search for seeds that detect a mutation, or that together cover the rare situations.
 
-This shows what the simulator finds at all, and how soon. A bug that a few hundred seeds do not catch is never met (then
-faults have to aim better), or met and not noticed (then a check is missing).
+The number of seeds needed to detect a mutation measures the power of the simulator. If a few hundred seeds miss it,
+either the faults never trigger the bug, or a check is missing.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 
 
 class SearchResult(NamedTuple):
-    """The result for one planted bug."""
+    """The result of the search for one mutation."""
 
     plant: str
     seeds: int
-    """How many seeds were run, with the one that caught it."""
+    """The number of seeds that were run, including the one that detected the mutation."""
     seed: int | None
-    """The seed that caught it; None: none did."""
+    """The seed that detected the mutation, or None if no seed did."""
     processor_s: float
-    """Processor time of all seeds."""
+    """The processor time of all runs."""
     what: str
     """The first line of the failure."""
 
@@ -28,28 +28,28 @@ class SearchResult(NamedTuple):
 def search_mutations(
     mutations: Sequence[str], first_seed: int, seeds: int, run: Callable[[int, str], Any]
 ) -> Iterator[SearchResult]:
-    """Run each plant with up to `seeds` seeds, until it is caught. `run(seed, plant)` returns an outcome."""
+    """Run each mutation with up to `seeds` seeds, until one fails. `run(seed, mutation)` returns the outcome."""
     for mutation in mutations:
-        began_s = time.process_time()
-        caught, what, tried = None, "", 0
+        start_s = time.process_time()
+        failing_seed, what, runs = None, "", 0
         for seed in range(first_seed, first_seed + seeds):
-            tried += 1
+            runs += 1
             failure = run(seed, mutation).failure
             if failure is not None:
-                caught, what = seed, failure.splitlines()[0]
+                failing_seed, what = seed, failure.splitlines()[0]
                 break
-        yield SearchResult(mutation, tried, caught, round(time.process_time() - began_s, 1), what)
+        yield SearchResult(mutation, runs, failing_seed, round(time.process_time() - start_s, 1), what)
 
 
 def covering_seeds(met: Mapping[int, Collection[str]], kinds: Collection[str], most: int) -> list[int]:
-    """At most `most` seeds that together meet as many of `kinds` as possible. `met`: seed -> kinds that it meets."""
+    """Greedily choose up to `most` seeds that cover `kinds`. `met` maps each seed to the kinds that it covers."""
     chosen: list[int] = []
     missing = set(kinds)
     while len(chosen) < most:
-        left = [seed for seed in met if seed not in chosen]
-        if not left:
+        candidates = [seed for seed in met if seed not in chosen]
+        if not candidates:
             break
-        best = max(left, key=lambda seed: (len(missing.intersection(met[seed])), -seed))
+        best = max(candidates, key=lambda seed: (len(missing.intersection(met[seed])), -seed))
         missing.difference_update(met[best])
         chosen.append(best)
     return sorted(chosen)
