@@ -17,7 +17,7 @@ from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.messages import Accuse, Ack, encode
 
 
-def test_rule_38_only_the_backup_itself_acknowledges() -> None:
+def test_rule_38_ack_counts_only_from_the_backup() -> None:
     bench = Bench(s="PB", t="PB")
     bench.drop("P", "B", "BATCH")
     bench.put("P", S, "one")
@@ -35,7 +35,7 @@ def test_rule_38_only_the_backup_itself_acknowledges() -> None:
 
 
 @pytest.mark.parametrize("sender", [2**40, boot_of("A")])
-def test_rule_38_a_client_gets_nothing_but_the_map_of_the_manager(sender: int) -> None:
+def test_rule_38_manager_rejects_node_frames_from_a_client(sender: int) -> None:
     world = ManagerHarness()
     world.step([(ClientRoute(b"q"), wire.encode(kind, CLUSTER, sender, 0, 1, None)) for kind in wire.KIND_NAMES])
     forbidden = wire.KIND_NAMES.keys() - (CLIENT_TO_MANAGER if sender == 2**40 else set())
@@ -45,7 +45,7 @@ def test_rule_38_a_client_gets_nothing_but_the_map_of_the_manager(sender: int) -
 
 
 @pytest.mark.parametrize("route", [b"q", ClientRoute(b"q")], ids=["without secrets", "with a client's key"])
-def test_rule_38_complaints_of_a_client_move_nothing(route: bytes) -> None:
+def test_rule_38_peer_reports_from_a_client_exclude_no_node(route: bytes) -> None:
     world = ManagerHarness()
     for _ in range(20):
         world.step([(route, encode(Accuse([boot_of("A")]), CLUSTER, 2**40, 0, 1))])
@@ -57,7 +57,7 @@ LARGE = bytes(2**20)
 
 
 @pytest.mark.parametrize("op", [operations.GET, operations.GET_STALE, operations.APPEND, operations.TOUCH])
-def test_a_short_request_makes_few_copies_of_a_long_value(op: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_that_repeats_a_large_value_is_limited(op: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (replies, executor):
         monkeypatch.setattr(module, "MAX_REPLY_BYTES", 8000)
     bench = Bench(s="P", t="P")
@@ -68,7 +68,7 @@ def test_a_short_request_makes_few_copies_of_a_long_value(op: int, monkeypatch: 
     assert statuses == ["OK"] * done + ["BUSY"] * (50 - done)
 
 
-def test_one_write_makes_few_answers_to_those_who_wait_for_it() -> None:
+def test_watch_replies_to_one_write_are_limited_per_step() -> None:
     bench = Bench(s="P", t="P")
     token = bench.put("P", S, "short").version
     watches = [bench.watch("P", {"s": token}) for _ in range(100)]
@@ -76,6 +76,6 @@ def test_one_write_makes_few_answers_to_those_who_wait_for_it() -> None:
     assert sum(one.status == "BUSY" for one in watches) == 100 - MAX_STEP_REPLY_BYTES // len(LARGE)
 
 
-def test_a_survey_names_no_shard_a_thousand_times() -> None:
+def test_multi_shard_scan_rejects_repeated_shards() -> None:
     with pytest.raises(wire.Malformed):
         parse_shard_lists([wire.SCAN_KEYS], [wire.pack_u16([0] * 1000)], 2)

@@ -9,7 +9,7 @@ from tests.scenario.parts import Fault
 from zkv.core.node.serving.deferred import MAX_WAIT_MS
 
 
-def test_rule_27_an_early_acknowledgement_waits_for_nobody_and_its_readers_do() -> None:
+def test_rule_27_early_ack_precedes_commit_but_reads_wait() -> None:
     bench = Bench(s="PB", t="BP")
     slow = bench.hold("P", "B", "BATCH")
     assert bench.put("P", S, "early", ack="primary").status == "OK"
@@ -20,14 +20,14 @@ def test_rule_27_an_early_acknowledgement_waits_for_nobody_and_its_readers_do() 
 
 
 @pytest.mark.parametrize("ack", ["all", "primary"])
-def test_rule_27_what_a_cluster_does_by_itself_a_request_may_ask_otherwise(ack: str) -> None:
+def test_rule_27_request_ack_level_overrides_cluster_setting(ack: str) -> None:
     """The `ack` of a request overrides the cluster's setting."""
     bench = Bench(s="PB", t="BP", ack="primary" if ack == "all" else "all")
     bench.hold("P", "B", "BATCH")
     assert bench.put("P", S, "one", ack=ack).status == ("UNANSWERED" if ack == "all" else "OK")
 
 
-def test_rule_27_an_early_write_is_reconciled_like_any_other() -> None:
+def test_rule_27_early_write_is_reconciled_in_takeover() -> None:
     bench = Bench(s="PBC", t="BP")
     bench.drop("P", "C", "BATCH")
     early = bench.put("P", S, "early", ack="primary")
@@ -40,7 +40,7 @@ def test_rule_27_an_early_write_is_reconciled_like_any_other() -> None:
     assert bench.again(early, "C").version == early.version
 
 
-def test_rule_27_only_the_primarys_crash_loses_it() -> None:
+def test_rule_27_unreplicated_early_write_is_lost_with_primary() -> None:
     bench = Bench(s="PB", t="BP")
     bench.drop("P", "B", "BATCH")
     assert bench.put("P", S, "early", ack="primary").status == "OK"
@@ -51,7 +51,7 @@ def test_rule_27_only_the_primarys_crash_loses_it() -> None:
     assert bench.get("B", S).value is None
 
 
-def test_rule_27_a_failed_condition_shows_what_it_saw_and_waits_for_that() -> None:
+def test_rule_27_failed_condition_waits_for_commit() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "one")
     slow = bench.hold("P", "B", "BATCH")
@@ -70,7 +70,7 @@ def _read_at_a_backup(bench: Bench) -> None:
     assert bench.get_any("B", S).value == "old"
 
 
-def test_rule_27_no_backup_shows_what_an_early_write_has_replaced() -> None:
+def test_rule_27_backup_never_returns_value_replaced_by_early_write() -> None:
     bench = Bench(s="PB", t="BP")
     _read_at_a_backup(bench)
     slow = bench.hold("P", "B", "BATCH")
@@ -93,7 +93,7 @@ def _assert_void_after_a_write(bench: Bench, grants: Fault) -> None:
     bench.heal(slow)
 
 
-def test_rule_27_a_read_lease_under_way_when_it_is_recalled_is_void() -> None:
+def test_rule_27_recall_voids_read_lease_in_flight() -> None:
     bench = Bench(s="PB", t="BP")
     _read_at_a_backup(bench)
     grants = bench.hold("P", "B", "READ_GRANT")
@@ -102,7 +102,7 @@ def test_rule_27_a_read_lease_under_way_when_it_is_recalled_is_void() -> None:
     _assert_void_after_a_write(bench, grants)
 
 
-def test_rule_27_it_is_void_too_where_an_older_question_for_one_came_twice() -> None:
+def test_rule_27_recall_voids_read_lease_despite_duplicate_request() -> None:
     """The same if, before the write, a duplicate of an older READ_LEASE arrives at P."""
     bench = Bench(s="PB", t="BP")
     questions = bench.hold("B", "P", "READ_LEASE")
@@ -119,7 +119,7 @@ def test_rule_27_it_is_void_too_where_an_older_question_for_one_came_twice() -> 
     _assert_void_after_a_write(bench, grants)
 
 
-def test_rule_27_where_a_read_lease_does_not_come_back_a_write_waits_for_all() -> None:
+def test_rule_27_early_write_waits_for_commit_if_recall_is_unanswered() -> None:
     bench = Bench(s="PB", t="BP")
     _read_at_a_backup(bench)
     recalls, slow = bench.hold("P", "B", "READ_RECALL"), bench.hold("P", "B", "BATCH")
@@ -134,7 +134,7 @@ def test_rule_27_where_a_read_lease_does_not_come_back_a_write_waits_for_all() -
 
 
 @pytest.mark.parametrize("ack", ["all", "primary"])
-def test_rule_27_too_few_copies_take_no_write_and_go_on_reading(ack: str) -> None:
+def test_rule_27_below_min_in_sync_writes_fail_and_reads_succeed(ack: str) -> None:
     bench = Bench(s="PB", t="BP", min_in_sync=2)
     assert bench.put("P", S, "one", ack=ack).status == "OK"
     bench.crash("B")
@@ -146,7 +146,7 @@ def test_rule_27_too_few_copies_take_no_write_and_go_on_reading(ack: str) -> Non
     assert bench.get("P", S).value == "one"
 
 
-def test_rule_27_the_copies_are_counted_again_at_the_acknowledgement() -> None:
+def test_rule_27_min_in_sync_is_rechecked_before_ack() -> None:
     bench = Bench(s="PBC", t="BP", others="L", min_in_sync=2)
     bench.drop("P", "B", "BATCH")
     held = bench.put("P", S, "one")
@@ -163,7 +163,7 @@ def test_rule_27_the_copies_are_counted_again_at_the_acknowledgement() -> None:
     assert held.status == "OK"
 
 
-def test_rule_27_a_write_that_waits_for_copies_is_forgotten_after_its_deadline() -> None:
+def test_rule_27_write_waiting_for_replicas_is_dropped_at_deadline() -> None:
     bench = Bench(s="PB", t="BP", others="L", min_in_sync=2)
     bench.drop("P", "B", "BATCH")
     held = bench.put("P", S, "one", timeout_ms=1000)

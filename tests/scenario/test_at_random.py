@@ -164,7 +164,7 @@ class Schedule:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_who_watched_from_the_beginning_knows_what_is_there(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_events_reproduce_replica_contents(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1 + seed % 3 * 100)
     schedule = Schedule(seed)
     schedule.run(120)
@@ -173,7 +173,7 @@ def test_who_watched_from_the_beginning_knows_what_is_there(seed: int, monkeypat
 
 @pytest.mark.parametrize("eviction", ["lru", "ttl"])
 @pytest.mark.parametrize("seed", range(8))
-def test_and_so_it_is_where_entries_have_to_make_room(seed: int, eviction: str) -> None:
+def test_watch_events_reproduce_replica_contents_with_eviction(seed: int, eviction: str) -> None:
     """The same with evictions."""
     schedule = Schedule(seed, eviction=eviction, memory_limit_bytes=1700)
     schedule.run(120)

@@ -31,7 +31,7 @@ def entries(bench: Bench, pid: str) -> dict[Any, tuple[int, Any, int]]:
     return bench.node(pid).state.storage.store.unpacked(0)
 
 
-def test_rule_20_to_22_a_learner_is_filled_and_takes_over() -> None:
+def test_rule_20_to_22_learner_is_backfilled_and_takes_over() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2], ["one", "two"])
     bench.delete("P", S2)
@@ -45,7 +45,7 @@ def test_rule_20_to_22_a_learner_is_filled_and_takes_over() -> None:
     assert bench.get("L", [S, S2, S3]).results == ["one", None, "three"]
 
 
-def test_a_new_copy_counts_when_it_is_on_the_disk() -> None:
+def test_learner_is_reported_only_after_wal_sync() -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.put("P", S, "one").status == "OK"
     bench.start("L")
@@ -62,7 +62,7 @@ def test_a_new_copy_counts_when_it_is_on_the_disk() -> None:
     assert bench.filled == {"s": {"L"}}
 
 
-def test_rule_05_a_filled_learner_is_waited_for_and_one_that_is_being_filled_is_not() -> None:
+def test_rule_05_writes_wait_for_learner_only_after_backfill() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S, "one")
     deaf = bench.drop("P", "L", "BATCH")
@@ -79,7 +79,7 @@ def test_rule_05_a_filled_learner_is_waited_for_and_one_that_is_being_filled_is_
     assert held.status == "OK"
 
 
-def test_rule_11_a_filled_learner_s_grants_are_required() -> None:
+def test_rule_11_backfilled_learner_must_grant_leases() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.change(s="PB+L")
     assert filled(bench)
@@ -89,7 +89,7 @@ def test_rule_11_a_filled_learner_s_grants_are_required() -> None:
     assert bench.serves("B", "t"), "other shards do not mind"
 
 
-def test_rule_20_a_fill_starts_from_empty_and_anew_at_every_epoch() -> None:
+def test_rule_20_backfill_restarts_from_empty_in_each_epoch() -> None:
     bench = Bench(s="PBL", t="BP", tombstone_ms=0)
     bench.put("P", [S, S2], ["one", "two"])
     bench.change(s="PB")
@@ -109,7 +109,7 @@ def test_rule_20_a_fill_starts_from_empty_and_anew_at_every_epoch() -> None:
     assert entries(bench, "L")[S2] == entries(bench, "B")[S2]
 
 
-def test_rule_20_what_a_dropped_member_alone_had_does_not_come_back() -> None:
+def test_rule_20_uncommitted_write_on_dropped_replica_does_not_return() -> None:
     """P dies, and its uncommitted write is on L alone. L is dropped before anybody adopts the write, and returns."""
     bench = Bench(s="PBL", t="BP")
     bench.put("P", S, "old")
@@ -132,7 +132,7 @@ def test_rule_20_what_a_dropped_member_alone_had_does_not_come_back() -> None:
     assert entries(bench, "B")[S] == entries(bench, "L")[S]
 
 
-def test_rule_20_a_tail_from_a_former_membership_is_not_offered() -> None:
+def test_rule_20_tail_from_former_membership_is_discarded() -> None:
     bench = Bench(s="PBL", t="BPL")
     bench.drop("P", "B", "BATCH")
     lost = bench.put("P", S, "on P and L alone")
@@ -153,7 +153,7 @@ def test_rule_20_a_tail_from_a_former_membership_is_not_offered() -> None:
     assert bench.get("L", S).value is None
 
 
-def test_rule_20_no_tombstone_goes_while_a_learner_fills() -> None:
+def test_rule_20_tombstones_are_kept_during_backfill() -> None:
     """The key is deleted after it was sent to L. While L is being filled the others must keep the tombstone."""
     bench = Bench(s="PB", t="BP", others="L", tombstone_ms=0)
     bench.put("P", S, "one")
@@ -170,7 +170,7 @@ def test_rule_20_no_tombstone_goes_while_a_learner_fills() -> None:
     assert [entries(bench, pid) for pid in "PBL"] == [{}, {}, {}], "now it is not needed any more"
 
 
-def test_rule_21_a_chunk_never_overwrites_what_is_newer() -> None:
+def test_rule_21_chunk_never_overwrites_newer_entry() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2, S3], ["one", "two", "three"])
     slow = bench.hold("P", "L", "BATCH")
@@ -181,7 +181,7 @@ def test_rule_21_a_chunk_never_overwrites_what_is_newer() -> None:
     assert entries(bench, "L") == entries(bench, "P")
 
 
-def test_rule_21_a_chunk_that_was_made_before_a_write_and_comes_after_it() -> None:
+def test_rule_21_store_skips_stale_entries_of_delayed_chunk() -> None:
     store = Bench(s="PB", t="BP").node("P").state.storage.store
     store.apply((0, 0), ("a", "b"), (7, 8), ("new", None))
     store.apply_chunk(0, ["a", "b", "c"], [3, 4, 5], ["old", "old", "kept"], [0, 0, 0])
@@ -192,7 +192,7 @@ def test_rule_21_a_chunk_that_was_made_before_a_write_and_comes_after_it() -> No
     }
 
 
-def test_rule_22_a_report_counts_for_its_epoch_alone_and_is_repeated() -> None:
+def test_rule_22_backfill_report_is_repeated_and_valid_for_one_epoch() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     acks = bench.drop("M", "P", "FILLED_ACK")
     bench.change(s="PB+L")
@@ -214,7 +214,7 @@ def test_rule_22_a_report_counts_for_its_epoch_alone_and_is_repeated() -> None:
     assert bench.filled == {}, "the next epoch's fill has yet to be done"
 
 
-def test_rule_22_filled_is_what_was_acknowledged_not_what_was_sent() -> None:
+def test_rule_22_backfill_completes_only_when_chunks_are_acked() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2], ["one", "two"])
     bench.drop("L", "P", "ACK")
@@ -224,7 +224,7 @@ def test_rule_22_filled_is_what_was_acknowledged_not_what_was_sent() -> None:
     assert filled(bench)
 
 
-def test_rule_22_and_not_before_everything_committed_is_acknowledged() -> None:
+def test_rule_22_backfill_completes_only_when_committed_writes_are_acked() -> None:
     """A learner is not reported filled before it has acknowledged every committed write."""
     bench = Bench(s="PB", t="BP", others="L")
     bench.drop("L", "P", "GRANT")
@@ -241,7 +241,7 @@ def test_rule_22_and_not_before_everything_committed_is_acknowledged() -> None:
     assert entries(bench, "L") == entries(bench, "P")
 
 
-def test_rule_23_a_fill_carries_sessions_with_their_watermarks() -> None:
+def test_rule_23_backfill_transfers_sessions_and_watermarks() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     first = bench.put("P", S, "one", client="x")
     bench.put("P", S, "two", client="x")
@@ -257,7 +257,7 @@ def test_rule_23_a_fill_carries_sessions_with_their_watermarks() -> None:
     assert bench.get("L", S).value == "three"
 
 
-def test_a_learner_that_dies_after_its_report_is_dropped_and_the_write_goes_through() -> None:
+def test_write_commits_after_crashed_learner_is_dropped() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.change(s="PB+L")
     assert filled(bench)
@@ -269,7 +269,7 @@ def test_a_learner_that_dies_after_its_report_is_dropped_and_the_write_goes_thro
     assert held.status == "OK"
 
 
-def test_a_set_of_one_fills_its_learner_and_is_not_held_up_by_it() -> None:
+def test_sole_replica_accepts_writes_during_backfill() -> None:
     bench = Bench(s="P", t="P", others="L")
     bench.put("P", S, "one")
     deaf = bench.drop("P", "L", "BATCH")
@@ -283,7 +283,7 @@ def test_a_set_of_one_fills_its_learner_and_is_not_held_up_by_it() -> None:
     assert bench.get("L", [S, S2, S3]).results == ["one", "two", "three"]
 
 
-def test_two_learners_are_filled_side_by_side_and_reported_one_by_one() -> None:
+def test_concurrent_backfills_are_reported_separately() -> None:
     bench = Bench(s="P", t="P", others="LM".replace("M", "N"))
     bench.put("P", [S, S2], ["one", "two"])
     slow = bench.drop("N", "P", "ACK")
@@ -296,7 +296,7 @@ def test_two_learners_are_filled_side_by_side_and_reported_one_by_one() -> None:
     assert bench.get("N", [S, S2]).results == ["one", "two"]
 
 
-def test_a_shard_born_anew_meets_no_data_of_its_former_life() -> None:
+def test_reset_shard_discards_data_of_previous_incarnation() -> None:
     """SAFETY 33: a member that missed everything in between is named in the set of a shard that was reset."""
     bench = Bench(s="PB", t="PB", others="C")
     bench.put("P", S, "old")
@@ -313,7 +313,7 @@ def test_a_shard_born_anew_meets_no_data_of_its_former_life() -> None:
     assert bench.put("B", S, "new").status == "OK"
 
 
-def test_a_withheld_shard_keeps_its_data_and_serves_nobody() -> None:
+def test_withheld_shard_keeps_data_and_is_not_served() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "one")
     deaf = bench.drop("B", "P", "ACK")
@@ -351,7 +351,7 @@ def usual_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("usual_chunks")
-def test_fills_keep_to_their_bandwidth() -> None:
+def test_backfill_respects_bandwidth_limit() -> None:
     bench = bench_with_much(fill_bytes_per_s=100_000)
     bench.change(s="PB+L")
     bench.advance(1000)
@@ -362,7 +362,7 @@ def test_fills_keep_to_their_bandwidth() -> None:
 
 
 @pytest.mark.usefixtures("usual_chunks")
-def test_few_chunks_are_under_way_at_once() -> None:
+def test_chunks_in_flight_are_limited_by_window() -> None:
     bench = bench_with_much()
     held = bench.hold("L", "P", "ACK")
     bench.change(s="PB+L")
@@ -375,7 +375,7 @@ def test_few_chunks_are_under_way_at_once() -> None:
 
 @pytest.mark.usefixtures("usual_chunks")
 @pytest.mark.parametrize("late", [False, True])
-def test_fills_yield_to_clients_while_chunks_come_late(late: bool) -> None:
+def test_backfill_slows_under_client_load_when_acks_are_late(late: bool) -> None:
     bench = bench_with_much(fill_bytes_per_s=8_000_000)
     acks = bench.hold("L", "P", "ACK") if late else None
     bench.put("P", S, "v")
@@ -390,7 +390,7 @@ def test_fills_yield_to_clients_while_chunks_come_late(late: bool) -> None:
     assert sent < 180_000 if late else sent > 180_000
 
 
-def test_a_value_longer_than_a_chunk_travels_by_itself() -> None:
+def test_value_larger_than_chunk_is_backfilled() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S, "x" * 300_000)
     bench.change(s="PB+L")
@@ -398,7 +398,7 @@ def test_a_value_longer_than_a_chunk_travels_by_itself() -> None:
     assert entries(bench, "L") == entries(bench, "P")
 
 
-def test_rule_20_a_shard_that_leaves_a_fill_and_comes_back_is_sent_again() -> None:
+def test_rule_20_shard_readded_to_running_backfill_is_resent() -> None:
     """The learner has cleared the shard, while the other shard of the group keeps the fill going."""
     bench = Bench(s="PB", t="PB", others="L")
     bench.put("P", [S, S2, S3, T], ["one", "two", "three", "t1"])
@@ -415,7 +415,7 @@ def test_rule_20_a_shard_that_leaves_a_fill_and_comes_back_is_sent_again() -> No
     assert entries(bench, "L") == entries(bench, "P")
 
 
-def test_rule_23_sessions_of_one_client_travel_in_pieces() -> None:
+def test_rule_23_large_session_is_split_into_chunks() -> None:
     """A client with thousands of operations must not make a turn as long as a lease."""
     bench = Bench(s="PB", t="BP", others="L")
     writes = [bench.put("P", S, f"v{number}", client="x") for number in range(20)]

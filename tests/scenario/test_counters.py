@@ -10,7 +10,7 @@ from zkv.core.epochs import COUNTER_LIMIT, COUNTER_RENEW_AT
 from zkv.core.protocol import wire
 
 
-def test_a_primary_whose_counter_is_used_up_goes_on_under_a_higher_epoch() -> None:
+def test_primary_renews_epoch_when_counter_is_exhausted() -> None:
     bench = Bench(s="PB+L", t="BP", others="L")
     bench.put("P", S, "one")
     bench.node("P").primary.counter = COUNTER_LIMIT - 2
@@ -25,7 +25,7 @@ def test_a_primary_whose_counter_is_used_up_goes_on_under_a_higher_epoch() -> No
     assert [shard.epoch for shard in bench.map.shards] == epochs, "it has not asked again"
 
 
-def test_without_a_manager_it_takes_no_more_writes_in_the_end_and_goes_on_reading() -> None:
+def test_exhausted_counter_blocks_only_writes_until_renewal() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "one")
     asked = bench.drop("P", "M", "RENEW")
@@ -40,7 +40,7 @@ def test_without_a_manager_it_takes_no_more_writes_in_the_end_and_goes_on_readin
     assert bench.put("P", S, "three").status == "OK"
 
 
-def test_a_peer_that_counts_to_the_end_harms_nobody() -> None:
+def test_maximum_version_from_faulty_primary_does_not_block_next_epoch() -> None:
     """A faulty P sends the highest version of its epoch. All versions of the next epoch are above it."""
     bench = Bench(s="PB", t="BP")
     batches = bench.hold("P", "B", "BATCH")

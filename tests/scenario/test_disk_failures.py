@@ -53,7 +53,7 @@ def test_stale_wal_that_returns_first_waits_for_the_complete_one(seed) -> None:
     assert town.get(town.client("reader"), KEYS) == NEW
 
 
-def test_stale_wal_is_served_when_the_other_holder_returns_empty() -> None:
+def test_stale_wal_is_served_when_other_replica_returns_empty() -> None:
     town, client = formed()
     town.drives["server1"].is_failing = True
     town.put(client, NEW)

@@ -20,7 +20,7 @@ def left_ms(bench: Bench, at: str, key: str) -> int:
     return left
 
 
-def test_rule_28_a_read_at_or_after_the_expiry_misses() -> None:
+def test_rule_28_read_at_or_after_expiry_misses() -> None:
     bench = Bench(s="PB", t="BP")
     put = bench.put("P", S, "v", ttls=[100])
     bench.advance(99)
@@ -33,7 +33,7 @@ def test_rule_28_a_read_at_or_after_the_expiry_misses() -> None:
     assert bench.node("P").state.stats.expired == 1
 
 
-def test_rule_28_nobody_has_to_ask_for_it() -> None:
+def test_rule_28_expired_keys_are_deleted_without_access() -> None:
     bench = Bench(s="PBC", t="BPC")
     bench.put("P", [S, S2, S3], ["v"] * 3, ttls=[50, 120, 0])
     bench.advance(100)
@@ -67,7 +67,7 @@ def test_rule_28_expiry_takes_effect_as_its_committed_delete() -> None:
     assert [ask.value for ask in asks[:3]] == [None, False, None]
 
 
-def test_rule_28_a_deposed_primary_expires_nothing_for_others() -> None:
+def test_rule_28_deposed_primary_cannot_expire_keys_on_replicas() -> None:
     """Members that know the newer epoch refuse its delete. The new primary deletes the key."""
     bench = Bench(s="PBC", t="BPC")
     bench.put("P", S, "v", ttls=[100])
@@ -86,7 +86,7 @@ def test_rule_28_a_deposed_primary_expires_nothing_for_others() -> None:
 
 
 @pytest.mark.parametrize("op", [operations.PUT_IF_ABSENT, operations.INCR, operations.APPEND])
-def test_rule_28_a_write_that_meets_an_expired_entry_begins_anew(op: int) -> None:
+def test_rule_28_write_treats_expired_entry_as_absent(op: int) -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, 5 if op == operations.INCR else "old", ttls=[100])
     bench.advance(100)
@@ -95,7 +95,7 @@ def test_rule_28_a_write_that_meets_an_expired_entry_begins_anew(op: int) -> Non
     assert left_ms(bench, "P", S) == -1
 
 
-def test_what_writes_do_to_an_expiry() -> None:
+def test_writes_keep_clear_or_replace_expiry() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", [S, S2, S3], [1, "two", "three"], ttls=[5000] * 3)
     bench.op(operations.INCR, "P", [S], [1])
@@ -115,7 +115,7 @@ def test_what_writes_do_to_an_expiry() -> None:
     assert bench.ttl("P", S3).value is None
 
 
-def test_operations_of_one_request_see_the_expiries_that_those_before_them_set() -> None:
+def test_operations_see_expiries_set_earlier_in_request() -> None:
     bench = Bench(s="PB", t="BP")
     ops = bytes((operations.PUT, operations.TTL, operations.TOUCH, operations.TTL, operations.PUT, operations.TTL))
     ask = bench.mixed("P", ops, [S] * 6, ["v", None, None, None, "w", None], ttls=[50, 0, 700, 0, 0, 0])
@@ -127,7 +127,7 @@ def test_operations_of_one_request_see_the_expiries_that_those_before_them_set()
 # --- more expires than one turn can delete ---------------------------------------------------------------------------
 
 
-def test_rule_28_where_more_is_due_than_a_turn_deletes_what_is_met_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_28_accessed_keys_expire_ahead_of_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
     bench = Bench(s="PB", t="PB")
     keys = [f"k{number}" for number in range(40)]
@@ -145,7 +145,7 @@ def test_rule_28_where_more_is_due_than_a_turn_deletes_what_is_met_goes_first(mo
     assert bench.get("P", keys[0]).value == "new"
 
 
-def test_rule_28_a_backup_that_takes_no_more_does_not_keep_the_expired_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_28_stalled_backup_does_not_make_expired_keys_readable(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2, T], ["v"] * 3, ttls=[100] * 3)
     monkeypatch.setattr(streams, "WINDOW_BATCHES", 3)
@@ -163,7 +163,7 @@ def test_rule_28_a_backup_that_takes_no_more_does_not_keep_the_expired_alive(mon
     assert bench.held_by("B", S2) is None, "what nobody met goes once there is room"
 
 
-def test_rule_28_a_backup_that_takes_no_more_is_sent_no_more_of_what_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_28_expiry_deletes_respect_replication_window(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(s="PB", t="PC")
     keys = [f"k{number}" for number in range(60) if shard_of(f"k{number}", 2) == 0][:20]
     bench.put("P", keys, ["v"] * 20, ttls=[100 + 10 * number for number in range(20)])
@@ -182,7 +182,7 @@ def test_rule_28_a_backup_that_takes_no_more_is_sent_no_more_of_what_expires(mon
 # --- backups ---------------------------------------------------------------------------------------------------------
 
 
-def test_rule_28_a_backup_near_an_expiry_sends_readers_to_the_primary_and_deletes_nothing() -> None:
+def test_rule_28_backup_redirects_reads_near_expiry_and_never_deletes() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", [S, S2], ["v", "w"], ttls=[1000, 0])
     bench.get_any("B", S)
@@ -199,7 +199,7 @@ def test_rule_28_a_backup_near_an_expiry_sends_readers_to_the_primary_and_delete
         assert bench.held_by(pid, S)[1] == "v", "only the primary's delete takes it away"  # type: ignore[index]
 
 
-def test_rule_28_a_backup_without_cluster_time_shows_nothing_that_expires() -> None:
+def test_rule_28_backup_without_cluster_time_redirects_expiring_keys() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", [S, S2], ["v", "w"], ttls=[10**6, 0])
     bench.timeless = True
@@ -219,7 +219,7 @@ def test_rule_28_a_backup_without_cluster_time_shows_nothing_that_expires() -> N
 # --- taking over -----------------------------------------------------------------------------------------------------
 
 
-def test_rule_28_what_was_due_at_a_backup_is_reclaimed_by_the_new_primary() -> None:
+def test_rule_28_new_primary_deletes_keys_that_expired_before_takeover() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", [S, S2, S3], ["v"] * 3, ttls=[100, 10_000, 0])
     bench.crash("P")
@@ -239,7 +239,7 @@ def test_rule_28_what_was_due_at_a_backup_is_reclaimed_by_the_new_primary() -> N
     assert bench.get("B", S2).value is None
 
 
-def test_rule_28_the_first_read_after_an_activation_meets_nothing_expired(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_28_first_read_after_activation_misses_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """The read is executed in the turn of the activation, before the new primary has deleted what has expired."""
     monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
     bench = Bench(s="PBC", t="CPB")
@@ -257,7 +257,7 @@ def test_rule_28_the_first_read_after_an_activation_meets_nothing_expired(monkey
 
 
 @pytest.mark.parametrize("reached", "BC")
-def test_rule_28_an_adopted_tail_brings_its_expiries(reached: str) -> None:
+def test_rule_28_adopted_tail_keeps_expiries(reached: str) -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", S2, "w", ttls=[300])
     bench.drop("P", "B" if reached == "C" else "C", "BATCH")
@@ -280,7 +280,7 @@ def test_rule_28_an_adopted_tail_brings_its_expiries(reached: str) -> None:
     assert bench.held_by("C", S) is None or bench.held_by("C", S)[1] is None  # type: ignore[index]
 
 
-def test_rule_28_a_fill_brings_expiries_and_what_expired_meanwhile_goes() -> None:
+def test_rule_28_backfill_transfers_expiries_and_expiry_deletes() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2, S3], ["v", "w", "x"], ttls=[1000, 150, 0])
     slow = bench.hold("P", "L", "BATCH")
@@ -298,7 +298,7 @@ def test_rule_28_a_fill_brings_expiries_and_what_expired_meanwhile_goes() -> Non
     assert bench.get("L", [S, S2, S3]).results == [None, None, "x"]
 
 
-def test_rule_28_a_shard_that_leaves_takes_its_expiries_with_it() -> None:
+def test_rule_28_dropping_shard_removes_its_expiries() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2], ["v", "w"], ttls=[400, 100])
     bench.advance(101)
@@ -313,7 +313,7 @@ def test_rule_28_a_shard_that_leaves_takes_its_expiries_with_it() -> None:
 # --- cluster time ----------------------------------------------------------------------------------------------------
 
 
-def test_rule_28_before_cluster_time_is_known_nothing_is_given_a_time_to_live() -> None:
+def test_rule_28_ttl_operations_are_refused_without_cluster_time() -> None:
     bench = Bench(s="PB", t="BP", timeless=True)
     assert bench.put("P", S, "v").status == "OK"
     for ask in (
@@ -334,7 +334,7 @@ def test_rule_28_before_cluster_time_is_known_nothing_is_given_a_time_to_live() 
     assert left_ms(bench, "P", S) == 100
 
 
-def test_rule_28_a_primary_that_does_not_know_the_time_shows_nothing_that_may_have_expired() -> None:
+def test_rule_28_primary_without_cluster_time_refuses_expiring_keys() -> None:
     """L joined while the manager did not know cluster time, was filled, and is now the only member."""
     bench = Bench(s="PB", t="BP")
     bench.put("P", [S, S2], ["v", "w"], ttls=[300, 0])
@@ -354,7 +354,7 @@ def test_rule_28_a_primary_that_does_not_know_the_time_shows_nothing_that_may_ha
 
 
 @pytest.mark.parametrize("stepped_ms", [-3_600_000, 3_600_000])
-def test_rule_28_a_stepped_wall_clock_expires_nothing(stepped_ms: int) -> None:
+def test_rule_28_wall_clock_step_does_not_shift_expiries(stepped_ms: int) -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", [S, S2], ["v", "w"], ttls=[4000, 20_000])
     bench.stepped_ms = stepped_ms
@@ -367,7 +367,7 @@ def test_rule_28_a_stepped_wall_clock_expires_nothing(stepped_ms: int) -> None:
     assert bench.get("P", [S, S2]).results == [None, "w"]
 
 
-def test_rule_28_clocks_that_run_at_different_rates_agree_on_the_time() -> None:
+def test_rule_28_expiry_is_accurate_despite_clock_drift() -> None:
     bench = Bench(s="PB", t="BP", rates={"P": 1.04, "B": 0.96})
     bench.advance(20_000)
     bench.put("P", S, "v", ttls=[10_000])
@@ -384,7 +384,7 @@ def test_rule_28_clocks_that_run_at_different_rates_agree_on_the_time() -> None:
 # --- identities ------------------------------------------------------------------------------------------------------
 
 
-def test_rule_24_a_touch_that_was_done_is_not_done_again() -> None:
+def test_rule_24_retried_touch_is_not_reapplied() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", S, "v", ttls=[1000])
     lost = bench.drop("P", "x")
@@ -404,7 +404,7 @@ def test_rule_24_a_touch_that_was_done_is_not_done_again() -> None:
     assert bench.get("B", S).value is None, "and does not bring back what has expired since"
 
 
-def test_rule_24_a_retry_is_told_what_was_read_before_a_touch() -> None:
+def test_rule_24_retry_returns_ttl_read_before_touch() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "v", ttls=[1000])
     lost = bench.drop("P", "x")
@@ -417,7 +417,7 @@ def test_rule_24_a_retry_is_told_what_was_read_before_a_touch() -> None:
     assert again.results == [1000, None, 5000]
 
 
-def test_rule_24_a_touch_that_met_nothing_is_not_done_later() -> None:
+def test_rule_24_retry_of_unmet_touch_stays_unmet() -> None:
     bench = Bench(s="PB", t="BP")
     first = bench.touch("P", S, 5000, client="x")
     assert first.status == "UNMET"
@@ -426,7 +426,7 @@ def test_rule_24_a_touch_that_met_nothing_is_not_done_later() -> None:
     assert left_ms(bench, "P", S) == 1000
 
 
-def test_rule_27_an_early_touch_says_nothing_of_what_is_not_committed() -> None:
+def test_rule_27_early_touch_waits_for_commit_of_key() -> None:
     bench = Bench(s="PB", t="BP")
     slow = bench.hold("P", "B", "BATCH")
     bench.put("P", S, "v", ack="primary")
@@ -440,7 +440,7 @@ def test_rule_27_an_early_touch_says_nothing_of_what_is_not_committed() -> None:
 
 
 @pytest.mark.parametrize("ttls", [[2**42 + 1], [2**64 - 1], [5, 5], [0, 0], []])
-def test_a_time_to_live_that_makes_no_sense_is_refused(ttls: list[int]) -> None:
+def test_invalid_ttl_is_refused(ttls: list[int]) -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.put("P", S, "v", ttls=ttls).status == "REFUSED"
     assert bench.put("P", S, "v", ttls=[2**42]).status == "OK"
@@ -449,7 +449,7 @@ def test_a_time_to_live_that_makes_no_sense_is_refused(ttls: list[int]) -> None:
     assert bench.get("P", S).value == "v"
 
 
-def test_a_key_named_for_a_wrong_shard_harms_nobody_else() -> None:
+def test_key_sent_to_wrong_shard_does_not_affect_other_keys() -> None:
     """A node checks the shard of a request's first key only, so a faulty client can put one key into both shards."""
     bench = Bench(s="PBC", t="PBC")
 

@@ -1,8 +1,7 @@
-"""Slow links, on which a round trip takes half a second, or a megabyte ten seconds: calls succeed, and no node is taken
-for dead.
+"""Tests of slow links, where a round trip takes half a second or a megabyte takes ten seconds.
 
-(The timeouts of pieces, leases and greetings are tested one by one in tests/unit/core/transport/test_fragments.py, test_leases.py,
-test_streams.py and test_client_core.py.)
+Calls must succeed, and no node may be considered dead. The individual timeouts of fragments, leases and handshakes are
+tested in tests/unit/core.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ def copies(town: Town) -> list[int]:
 
 
 @pytest.mark.parametrize(("round_trip_ms", "times"), [(160, {}), (500, FAR)])
-def test_a_cluster_whose_members_are_far_apart_is_at_peace(round_trip_ms: float, times: dict[str, int]) -> None:
+def test_cluster_with_high_latency_is_stable(round_trip_ms: float, times: dict[str, int]) -> None:
     town = town_of(round_trip_ms, **times)
     client = town.client()
     town.put(client, {f"key{number}": number for number in range(20)}, 10_000.0)
@@ -64,7 +63,7 @@ def test_a_cluster_whose_members_are_far_apart_is_at_peace(round_trip_ms: float,
     assert events(town) == set()
 
 
-def test_a_lease_that_ran_out_once_is_won_back() -> None:
+def test_expired_lease_is_reacquired_with_high_latency() -> None:
     """A backup is paused for a little longer than a lease. (With round trips of 300 ms and less this always worked.)"""
     town = town_of(350)
     client = town.client()
@@ -77,7 +76,7 @@ def test_a_lease_that_ran_out_once_is_won_back() -> None:
     assert len(town.get(client, [f"key{number}" for number in range(20)])) == 20
 
 
-def test_deaths_and_newcomers_half_a_second_away() -> None:
+def test_failover_and_rejoin_succeed_with_high_latency() -> None:
     town = town_of(500, nodes=4, **FAR)
     client = town.client()
     items = {f"key{number}": number for number in range(50)}
@@ -92,7 +91,7 @@ def test_deaths_and_newcomers_half_a_second_away() -> None:
 # --- clients that are far away ---------------------------------------------------------------------------------------
 
 
-def test_a_client_half_a_second_away_sends_nothing_twice_and_blames_nobody() -> None:
+def test_distant_client_neither_retries_nor_reports_nodes() -> None:
     town = Town()
     town.form()
     client = town.client()
@@ -108,7 +107,7 @@ def test_a_client_half_a_second_away_sends_nothing_twice_and_blames_nobody() -> 
 
 
 @pytest.mark.parametrize("far", [True, False])
-def test_a_large_value_takes_more_than_two_seconds(far: bool) -> None:
+def test_slow_transfer_of_large_value_is_not_retried(far: bool) -> None:
     """5 MiB over a round trip of 600 ms, or over 15 Mbit/s."""
     town = town_of(600, nodes=3, replicas=1, scatter_width=0) if far else narrow(15.0)
     client = town.client()
@@ -119,7 +118,7 @@ def test_a_large_value_takes_more_than_two_seconds(far: bool) -> None:
 
 
 @pytest.mark.parametrize(("mbit", "size"), [(1.0, MIB), (0.25, 100_000)])
-def test_a_call_may_take_as_long_as_its_deadline_says(mbit: float, size: int) -> None:
+def test_call_on_slow_link_may_use_its_whole_timeout(mbit: float, size: int) -> None:
     """1 MiB over 1 Mbit/s takes 8.4 s each way, 100 kB over 0.25 Mbit/s 3.2 s. The client waits while pieces arrive,
     and an answer that is late all the same counts."""
     town = narrow(mbit)
@@ -130,7 +129,7 @@ def test_a_call_may_take_as_long_as_its_deadline_says(mbit: float, size: int) ->
     assert events(town) <= {"suspect"}, "its heartbeats take the same way"
 
 
-def test_many_values_are_read_in_one_call() -> None:
+def test_large_multi_get_succeeds_on_slow_link() -> None:
     """12 values of 1 MiB over 30 Mbit/s: 3.3 s on the way, in several answers."""
     town = narrow(30.0)
     client = town.client()
@@ -140,7 +139,7 @@ def test_many_values_are_read_in_one_call() -> None:
     assert not town.ask(client, operations.GET, keys, None, 60_000.0).failures
 
 
-def test_a_call_that_may_take_longer_than_the_cluster_allows_is_refused_for_good() -> None:
+def test_timeout_above_cluster_limit_is_refused() -> None:
     bench = Bench(s="PB", t="BP", timeout_limit_ms=1000)
     bench.client("c")
     call = bench.call("c", operations.PUT, [S], ["one"], timeout_ms=5000.0)

@@ -68,7 +68,7 @@ ENOUGH = 5
 OPS = sorted(operations.EVALUATIONS.keys() - {operations.APPEND} - operations.COMPARING)
 
 
-def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None:
     short, stepping = FastPath.try_handle, Node.step
     compared: Counter[str] = Counter()
     turns: list[Node] = []
@@ -105,7 +105,7 @@ def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("write", ["put", "mixed", "large"])
-def test_a_get_does_not_overtake_what_the_same_client_sent_before(write: str) -> None:
+def test_get_does_not_overtake_earlier_write_of_same_client(write: str) -> None:
     """Whoever gives up a write, and then looks whether it was done, must not get an answer from before it."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "old")

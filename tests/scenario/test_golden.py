@@ -1,8 +1,11 @@
-"""Golden traces: files with commands, and below each command the frames that it caused, in order.
+"""Golden traces: files that list commands, each followed by the frames that it caused.
 
-A file consists of paragraphs: a command line, "----", the result. After a change of the protocol rewrite the files with
-`python -m pytest --update-golden tests/scenario/test_golden.py`, and review the difference. The format is modelled on the
-testdata of etcd's raft.
+Each paragraph of a file consists of a command line, "----" and the result. After changing the protocol, regenerate the
+files and review the diff:
+
+    python -m pytest --update-golden tests/scenario/test_golden.py
+
+The format is modelled on the testdata of etcd's raft.
 """
 
 from __future__ import annotations

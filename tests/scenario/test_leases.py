@@ -18,7 +18,7 @@ WAIT_MS = 660
 # --- rule 11: a primary serves while it holds grants of all ------------------------------------------------------
 
 
-def test_rule_11_without_one_members_grants_a_primary_falls_silent() -> None:
+def test_rule_11_primary_stops_serving_without_grant_of_one_replica() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.put("P", S, "one")
     bench.drop("C", "P", "GRANT")
@@ -30,7 +30,7 @@ def test_rule_11_without_one_members_grants_a_primary_falls_silent() -> None:
     assert bench.held_by("P", S) == bench.held_by("B", S)
 
 
-def test_rule_11_a_grant_runs_from_the_sending_of_the_request() -> None:
+def test_rule_11_lease_starts_when_request_is_sent() -> None:
     bench = Bench(s="PB", t="PB")
     grants = bench.hold("B", "P", "GRANT")
     bench.advance(LEASE_MS + 200)
@@ -42,7 +42,7 @@ def test_rule_11_a_grant_runs_from_the_sending_of_the_request() -> None:
     assert bench.serves("P", "s")
 
 
-def test_rule_11_an_unasked_grant_is_no_grant() -> None:
+def test_rule_11_duplicate_grant_does_not_renew_lease() -> None:
     bench = Bench(s="PB", t="PB")
     grants = bench.hold("B", "P", "GRANT")
     bench.advance(150)
@@ -56,7 +56,7 @@ def test_rule_11_an_unasked_grant_is_no_grant() -> None:
     assert not bench.serves("P", "s")
 
 
-def test_rule_11_a_primary_that_wakes_from_a_pause_answers_nobody() -> None:
+def test_rule_11_primary_refuses_requests_after_long_pause() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one")
     bench.pause("P")
@@ -89,7 +89,7 @@ def resting(*, s: str = "PBC", t: str = "PBC") -> Bench:
     return bench
 
 
-def test_rule_11_at_rest_leases_lapse_and_the_first_request_waits_until_they_are_won_back() -> None:
+def test_rule_11_first_request_in_idle_mode_waits_for_new_leases() -> None:
     bench = resting()
     bench.trace.clear()
     bench.advance(LEASE_MS)
@@ -106,7 +106,7 @@ def test_rule_11_at_rest_leases_lapse_and_the_first_request_waits_until_they_are
     assert bench.put("P", S, "two").status == "OK"
 
 
-def test_rule_11_a_request_that_wakes_a_primary_in_vain_is_refused() -> None:
+def test_rule_11_request_in_idle_mode_is_refused_without_grant() -> None:
     bench = resting()
     bench.drop("B", "P", "GRANT")
     read, write = bench.get("P", S), bench.put("P", S, "two")
@@ -115,7 +115,7 @@ def test_rule_11_a_request_that_wakes_a_primary_in_vain_is_refused() -> None:
     assert bench.held_by("P", S) == bench.held_by("B", S)
 
 
-def test_rule_15_a_successor_need_not_wait_for_leases_that_lapsed_at_rest() -> None:
+def test_rule_15_successor_skips_wait_for_leases_expired_in_idle_mode() -> None:
     bench = resting()
     bench.cut("P")
     bench.change(s="BC", t="BC")
@@ -126,7 +126,7 @@ def test_rule_15_a_successor_need_not_wait_for_leases_that_lapsed_at_rest() -> N
     assert not bench.serves("P", "s")
 
 
-def test_whom_clients_asked_a_moment_ago_does_not_rest() -> None:
+def test_node_with_recent_request_declines_idle_mode() -> None:
     bench = Bench(s="PB", t="BP")
     bench.get("P", S)
     bench.beacon(rest_ms=REST_MS)
@@ -137,7 +137,7 @@ def test_whom_clients_asked_a_moment_ago_does_not_rest() -> None:
     assert not bench.serves("B", "t")
 
 
-def test_a_beacon_ends_the_rest_and_so_does_none() -> None:
+def test_idle_mode_ends_on_beacon_or_timeout() -> None:
     """A rest ends with a beacon, or when its time is over."""
     bench = resting()
     bench.beacon()
@@ -150,7 +150,7 @@ def test_a_beacon_ends_the_rest_and_so_does_none() -> None:
     assert bench.serves("P", "s")
 
 
-def test_rule_32_a_peer_that_is_cut_off_at_rest_is_accused_and_nobody_else() -> None:
+def test_rule_32_only_partitioned_peer_is_reported_in_idle_mode() -> None:
     bench = resting()
     bench.drop("P", "B")
     bench.advance(20_000)
@@ -167,7 +167,7 @@ def test_rule_32_a_peer_that_is_cut_off_at_rest_is_accused_and_nobody_else() -> 
 # --- rule 12: a grant carries the grantor's map version ---------------------------------------------------------
 
 
-def test_rule_12_a_pair_that_shares_t_does_not_keep_the_deposed_primary_of_s_alive() -> None:
+def test_rule_12_grants_for_other_shard_do_not_lease_deposed_primary() -> None:
     """P has lost s to B without hearing of it. B's grants, which P still gets for t, must not count for s."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one")
@@ -184,7 +184,7 @@ def test_rule_12_a_pair_that_shares_t_does_not_keep_the_deposed_primary_of_s_ali
     assert bench.get("B", S).value == "one"
 
 
-def test_rule_12_a_grant_that_does_not_know_the_change_does_not_count() -> None:
+def test_rule_12_grant_under_older_map_does_not_count() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("B", "P", "GRANT")
     bench.change(s="PB")
@@ -197,7 +197,7 @@ def test_rule_12_a_grant_that_does_not_know_the_change_does_not_count() -> None:
     assert bench.get("P", S).status == "OK"
 
 
-def test_rule_12_a_grant_that_does_not_count_yet_replaces_none_that_does() -> None:
+def test_rule_12_grant_under_newer_map_does_not_replace_valid_grant() -> None:
     bench = Bench(s="PB", t="BP")
     maps = bench.hold("*", "P", "MAP")
     bench.decide(t="B")
@@ -215,7 +215,7 @@ def test_rule_12_a_grant_that_does_not_count_yet_replaces_none_that_does() -> No
 # --- rule 15: the wait -----------------------------------------------------------------------------------------------
 
 
-def test_rule_15_a_successor_waits_for_the_lease_of_a_silent_primary() -> None:
+def test_rule_15_successor_waits_for_lease_of_unresponsive_primary() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.cut("P")
     bench.change(s="BC", t="CB")
@@ -230,7 +230,7 @@ def test_rule_15_a_successor_waits_for_the_lease_of_a_silent_primary() -> None:
     assert bench.put("B", S, "in time").status == "OK"
 
 
-def test_rule_15_the_wait_counts_from_the_last_grant_given() -> None:
+def test_rule_15_wait_starts_at_last_grant() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.advance(500)
     bench.drop("P", "B")
@@ -256,7 +256,7 @@ def test_rule_15_proof_of_death_ends_the_wait() -> None:
     assert bench.get("B", S).value == "one"
 
 
-def test_rule_15_proof_releases_only_the_member_it_names() -> None:
+def test_rule_15_proof_of_death_ends_wait_for_that_node_only() -> None:
     bench = Bench(s="PBC", t="BPC")
     bench.crash("P")
     bench.cut("C")
@@ -268,7 +268,7 @@ def test_rule_15_proof_releases_only_the_member_it_names() -> None:
     assert bench.active("s") == "B"
 
 
-def test_rule_15_an_acknowledgement_of_the_new_epoch_ends_the_wait() -> None:
+def test_rule_15_ack_of_new_epoch_ends_the_wait() -> None:
     bench = Bench(s="PBC", t="PBC")
     fenced = bench.hold("P", "B", "FENCED")
     bench.change(s="BC")
@@ -277,7 +277,7 @@ def test_rule_15_an_acknowledgement_of_the_new_epoch_ends_the_wait() -> None:
     assert bench.active("s") == "B"
 
 
-def test_rule_15_who_does_not_know_the_new_epoch_does_not_acknowledge_it() -> None:
+def test_rule_15_node_acks_new_epoch_only_after_receiving_map() -> None:
     bench = Bench(s="PBC", t="PBC")
     maps = bench.hold("*", "P", "MAP")
     bench.decide(s="BC")
@@ -290,7 +290,7 @@ def test_rule_15_who_does_not_know_the_new_epoch_does_not_acknowledge_it() -> No
     assert bench.active("s") == "B"
 
 
-def test_rule_15_a_new_member_counts_from_learning_that_it_is_in_sync() -> None:
+def test_rule_15_new_replica_waits_from_learning_it_is_in_sync() -> None:
     bench = Bench(s="PB", t="PB", others="N")
     bench.cut("P")
     bench.decide(s="NB")
@@ -302,7 +302,7 @@ def test_rule_15_a_new_member_counts_from_learning_that_it_is_in_sync() -> None:
     assert bench.serves("N", "s")
 
 
-def test_rule_15_a_primary_that_was_active_and_stays_waits_for_nobody() -> None:
+def test_rule_15_active_primary_that_stays_does_not_wait() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.cut("C")
     bench.change(s="PB", t="PB")
@@ -310,7 +310,7 @@ def test_rule_15_a_primary_that_was_active_and_stays_waits_for_nobody() -> None:
     assert bench.serves("P", "s")
 
 
-def test_rule_15_a_primary_that_never_was_active_inherits_the_wait() -> None:
+def test_rule_15_primary_that_never_activated_inherits_the_wait() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.cut("P")
     bench.change(s="BC")
@@ -321,7 +321,7 @@ def test_rule_15_a_primary_that_never_was_active_inherits_the_wait() -> None:
     assert bench.serves("B", "s")
 
 
-def test_rule_15_an_activation_is_reported_until_the_manager_has_it() -> None:
+def test_rule_15_activation_is_reported_until_acked() -> None:
     bench = Bench(s="PB", t="PB")
     lost = bench.drop("P", "M", "ACTIVE")
     bench.change(s="PB")
@@ -335,7 +335,7 @@ def test_rule_15_an_activation_is_reported_until_the_manager_has_it() -> None:
     assert bench.trace.count("P -> M ACTIVE") == asked
 
 
-def test_rule_15_a_new_manager_hears_of_activations_again() -> None:
+def test_rule_15_activations_are_reported_again_to_new_manager() -> None:
     bench = Bench(s="PB", t="PB")
     bench.reported.clear()
     bench.manager_boot += 1
@@ -343,7 +343,7 @@ def test_rule_15_a_new_manager_hears_of_activations_again() -> None:
     assert bench.reported == {0: 1, 1: 1}
 
 
-def test_rule_15_an_acknowledgement_of_the_former_manager_is_none_of_the_new_one() -> None:
+def test_rule_15_activation_ack_from_former_manager_is_ignored() -> None:
     """It may wait in a socket while the manager is replaced. The new one would never learn that the shards are served,
     and never count their learners. (Found by the simulator.)"""
     bench = Bench(s="PB", t="PB")
@@ -360,7 +360,7 @@ def test_rule_15_an_acknowledgement_of_the_former_manager_is_none_of_the_new_one
 
 
 @pytest.mark.parametrize(("slow", "fast"), [("P", "B"), ("B", "P")])
-def test_rule_29_the_margin_covers_the_clock_rates_to_its_edge(slow: str, fast: str) -> None:
+def test_rule_29_margin_covers_maximum_clock_drift(slow: str, fast: str) -> None:
     bench = Bench(s="PBC", t="PBC", rates={slow: 1.0, fast: 1.1})
     bench.put("P", S, "one")
     # P serves for as long as it can: it gets grants, but neither the map nor B's FENCE.

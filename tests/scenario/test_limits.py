@@ -20,7 +20,7 @@ def limited() -> Bench:
     return bench
 
 
-def test_what_fits_of_a_request_is_done_and_the_others_are_told_the_limits() -> None:
+def test_only_oversized_operations_of_request_are_refused() -> None:
     bench = limited()
     long_key = "k" * 17
     values: list[Any] = ["é" * 512, "é" * 513, "v", ExtType(1, bytes(1025))]
@@ -32,7 +32,7 @@ def test_what_fits_of_a_request_is_done_and_the_others_are_told_the_limits() -> 
 
 
 @pytest.mark.parametrize("op", [operations.PUT_IF_ABSENT, operations.GETSET, operations.APPEND])
-def test_the_answer_is_the_same_for_every_try(op: int) -> None:
+def test_retry_of_oversized_write_gets_same_reply(op: int) -> None:
     bench = limited()
     first = bench.op(op, "P", [S], ["x" * 1025], client="y")
     for ask in (first, bench.again(first, "P")):
@@ -40,7 +40,7 @@ def test_the_answer_is_the_same_for_every_try(op: int) -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_what_becomes_too_large_is_told_the_limits_too() -> None:
+def test_oversized_result_is_refused_with_the_limits() -> None:
     bench = limited()
     bench.put("P", [S, S2], ["x" * 1000, 2**64 - 1])
     first = bench.mixed("P", bytes((operations.APPEND, operations.INCR)), [S, S2], ["y" * 25, 1], client="y")
@@ -48,7 +48,7 @@ def test_what_becomes_too_large_is_told_the_limits_too() -> None:
         assert (ask.statuses, ask.results) == (["TOO_LARGE"] * 2, [LIMITS] * 2)
 
 
-def test_nothing_is_evicted_for_what_is_refused() -> None:
+def test_oversized_value_causes_no_eviction() -> None:
     bench = Bench(s="PB", t="PB", eviction="lru", memory_limit_bytes=100_000, value_limit_bytes=1024)
     bench.advance(1)
     keys = [f"{S}{number}" for number in range(40)]
@@ -61,7 +61,7 @@ def test_nothing_is_evicted_for_what_is_refused() -> None:
     assert bench.node("P").state.storage.store.count() == before + 1
 
 
-def test_an_answer_that_would_be_too_long_comes_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_reply_is_delivered_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replies, "MAX_REPLY_BYTES", 3500)
     bench = Bench(s="PB", t="PB")
     keys = [f"{S}{number}" for number in range(10)]

@@ -50,7 +50,7 @@ def bench_with_limit(eviction: str = "none", s: str = "PB", t: str = "PB", limit
 # --- eviction: none --------------------------------------------------------------------------------------------------
 
 
-def test_a_write_beyond_the_limit_is_refused_with_the_figures() -> None:
+def test_write_over_limit_is_refused_with_usage_and_limit() -> None:
     bench = bench_with_limit()
     fill_up(bench)
     assert used(bench) <= WRITE_THRESHOLD * LIMIT
@@ -63,7 +63,7 @@ def test_a_write_beyond_the_limit_is_refused_with_the_figures() -> None:
     assert used(bench, "B") == used(bench)
 
 
-def test_reads_deletes_and_what_takes_no_more_go_on() -> None:
+def test_operations_that_need_no_memory_succeed_at_limit() -> None:
     bench = bench_with_limit()
     taken = fill_up(bench)
     first, second, third = taken[:3]
@@ -89,7 +89,7 @@ def test_reads_deletes_and_what_takes_no_more_go_on() -> None:
         (operations.PUT_IF_PRESENT, "x" * 700),
     ],
 )
-def test_any_write_that_takes_more_is_refused_and_changes_nothing(op: int, value: str) -> None:
+def test_growing_write_at_limit_is_refused_without_effect(op: int, value: str) -> None:
     bench = bench_with_limit()
     key, *others = fill_up(bench)
     entry = bench.held_by("P", key)
@@ -103,7 +103,7 @@ def test_any_write_that_takes_more_is_refused_and_changes_nothing(op: int, value
     assert bench.op(operations.INCR, "P", [S], [1]).status == "NO_ROOM"
 
 
-def test_what_fits_of_a_request_is_done() -> None:
+def test_writes_that_fit_succeed_when_others_in_request_do_not() -> None:
     bench = bench_with_limit()
     taken = fill_up(bench, size=300)
     bench.delete("P", taken[:2])
@@ -113,7 +113,7 @@ def test_what_fits_of_a_request_is_done() -> None:
     assert used(bench) <= WRITE_THRESHOLD * LIMIT
 
 
-def test_room_that_a_request_makes_itself_counts() -> None:
+def test_memory_freed_earlier_in_request_is_available() -> None:
     bench = bench_with_limit()
     key = fill_up(bench)[0]
     ops = bytes((operations.DELETE, operations.PUT, operations.GET))
@@ -123,7 +123,7 @@ def test_room_that_a_request_makes_itself_counts() -> None:
     assert used(bench) <= WRITE_THRESHOLD * LIMIT
 
 
-def test_a_refusal_is_the_answer_to_every_try() -> None:
+def test_retry_of_refused_write_is_refused_again() -> None:
     bench = bench_with_limit()
     taken = fill_up(bench)
     first = bench.put("P", S, "x" * 500, client="y")
@@ -137,7 +137,7 @@ def test_a_refusal_is_the_answer_to_every_try() -> None:
     assert bench.put("P", S, "x" * 500, client="y").status == "OK", "another write is another matter"
 
 
-def test_tombstones_go_when_the_memory_is_needed() -> None:
+def test_tombstones_are_dropped_early_under_memory_pressure() -> None:
     bench = bench_with_limit(tombstone_ms=3_600_000)
     keys = keys_of(0, 150, "k" * 360)
     bench.put("P", keys, [""] * 150)
@@ -153,7 +153,7 @@ def test_tombstones_go_when_the_memory_is_needed() -> None:
     assert bench.put("P", S, "x" * 20_000).status == "OK"
 
 
-def test_a_tombstone_that_is_not_committed_stays_whatever_the_need() -> None:
+def test_uncommitted_tombstone_is_kept_under_memory_pressure() -> None:
     bench = bench_with_limit(tombstone_ms=3_600_000)
     taken = fill_up(bench, size=10)
     bench.drop("P", "B", "BATCH")
@@ -170,7 +170,7 @@ def test_without_a_limit_nothing_is_refused() -> None:
 # --- backups ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_backup_over_its_limit_takes_everything() -> None:
+def test_backup_over_limit_accepts_replicated_writes() -> None:
     bench = bench_with_limit(limit=0, s="PB", t="BP")
     bench.node("B").state.storage.limit_bytes = 1000
     for number in range(20):
@@ -184,7 +184,7 @@ def test_a_backup_over_its_limit_takes_everything() -> None:
     assert (load.bytes, load.limit_bytes, load.refused) == (used(bench, "B"), 1000, 1)
 
 
-def test_a_learner_and_who_adopts_a_tail_take_everything() -> None:
+def test_backfill_and_tail_adoption_ignore_limit() -> None:
     bench = bench_with_limit(limit=0, s="PB", t="BP", others="L")
     for pid in "BL":
         bench.node(pid).state.storage.limit_bytes = 10
@@ -228,7 +228,7 @@ def put_all(bench: Bench, keys: list[str], value: str, **how: Any) -> list[Ask]:
 
 
 @pytest.mark.parametrize("size", [0, 16, 2000])
-def test_eviction_makes_room_for_whatever_comes(size: int) -> None:
+def test_lru_eviction_admits_all_writes(size: int) -> None:
     bench = bench_with_limit("lru")
     asks = put_all(bench, keys_of(0, 700), "x" * size)
     assert {ask.status for ask in asks} == {"OK"}
@@ -243,7 +243,7 @@ def test_eviction_makes_room_for_whatever_comes(size: int) -> None:
     assert local.stats.evicted + len(local.storage.store.tables[0]) == 700
 
 
-def test_what_is_named_stays() -> None:
+def test_lru_keeps_recently_used_keys() -> None:
     """Keys that operations keep naming are not evicted while there are others."""
     bench = bench_with_limit("lru")
     mine = keys_of(0, 20, "mine")
@@ -256,7 +256,7 @@ def test_what_is_named_stays() -> None:
     assert bench.get("P", mine).results == ["v"] * 20
 
 
-def test_where_everything_is_named_room_is_made_all_the_same() -> None:
+def test_lru_evicts_when_all_keys_are_recently_used() -> None:
     bench = bench_with_limit("lru")
     asks: list[Ask] = []
     known: list[str] = []
@@ -267,7 +267,7 @@ def test_where_everything_is_named_room_is_made_all_the_same() -> None:
     assert {ask.status for ask in asks} == {"OK"}
 
 
-def test_evictions_are_deletes_with_versions_that_wait_for_nobody() -> None:
+def test_eviction_is_a_versioned_delete() -> None:
     bench = bench_with_limit("lru")
     begun = bench.watch("P", {"s": wire.NOW})
     puts = put_all(bench, keys_of(0, 400), "x" * 100)
@@ -282,7 +282,7 @@ def test_evictions_are_deletes_with_versions_that_wait_for_nobody() -> None:
     assert bench.op(operations.PUT_IF_VERSION, "P", [gone[0]], ["x"], operands=[first.version]).status == "UNMET"
 
 
-def test_a_value_that_can_never_fit_throws_nothing_out() -> None:
+def test_value_larger_than_limit_evicts_nothing() -> None:
     bench = bench_with_limit("lru")
     keys = keys_of(0, 200)
     put_all(bench, keys, "x" * 100)
@@ -296,14 +296,14 @@ def test_a_value_that_can_never_fit_throws_nothing_out() -> None:
     assert len(bench.node("P").state.storage.store.tables[0]) > 150
 
 
-def test_a_large_value_is_put_in_the_end() -> None:
+def test_large_value_is_admitted_after_evictions() -> None:
     bench = bench_with_limit("lru")
     put_all(bench, keys_of(0, 300), "x" * 100)
     (ask,) = put_all(bench, [S], "x" * int(0.6 * LIMIT))
     assert ask.status == "OK"
 
 
-def test_operations_behind_one_that_is_put_off_are_put_off_too() -> None:
+def test_operations_after_deferred_write_are_deferred() -> None:
     """Otherwise the first put of a key would take effect after the second."""
     bench = bench_with_limit("lru")
     put_all(bench, keys_of(0, 400), "x" * 10)
@@ -319,7 +319,7 @@ def test_operations_behind_one_that_is_put_off_are_put_off_too() -> None:
     assert bench.get("P", [S, S2]).results == ["last", "two"]
 
 
-def test_a_backup_that_takes_no_more_does_not_empty_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_backup_does_not_cause_excess_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tombstones of evicted entries stay until the backup has the evictions. P must not evict more because of them."""
     bench = bench_with_limit("lru")
     keys = keys_of(0, 400)
@@ -337,7 +337,7 @@ def test_a_backup_that_takes_no_more_does_not_empty_the_cache(monkeypatch: pytes
     assert bench.node("P").state.stats.evicted == evicted, "it is sent nothing while it is behind"
 
 
-def test_what_nobody_holds_is_not_noted_for_ever() -> None:
+def test_lru_tracking_of_missing_keys_is_bounded() -> None:
     """The node notes which keys are read. Missing keys must not make these notes grow without bound."""
     bench = bench_with_limit("lru")
     put_all(bench, keys_of(0, 300), "x" * 100)
@@ -351,7 +351,7 @@ def test_what_nobody_holds_is_not_noted_for_ever() -> None:
     )
 
 
-def test_only_the_shards_that_a_node_serves_are_evicted() -> None:
+def test_node_evicts_only_from_shards_it_serves() -> None:
     bench = bench_with_limit("lru", s="PB", t="BP")
     bench.node("B").state.storage.limit_bytes = 0
     theirs = keys_of(1, 150)
@@ -361,7 +361,7 @@ def test_only_the_shards_that_a_node_serves_are_evicted() -> None:
     assert bench.get("B", theirs).results == ["t" * 50] * 150
 
 
-def test_where_nothing_can_be_evicted_there_is_no_room() -> None:
+def test_write_is_refused_when_nothing_is_evictable() -> None:
     bench = bench_with_limit("lru", s="PB", t="BP")
     bench.node("B").state.storage.limit_bytes = 0
     bench.put("B", keys_of(1, 100), ["t" * 1000] * 100)
@@ -375,7 +375,7 @@ def test_where_nothing_can_be_evicted_there_is_no_room() -> None:
 # --- eviction: ttl ---------------------------------------------------------------------------------------------------
 
 
-def test_what_expires_soonest_goes_first() -> None:
+def test_ttl_policy_evicts_earliest_expiry_first() -> None:
     bench = bench_with_limit("ttl")
     lasting = keys_of(0, 100, "lasting")
     put_all(bench, lasting, "v")
@@ -391,14 +391,14 @@ def test_what_expires_soonest_goes_first() -> None:
     assert sum(gone[80:]) in (80, sum(gone)), "none of the later ones before all of the sooner"
 
 
-def test_where_nothing_expires_there_is_no_room() -> None:
+def test_ttl_policy_refuses_write_when_no_key_expires() -> None:
     bench = bench_with_limit("ttl")
     fill_up(bench, size=100)
     assert bench.put("P", S, "x" * 100).status == "NO_ROOM"
     assert bench.node("P").state.stats.evicted == 0
 
 
-def test_expiries_are_evicted_from_the_wheel() -> None:
+def test_eviction_removes_key_from_expiry_wheel() -> None:
     bench = bench_with_limit("ttl")
     put_all(bench, keys_of(0, 600), "x" * 50, ttls=[10_000])
     settled(bench)
@@ -414,7 +414,7 @@ def test_expiries_are_evicted_from_the_wheel() -> None:
 # --- counting bytes --------------------------------------------------------------------------------------------------
 
 
-def test_the_account_of_all_members_is_that_of_what_they_hold() -> None:
+def test_byte_count_matches_contents_on_all_replicas() -> None:
     bench = bench_with_limit("lru", others="L", limit=30_000)
     for turn in range(30):
         put_all(bench, keys_of(turn % 2, 20, f"{turn % 7} "), "x" * (17 * turn % 90), ttls=[100 * (turn % 3)])

@@ -28,7 +28,7 @@ def left(ask: Ask) -> list[int]:
     return [] if ask.value[4] is None else wire.unpack_u16(ask.value[4])
 
 
-def test_all_that_a_node_serves_comes_at_once() -> None:
+def test_one_reply_covers_all_served_shards() -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2, T], ["v", b"w", 5], ttls=[0, 0, 5000])
     bench.delete("P", S2)
@@ -43,7 +43,7 @@ def test_all_that_a_node_serves_comes_at_once() -> None:
     assert survey(bench, "P", prefix=S).value[0] == [S]
 
 
-def test_of_shards_that_are_not_served_here_nothing_is_told() -> None:
+def test_shards_served_elsewhere_are_omitted() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "v")
     bench.put("B", T, "w")
@@ -53,7 +53,7 @@ def test_of_shards_that_are_not_served_here_nothing_is_told() -> None:
     assert (nothing.status, nothing.value[0], left(nothing)) == ("OK", [], [1])
 
 
-def test_rule_19_nothing_is_told_by_a_map_from_before_its_reign() -> None:
+def test_rule_19_shard_routed_before_primary_term_is_omitted() -> None:
     bench = Bench(s="PB", t="PB")
     bench.change(t="BP")
     bench.advance(100)
@@ -65,7 +65,7 @@ def test_rule_19_nothing_is_told_by_a_map_from_before_its_reign() -> None:
 
 
 @pytest.mark.parametrize("mode", sorted(multi_shard_scan.MODES))
-def test_rule_08_a_survey_waits_for_the_commit_of_what_it_shows(mode: int) -> None:
+def test_rule_08_multi_shard_scan_waits_for_commit(mode: int) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2], ["v", "w"])
     slow = bench.hold("P", "B", "BATCH")
@@ -80,7 +80,7 @@ def test_rule_08_a_survey_waits_for_the_commit_of_what_it_shows(mode: int) -> No
     assert ask.value[0] == (None if mode == wire.SCAN_COUNT else [S2])
 
 
-def test_rule_18_a_survey_that_waits_is_void_once_a_shard_has_left() -> None:
+def test_rule_18_waiting_scan_returns_maybe_when_shard_moves() -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, T], ["v", "w"])
     slow = bench.hold("B", "P", "ACK")
@@ -92,7 +92,7 @@ def test_rule_18_a_survey_that_waits_is_void_once_a_shard_has_left() -> None:
     assert ask.status == "MAYBE"
 
 
-def test_a_survey_of_shards_that_are_taken_over_waits_for_that() -> None:
+def test_multi_shard_scan_waits_for_takeover() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "v")
     bench.put("B", T, "w")
@@ -103,7 +103,7 @@ def test_a_survey_of_shards_that_are_taken_over_waits_for_that() -> None:
     assert (sorted(ask.value[0]), left(ask)) == (sorted([S, T]), [])
 
 
-def test_a_shard_that_holds_much_is_left_to_walks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_shard_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(multi_shard_scan, "SMALL_SCAN_KEYS", 20)
     monkeypatch.setattr("zkv.core.node.serving.scan.SORTED_AT_ONCE", 100)
     bench = Bench(s="PB", t="PB")
@@ -117,7 +117,7 @@ def test_a_shard_that_holds_much_is_left_to_walks(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("limit", "told", "lacking"), [(1, set(), [0, 1]), (2000, {T}, [0]), (3000, {S, S2}, [1]), (4000, {S, S2, T}, [])]
 )
-def test_a_reply_is_not_longer_than_it_may_be(
+def test_reply_respects_size_limit(
     monkeypatch: pytest.MonkeyPatch, limit: int, told: set[str], lacking: list[int]
 ) -> None:
     """If a shard does not fit into the reply, others that fit are still in it."""
@@ -130,7 +130,7 @@ def test_a_reply_is_not_longer_than_it_may_be(
         assert left(survey(bench, "P")) == [], "keys without their values are short"
 
 
-def test_a_little_survey_gives_way_to_nobody_and_a_larger_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_large_multi_shard_scans_are_paced(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", OTHERS[:20], ["v"] * 20, client="y")
     assert [survey(bench, "P").status for _ in range(3)] == ["OK"] * 3
@@ -141,7 +141,7 @@ def test_a_little_survey_gives_way_to_nobody_and_a_larger_one_does(monkeypatch: 
     assert len(asks[1].value[0]) == 20
 
 
-def test_what_is_due_is_not_shown() -> None:
+def test_expired_keys_are_not_returned() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, T], ["v", "w"], ttls=[100, 0])
     bench.advance(100)
@@ -163,7 +163,7 @@ def test_what_is_due_is_not_shown() -> None:
         ([""] * 65, [wire.pack_u16([0])] * 65, [0] * 65),
     ],
 )
-def test_a_survey_that_makes_no_sense_is_refused(
+def test_malformed_multi_shard_scan_is_refused(
     keys: list[Any], values: list[Any] | None, operands: list[int] | None
 ) -> None:
     bench = Bench(s="PB", t="BP")

@@ -22,7 +22,7 @@ def held(bench: Bench, pid: str, key: str) -> object:
 MIXED = bytes((operations.PUT, operations.INCR, operations.GET, operations.DELETE, operations.EXISTS))
 
 
-def test_operations_of_one_request_see_those_before_them() -> None:
+def test_operations_see_earlier_ones_in_request() -> None:
     bench = Bench(s="PB", t="PB")
     ask = bench.mixed("P", MIXED, [S] * 5, [1, 4, None, None, None])
     assert ask.statuses == ["OK"] * 5
@@ -31,7 +31,7 @@ def test_operations_of_one_request_see_those_before_them() -> None:
     assert held(bench, "B", S) is None
 
 
-def test_gets_and_puts_of_different_keys_are_one_column_each() -> None:
+def test_mixed_gets_and_puts_of_distinct_keys_keep_their_order() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2], ["old", "x" * 300], ttls=[5000, 0])
     new, newer = "new", "newer"
@@ -49,7 +49,7 @@ def test_gets_and_puts_of_different_keys_are_one_column_each() -> None:
 
 
 @pytest.mark.parametrize("ack", ["all", "primary"])
-def test_rule_27_a_get_beside_a_put_waits_for_the_commit_of_what_it_shows(ack: str) -> None:
+def test_rule_27_get_in_mixed_request_waits_for_commit(ack: str) -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "old")
     bench.drop("P", "B", "BATCH")
@@ -61,7 +61,7 @@ def test_rule_27_a_get_beside_a_put_waits_for_the_commit_of_what_it_shows(ack: s
     assert ask.results == ["new", None]
 
 
-def test_a_backup_gets_what_came_of_it_and_nothing_of_how() -> None:
+def test_backup_receives_outcomes_of_operations() -> None:
     """Rule 9: outcomes are replicated, not operations."""
     bench = Bench(s="PB", t="PB")
     bench.op(operations.INCR, "P", [S, S], [2, 3])
@@ -75,9 +75,7 @@ def test_a_backup_gets_what_came_of_it_and_nothing_of_how() -> None:
     ("op", "value", "result"), [(operations.INCR, 5, 15), (operations.APPEND, "b", 2), (operations.GETSET, "b", "a")]
 )
 @pytest.mark.parametrize("way", ["replicated", "adopted", "filled"])
-def test_rule_24_a_retry_returns_the_first_result_wherever_it_is_asked(
-    op: int, value: object, result: object, way: str
-) -> None:
+def test_rule_24_retry_returns_first_result_after_takeover(op: int, value: object, result: object, way: str) -> None:
     bench = Bench(s="PC", t="CP", others="B") if way == "filled" else Bench(s="PBC", t="CBP")
     bench.put("P", S, 10 if op == operations.INCR else "a")
     if way == "adopted":
@@ -98,7 +96,7 @@ def test_rule_24_a_retry_returns_the_first_result_wherever_it_is_asked(
     assert (retry.status, retry.results) == ("OK", [result])
 
 
-def test_results_beyond_the_limit_are_given_up_and_that_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_reports_overtaken_when_result_was_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "RESULTS_BYTES", 1000)
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "x" * 900)
@@ -110,7 +108,7 @@ def test_results_beyond_the_limit_are_given_up_and_that_is_said(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_a_retry_is_told_what_was_read_before_a_write_that_was_done(*, dies: bool) -> None:
+def test_retry_returns_values_read_before_applied_write(*, dies: bool) -> None:
     """Pipelines once failed while a node was drained, because these answers were lost with the first reply."""
     bench = Bench(s="PBC", t="CBP")
     bench.put("P", S, "old")
@@ -127,7 +125,7 @@ def test_a_retry_is_told_what_was_read_before_a_write_that_was_done(*, dies: boo
     assert retry.results == ["old", None, None, "new"]
 
 
-def test_an_answer_that_was_too_long_to_be_remembered_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_reports_overtaken_when_read_was_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deduplication, "OVERTAKEN_BYTES", 1000)
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "x" * 1000)
@@ -137,7 +135,7 @@ def test_an_answer_that_was_too_long_to_be_remembered_is_lost(monkeypatch: pytes
     assert retry.results[2] == "new"
 
 
-def test_a_condition_after_a_read_that_is_done_again_is_too() -> None:
+def test_retry_reevaluates_condition_after_repeated_read() -> None:
     """Otherwise the read shows a newer version than the condition that follows it. (Found by the simulator.)"""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "old")
@@ -148,7 +146,7 @@ def test_a_condition_after_a_read_that_is_done_again_is_too() -> None:
     assert retry.versions[0] == retry.versions[1]
 
 
-def test_all_of_a_request_on_a_shard_is_refused_alike() -> None:
+def test_operations_on_one_shard_are_refused_together() -> None:
     bench = Bench(s="PB", t="BP", min_in_sync=2)
     bench.crash("B")
     bench.change(s="P", t="P", dead="B")
@@ -159,7 +157,7 @@ def test_all_of_a_request_on_a_shard_is_refused_alike() -> None:
 @pytest.mark.parametrize(
     "op", [operations.GETSET, operations.INCR, operations.APPEND, operations.PUT_IF_PRESENT, operations.PUT_IF_VERSION]
 )
-def test_rule_27_an_early_answer_tells_nothing_uncommitted(op: int) -> None:
+def test_rule_27_early_reply_reveals_no_uncommitted_write(op: int) -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, 1 if op == operations.INCR else "one")
     slow = bench.hold("P", "B", "BATCH")
@@ -171,14 +169,14 @@ def test_rule_27_an_early_answer_tells_nothing_uncommitted(op: int) -> None:
     assert ask.status == "OK"
 
 
-def test_rule_27_an_early_answer_waits_for_no_more_than_it_tells() -> None:
+def test_rule_27_early_reply_based_on_committed_value_does_not_wait() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, 1)
     bench.hold("P", "B", "BATCH")
     assert bench.op(operations.INCR, "P", [S], [1], ack="primary").results == [2]
 
 
-def test_rule_8_a_page_of_keys_waits_for_the_commit_of_what_it_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_8_page_of_keys_waits_for_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "PAGE_KEYS", 1)
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2], ["one", "two"])
@@ -200,7 +198,7 @@ def test_rule_8_a_page_of_keys_waits_for_the_commit_of_what_it_shows(monkeypatch
 # --- reads that may be stale -----------------------------------------------------------------------------------------
 
 
-def test_a_stale_read_needs_no_lease_and_shows_what_is_committed() -> None:
+def test_stale_read_returns_committed_value_without_lease() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.put("P", S, "one")
     bench.advance(500)  # a lease tells the backup that it is committed
@@ -211,7 +209,7 @@ def test_a_stale_read_needs_no_lease_and_shows_what_is_committed() -> None:
     assert bench.op(operations.GET_STALE, "B", [S], None).value == "one"
 
 
-def test_a_stale_read_never_shows_what_may_be_lost() -> None:
+def test_stale_read_never_returns_uncommitted_value() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.put("P", S, "one")
     bench.drop("C", "P", "ACK")
@@ -220,7 +218,7 @@ def test_a_stale_read_never_shows_what_may_be_lost() -> None:
         assert bench.op(operations.GET_STALE, pid, [S], None).status == "MOVED", "the value before is gone from here"
 
 
-def test_a_stale_read_at_a_primary_that_was_fenced_shows_no_refused_entry() -> None:
+def test_stale_read_at_fenced_primary_hides_refused_entry() -> None:
     """The group's commit point passes entries that a member has refused (SAFETY 6). They are not committed by that."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, T], ["one", "one"])
@@ -235,7 +233,7 @@ def test_a_stale_read_at_a_primary_that_was_fenced_shows_no_refused_entry() -> N
     assert bench.op(operations.GET_STALE, "P", [S], None).value != "refused"
 
 
-def test_only_members_in_sync_answer_stale_reads() -> None:
+def test_only_in_sync_replicas_serve_stale_reads() -> None:
     bench = Bench(s="PB", t="PB", others="C")
     bench.put("P", S, "one")
     assert bench.op(operations.GET_STALE, "C", [S], None).status == "MOVED"
@@ -263,7 +261,7 @@ def test_only_members_in_sync_answer_stale_reads() -> None:
         (operations.PUT_IF_VERSION, [["list"]], [1]),
     ],
 )
-def test_a_request_that_makes_no_sense_is_refused_as_a_whole(
+def test_malformed_request_is_refused_as_a_whole(
     op: object, values: list[object] | None, operands: list[int] | None
 ) -> None:
     bench = Bench(s="PB", t="PB")
@@ -286,7 +284,7 @@ def getdel() -> Iterator[int]:
         table.update(before)
 
 
-def test_an_operation_is_added_by_one_entry(getdel: int) -> None:
+def test_registered_operation_is_replicated_and_deduplicated(getdel: int) -> None:
     """It is replicated, and a retry gets the first result, also after a takeover."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "v")

@@ -79,7 +79,7 @@ def waits(ask: Ask) -> bool:
     return ask.status == "UNANSWERED"
 
 
-def test_a_get_waits_for_the_disk_and_holds_up_nobody(bench: Bench, disk: Disk) -> None:
+def test_get_of_spilled_value_does_not_block_other_requests(bench: Bench, disk: Disk) -> None:
     bench.put("P", "short", "short")
     slow = bench.get("P", S)
     assert waits(slow)
@@ -90,7 +90,7 @@ def test_a_get_waits_for_the_disk_and_holds_up_nobody(bench: Bench, disk: Disk) 
     assert disk.node.state.storage.overflow.fetched == 1
 
 
-def test_several_requests_for_a_value_read_it_once(bench: Bench, disk: Disk) -> None:
+def test_concurrent_gets_share_one_disk_read(bench: Bench, disk: Disk) -> None:
     asks = [bench.get("P", [S, S2]), bench.get("P", [S2, S]), bench.get("P", S)]
     assert disk.read() == 2
     assert [ask.results for ask in asks] == [[f"0{LONG}", f"1{LONG}"], [f"1{LONG}", f"0{LONG}"], [f"0{LONG}"]]
@@ -117,7 +117,7 @@ def test_operations_read_only_the_values_that_they_need(bench: Bench, disk: Disk
     assert read.results == [f"2{LONG}!", f"3{LONG}"]
 
 
-def test_a_pipeline_waits_as_a_whole_and_keeps_its_order(bench: Bench, disk: Disk) -> None:
+def test_pipeline_waits_for_disk_and_keeps_order(bench: Bench, disk: Disk) -> None:
     ops = bytes((operations.GET, operations.PUT, operations.GET))
     ask = bench.mixed("P", ops, [S, S, S2], [None, "new", None])
     assert waits(ask)
@@ -126,7 +126,7 @@ def test_a_pipeline_waits_as_a_whole_and_keeps_its_order(bench: Bench, disk: Dis
     assert bench.get("P", S).value == "new"
 
 
-def test_values_that_clients_use_stay_in_memory(bench: Bench, disk: Disk) -> None:
+def test_recently_used_values_stay_in_memory(bench: Bench, disk: Disk) -> None:
     used = bench.get("P", S)
     disk.node.state.storage.overflow.max_bytes = disk.node.state.storage.used_bytes + 5 * len(LONG)
     disk.read()
@@ -138,7 +138,7 @@ def test_values_that_clients_use_stay_in_memory(bench: Bench, disk: Disk) -> Non
     assert disk.read() == 0
 
 
-def test_entries_come_with_their_values_in_scans(bench: Bench, disk: Disk) -> None:
+def test_scan_of_entries_reads_spilled_values(bench: Bench, disk: Disk) -> None:
     found = bench.scan("P", mode=wire.SCAN_ENTRIES)
     assert (found.value[0], found.value[4]) == ([], 0), "it asks again while the disk reads"
     assert disk.read() == 3
@@ -148,7 +148,7 @@ def test_entries_come_with_their_values_in_scans(bench: Bench, disk: Disk) -> No
     assert disk.read() == 0, "keys need no values"
 
 
-def test_a_frozen_walk_begins_anew_if_the_log_has_dropped_its_values(bench: Bench, disk: Disk) -> None:
+def test_frozen_scan_restarts_after_compaction_drops_its_values(bench: Bench, disk: Disk) -> None:
     first = bench.scan("P", mode=wire.SCAN_FROZEN)
     assert first.version
     for segment in (1, 2, 3):
@@ -164,7 +164,7 @@ def test_a_frozen_walk_begins_anew_if_the_log_has_dropped_its_values(bench: Benc
     assert sorted(last.value[2]) == [f"1{LONG}", f"2{LONG}", "new"]
 
 
-def test_a_value_that_moves_while_it_is_read_is_read_again(bench: Bench, disk: Disk) -> None:
+def test_value_moved_by_compaction_during_read_is_read_again(bench: Bench, disk: Disk) -> None:
     """The log is cleaned, and its oldest segment is gone when the disk comes to it."""
     slow = bench.get("P", S)
     disk.clean(1)
@@ -182,7 +182,7 @@ def test_a_value_that_moves_while_it_is_read_is_read_again(bench: Bench, disk: D
 
 
 @pytest.mark.parametrize("what", [None, b"\xda\x03\xe9" + b"0" * 1001])
-def test_a_value_that_the_disk_has_lost_ends_the_node(bench: Bench, disk: Disk, what: bytes | None) -> None:
+def test_missing_or_corrupt_spilled_value_is_reported_as_damage(bench: Bench, disk: Disk, what: bytes | None) -> None:
     slow = bench.get("P", S)
     ((name, place),) = disk.node.state.storage.overflow.take_reads()
     apply_event(disk.node, ValuesRead([(name, what)]))
@@ -190,7 +190,7 @@ def test_a_value_that_the_disk_has_lost_ends_the_node(bench: Bench, disk: Disk, 
     assert waits(slow)
 
 
-def test_a_new_copy_gets_values_from_the_disk(disk: Disk) -> None:
+def test_backfill_reads_spilled_values(disk: Disk) -> None:
     bench = disk.bench
     bench.start("L")
     bench.change(s="PB+L")
@@ -202,7 +202,7 @@ def test_a_new_copy_gets_values_from_the_disk(disk: Disk) -> None:
     assert disk.away == 4
 
 
-def test_the_next_start_finds_values_where_they_are(disk: Disk) -> None:
+def test_wal_recovery_restores_value_locations(disk: Disk) -> None:
     again = Node("P", 99, "tcp://P:2", disk=True)
     summary = disk.number + 1
     disk.segments[summary] = b"head" + disk.node.wal.segment_header()

@@ -29,7 +29,7 @@ def bench_with_readers(s: str = "PBC", t: str = "CPB", at: str = "B", rates: dic
 # --- rule 13: read leases ------------------------------------------------------------------------------------------
 
 
-def test_rule_13_a_backup_without_a_lease_sends_the_reader_to_the_primary() -> None:
+def test_rule_13_backup_without_read_lease_redirects_to_primary() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", S, "one")
     bench.drop("P", "B", "READ_GRANT")
@@ -40,7 +40,7 @@ def test_rule_13_a_backup_without_a_lease_sends_the_reader_to_the_primary() -> N
     assert bench.get_any("P", S).value == "one", "the primary answers as it always does"
 
 
-def test_rule_13_leases_are_asked_for_only_while_somebody_reads() -> None:
+def test_rule_13_read_leases_are_requested_only_while_clients_read() -> None:
     bench = bench_with_readers()
     asked = bench.trace.count("B -> P READ_LEASE")
     bench.advance(1900)
@@ -51,7 +51,7 @@ def test_rule_13_leases_are_asked_for_only_while_somebody_reads() -> None:
     assert bench.trace.count("B -> P READ_LEASE") == asked
 
 
-def test_rule_13_a_read_lease_ends_with_the_primarys_own() -> None:
+def test_rule_13_read_lease_expires_with_primary_lease() -> None:
     bench = bench_with_readers()
     bench.drop("C", "P", "GRANT")
     bench.advance(LEASE_MS - 200)
@@ -63,7 +63,7 @@ def test_rule_13_a_read_lease_ends_with_the_primarys_own() -> None:
     assert bench.get_any("B", S).status == "MOVED"
 
 
-def test_rule_13_a_read_lease_runs_from_the_backups_sending() -> None:
+def test_rule_13_read_lease_starts_when_request_is_sent() -> None:
     bench = bench_with_readers()
     grants = bench.hold("P", "B", "READ_GRANT")
     bench.advance(LEASE_MS + 300)
@@ -74,7 +74,7 @@ def test_rule_13_a_read_lease_runs_from_the_backups_sending() -> None:
     assert bench.get_any("B", S).value == "old"
 
 
-def test_rule_13_only_an_active_primary_gives_read_leases() -> None:
+def test_rule_13_only_active_primary_grants_read_leases() -> None:
     bench = bench_with_readers()
     tails = bench.hold("*", "P", "TAILS")
     bench.change(s="PBC")
@@ -97,7 +97,7 @@ def test_rule_13_a_newer_epoch_ends_a_read_lease() -> None:
 # --- rule 14: what a backup may show ---------------------------------------------------------------------------------
 
 
-def test_rule_14_a_backup_shows_nothing_that_it_does_not_know_to_be_committed() -> None:
+def test_rule_14_backup_returns_only_values_known_to_be_committed() -> None:
     bench = bench_with_readers()
     acks = bench.hold("C", "P", "ACK")
     write = bench.put("P", S, "new")
@@ -113,7 +113,7 @@ def test_rule_14_a_backup_shows_nothing_that_it_does_not_know_to_be_committed() 
     assert (read.results, read.versions) == (["new", None], [write.version, 0])
 
 
-def test_rule_14_what_a_slow_set_has_not_committed_is_not_shown_with_the_rest() -> None:
+def test_rule_14_commit_of_one_group_does_not_expose_another() -> None:
     bench = Bench(s="PB", t="PBC")
     bench.get_any("B", S)
     acks = bench.hold("C", "P", "ACK")
@@ -127,7 +127,7 @@ def test_rule_14_what_a_slow_set_has_not_committed_is_not_shown_with_the_rest() 
     assert bench.get_any("B", [T, S]).results == ["slow", "fast"]
 
 
-def test_rule_14_entries_of_an_earlier_epoch_are_shown_once_activation_covers_them() -> None:
+def test_rule_14_entries_of_earlier_epoch_are_readable_after_activation() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.drop("C", "P", "ACK")
     bench.put("P", S, "old")
@@ -143,7 +143,7 @@ def test_rule_14_entries_of_an_earlier_epoch_are_shown_once_activation_covers_th
 # --- rule 15: read leases given are waited for -----------------------------------------------------------------------
 
 
-def test_rule_15_a_primary_that_stays_waits_for_the_read_leases_of_who_was_dropped() -> None:
+def test_rule_15_primary_waits_for_read_lease_of_dropped_backup() -> None:
     bench = bench_with_readers()
     bench.cut("B")
     bench.change(s="PC", t="CP")
@@ -154,7 +154,7 @@ def test_rule_15_a_primary_that_stays_waits_for_the_read_leases_of_who_was_dropp
 
 
 @pytest.mark.parametrize("rates", EDGES)
-def test_rule_15_no_backup_shows_the_past_of_a_set_that_dropped_it(rates: dict[str, float]) -> None:
+def test_rule_15_dropped_backup_never_returns_overwritten_value(rates: dict[str, float]) -> None:
     """B was dropped and does not hear of it. Once a write is acknowledged without B, B must answer no reads."""
     bench = bench_with_readers(rates=rates)
     for pid in "PC":
@@ -171,7 +171,7 @@ def test_rule_15_no_backup_shows_the_past_of_a_set_that_dropped_it(rates: dict[s
     assert overwritten
 
 
-def test_rule_15_an_acknowledgement_or_proof_ends_the_wait_for_a_reader() -> None:
+def test_rule_15_ack_or_proof_of_death_ends_wait_for_read_lease() -> None:
     for how in ("fenced", "proof"):
         bench = bench_with_readers()
         if how == "proof":
@@ -182,7 +182,7 @@ def test_rule_15_an_acknowledgement_or_proof_ends_the_wait_for_a_reader() -> Non
 
 
 @pytest.mark.parametrize("rates", EDGES)
-def test_rule_15_a_successor_waits_for_readers_that_the_former_primary_leased(rates: dict[str, float]) -> None:
+def test_rule_15_successor_waits_for_read_leases_of_former_primary(rates: dict[str, float]) -> None:
     """P is dead, and B, cut off, may still read under a lease from P. C must not take writes before that has ended."""
     bench = bench_with_readers(rates=rates)
     bench.crash("P")

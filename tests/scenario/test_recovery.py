@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
 
 from tests.scenario.managed_cluster import Town
+from tests.support.wording import check_wording
 from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.manager.effects import Persist, Send, StoredState, apply_persist
 from zkv.core.manager.membership.foreign_nodes import CLAIM_MS
@@ -34,7 +36,7 @@ def _survives_a_death(town: Town, client: ClientProcess, name: str) -> None:
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_backup_is_restored_after_every_node_was_replaced() -> None:
+def test_restored_manager_recovers_after_all_nodes_were_replaced() -> None:
     town, client = _town()
     copy = town.durable  # the backup
     for name in ("server4", "server5", "server6"):
@@ -51,7 +53,7 @@ def test_a_backup_is_restored_after_every_node_was_replaced() -> None:
 
 
 @pytest.mark.parametrize("late_ms", [2500.0, 13_000.0])
-def test_a_backup_is_restored_and_those_who_know_better_are_late(late_ms: float) -> None:
+def test_restored_manager_recovers_when_current_nodes_respond_late(late_ms: float) -> None:
     """All nodes that the backup names are proven dead, and those that have the data are silent at first."""
     town, client = _town()
     copy = town.durable
@@ -79,7 +81,7 @@ def test_a_backup_is_restored_and_those_who_know_better_are_late(late_ms: float)
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_versions_and_epochs_go_on_well_above_what_members_know() -> None:
+def test_recovered_map_skips_past_known_versions_and_epochs() -> None:
     town, client = _town()
     copy = town.durable
     town.start_node("server4")
@@ -95,7 +97,7 @@ def test_versions_and_epochs_go_on_well_above_what_members_know() -> None:
     _survives_a_death(town, client, "server2")
 
 
-def test_a_manager_without_its_state_takes_the_cluster_over() -> None:
+def test_manager_without_state_adopts_running_cluster() -> None:
     """The volume with the state is not mounted."""
     town, client = _town(nodes=4)
     cluster = town.durable.map.cluster
@@ -108,7 +110,7 @@ def test_a_manager_without_its_state_takes_the_cluster_over() -> None:
     _survives_a_death(town, client, "server2")
 
 
-def test_whoever_knows_the_map_tells_it_though_he_is_no_member() -> None:
+def test_manager_without_state_learns_map_from_non_member() -> None:
     """A node learns the map from a manager that dies before it admits the node. The next manager has no state, and at
     first hears only this node. It can use the node's map because the node sends the cluster's settings, too."""
     town, client = _town()
@@ -133,7 +135,7 @@ def test_whoever_knows_the_map_tells_it_though_he_is_no_member() -> None:
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_another_clusters_manager_gets_the_port_for_a_while() -> None:
+def test_nodes_keep_serving_while_foreign_manager_has_the_port() -> None:
     town, client = _town()
     own = town.durable
     other = Town(seed=2)
@@ -142,8 +144,10 @@ def test_another_clusters_manager_gets_the_port_for_a_while() -> None:
     town.advance(5000)
     assert town.alive() == {"server1", "server2", "server3"}
     assert town.get(client, list(KEYS)) == KEYS
-    assert "waits for its own" in (town.nodes["server1"].core.manager_link.trouble or "")
-    assert "holds data of cluster" in str(town.manager.core.log.after(0, 100))
+    trouble = town.nodes["server1"].core.manager_link.trouble
+    check_wording(trouble)
+    assert f"{own.map.cluster:016x}" in trouble
+    assert f"{own.map.cluster:016x}" in str(town.manager.core.log.after(0, 100))
     waiting = town.manager.core.status()["visitors"]
     assert [(one["name"], one["cluster"]) for one in waiting] == [
         (name, f"{own.map.cluster:016x}") for name in ("server1", "server2", "server3")
@@ -155,7 +159,7 @@ def test_another_clusters_manager_gets_the_port_for_a_while() -> None:
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_member_that_nobody_waited_for_knows_a_change_that_was_lost() -> None:
+def test_down_member_that_saw_lost_change_rejoins() -> None:
     """Only this member knows the lost change, which just says that it is back. It must not be kept apart for that."""
     town, client = _town(nodes=2, replicas=1)
     silent, other = town.nodes["server1"], town.nodes["server2"]
@@ -175,7 +179,7 @@ def test_a_member_that_nobody_waited_for_knows_a_change_that_was_lost() -> None:
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_member_back_from_a_change_that_was_lost_takes_copies_again() -> None:
+def test_member_that_saw_lost_change_replicates_again() -> None:
     """Its peers remember how far its streams had come, and it has to go on from there. (Found by the simulator.)"""
     town, client = _town()
     silent = town.nodes["server1"]
@@ -200,7 +204,7 @@ def test_a_member_back_from_a_change_that_was_lost_takes_copies_again() -> None:
             assert one == other, "what is acknowledged is on all copies"
 
 
-def test_a_node_that_holds_nothing_finds_back_from_another_cluster() -> None:
+def test_empty_node_returns_from_foreign_cluster() -> None:
     """The node was started while another cluster's manager had the port, and has taken over that cluster's map."""
     town, client = _town()
     own = town.durable
@@ -217,7 +221,7 @@ def test_a_node_that_holds_nothing_finds_back_from_another_cluster() -> None:
 
 
 @pytest.mark.parametrize("stays_ms", [5000, 20_000])
-def test_nodes_that_hold_nothing_are_not_lost_to_a_visitor(stays_ms: float) -> None:
+def test_cluster_survives_foreign_manager_taking_empty_nodes(stays_ms: float) -> None:
     """Another cluster's manager has the port for a while. Most nodes hold nothing. They wait; if it stays for long they
     join its cluster, and the own manager does without them. (A stranger to the project found them lost for good.)"""
     town, client = _town(nodes=5, replicas=2, shards=1)
@@ -237,7 +241,7 @@ def test_nodes_that_hold_nothing_are_not_lost_to_a_visitor(stays_ms: float) -> N
     _survives_a_death(town, client, town.by_boot[own.map.shards[0].primary].name)
 
 
-def test_a_manager_without_a_state_does_not_choose_between_two_clusters() -> None:
+def test_manager_without_state_does_not_choose_between_clusters() -> None:
     town, client = _town()
     town.crash_manager()
     town.manager_state, town.cluster = None, town.cluster + 1
@@ -247,11 +251,11 @@ def test_a_manager_without_a_state_does_not_choose_between_two_clusters() -> Non
         manager.receive(b"server9", wire.encode(wire.JOIN, cluster, 2**40, 0, 1, body))
     town.advance(3000.0)
     assert manager.core.map.version == 0
-    assert "clusters speak to this manager" in manager.core.status()["recovery"]
+    assert all(f"{cluster:016x}" in manager.core.status()["recovery"] for cluster in (7, 8))
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_new_cluster_is_not_formed_beside_living_data() -> None:
+def test_manager_without_state_forms_no_cluster_beside_live_data() -> None:
     """The state is lost, and as many empty nodes join as a new cluster would need."""
     town, client = _town()
     town.cluster += 1
@@ -265,7 +269,7 @@ def test_a_new_cluster_is_not_formed_beside_living_data() -> None:
     assert len([one for one in town.durable.map.members.values() if one.state == UP]) == 6
 
 
-def test_a_manager_without_its_state_that_starts_twice_forms_no_cluster_beside_living_data() -> None:
+def test_restarted_manager_without_state_forms_no_cluster_beside_live_data() -> None:
     """The first start leaves a state without a map. The second must not form a new cluster from it, although all nodes
     that have data are silent for a moment."""
     town, client = _town()
@@ -287,7 +291,7 @@ def test_a_manager_without_its_state_that_starts_twice_forms_no_cluster_beside_l
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_the_last_transaction_is_lost_and_a_join_comes_first() -> None:
+def test_lost_last_change_is_recovered_when_new_node_joins_first() -> None:
     """The manager's machine loses power, and the state loses its last change (the disk had not written it, or a
     snapshot is restored). A node on the same machine starts with the manager, and joins before the others have
     reconnected."""
@@ -313,7 +317,7 @@ def test_the_last_transaction_is_lost_and_a_join_comes_first() -> None:
     assert town.get(client, list(KEYS)) == KEYS, "an in-sync copy lives, and nobody finds it"
 
 
-def test_what_waited_for_the_manager_does_not_tell_it_which_map_is_the_newest() -> None:
+def test_queued_heartbeats_do_not_confirm_stale_map() -> None:
     """Heartbeats from before the lost change are still held in the links. They show an older map."""
     town, client = _town()
     before = town.durable
@@ -332,7 +336,7 @@ def test_what_waited_for_the_manager_does_not_tell_it_which_map_is_the_newest() 
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_too_few_members_are_not_certain_until_the_others_are_declared_dead() -> None:
+def test_map_does_not_change_until_enough_members_respond() -> None:
     town, client = _town(nodes=3)
     town.supervised = False
     town.crash_manager()
@@ -344,7 +348,8 @@ def test_too_few_members_are_not_certain_until_the_others_are_declared_dead() ->
     town.advance(10_000.0)
     assert town.durable.map.version == version
     story = manager.core.status()["recovery"]
-    assert "1 of 3 members have been heard" in story
+    assert re.findall(r"\b\d+\b", story) == ["1", "3"], "one of three members has responded"
+    assert all(name in story for name in silent)
     assert "declare-dead" in story
     town.nodes["server2"].resume()
     assert town.until(lambda: town.durable.map.version > version, 3000.0)
@@ -353,7 +358,7 @@ def test_too_few_members_are_not_certain_until_the_others_are_declared_dead() ->
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_node_whose_death_was_proven_wrongly_is_taken_back() -> None:
+def test_node_wrongly_declared_dead_is_readmitted() -> None:
     """It held the only copy of some shards, and nobody else can serve them."""
     town, client = _town(replicas=1, scatter_width=0)
     node = town.nodes["server2"]
@@ -396,7 +401,7 @@ class _Towns(Town):
             super()._send_to_peer(process, address, frame)
 
 
-def test_a_manager_on_a_copy_changes_nothing_and_stops_nobody() -> None:
+def test_manager_on_copied_state_does_not_disturb_cluster() -> None:
     """Somebody starts a manager on a copy of the state, to look at it, and asks it for one key."""
     town = _Towns()
     town.form()
@@ -414,7 +419,7 @@ def test_a_manager_on_a_copy_changes_nothing_and_stops_nobody() -> None:
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_node_that_leaves_a_cluster_forgets_its_time() -> None:
+def test_node_forgets_cluster_time_when_it_leaves_cluster() -> None:
     """A manager without its state, whose wall clock is wrong, admits a new node before it hears the members. The next
     manager takes the latest cluster time that it hears. If the node had kept the wrong one, all keys with a time to
     live would expire at once. (Found by the simulator.)"""
@@ -433,7 +438,7 @@ def test_a_node_that_leaves_a_cluster_forgets_its_time() -> None:
     assert max(times) - min(times) < 1000, times
 
 
-def test_a_node_finds_back_from_another_manager_while_the_map_changes_all_the_time() -> None:
+def test_node_returns_from_rival_manager_while_map_keeps_changing() -> None:
     """For a while the manager's address led the node to a second manager, on a copy of the state. Changes that its own
     manager publishes are no signs of life of the second one. (Found by the simulator.)"""
     town, client = _town()
@@ -455,7 +460,7 @@ def test_a_node_finds_back_from_another_manager_while_the_map_changes_all_the_ti
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_manager_without_its_state_does_not_tell_the_time() -> None:
+def test_manager_without_state_reports_no_cluster_time() -> None:
     """Otherwise a load of a dump that asks for the time at that moment would shift all expiries by thousands of
     seconds, or drop entries as expired."""
     town, _ = _town()
@@ -470,7 +475,7 @@ def test_a_manager_without_its_state_does_not_tell_the_time() -> None:
     assert abs(manager.core.clock.at(manager.now_ms()) - known.core.state.clock.at(known.now_ms())) < 1000
 
 
-def test_a_manager_on_an_old_state_in_which_nobody_is_up_listens_first() -> None:
+def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
     """The only holder counts as down there, and has come back since. A manager that made changes before it heard of
     that never took the map by which that node serves. (Found by the simulator.)"""
     town, client = _town(nodes=1, replicas=1)
@@ -491,7 +496,7 @@ def test_a_manager_on_an_old_state_in_which_nobody_is_up_listens_first() -> None
     assert town.get(client, list(KEYS)) == KEYS
 
 
-def test_a_newer_map_is_awaited_while_its_owner_speaks_but_not_for_ever() -> None:
+def test_wait_for_newer_map_is_extended_but_bounded() -> None:
     """On a slow link it takes a while. A manager that went on meanwhile gave a shard to a node that had dropped it.
     (Found by the simulator.)"""
     member = Member(2**32 + 1, "a", "tcp://a:1", "", 1.0, UP)

@@ -60,7 +60,7 @@ def test_rule_24_a_retry_of_an_adopted_entry_is_recognised() -> None:
         bench.advance(50)
 
 
-def test_rule_24_parts_of_a_batch_split_over_primaries_are_found_by_index() -> None:
+def test_rule_24_batch_split_across_primaries_is_deduplicated_by_index() -> None:
     bench = Bench(s="PBC", t="CBP")
     half = bench.put("P", [S], ["one"], batch=1, indices=[0])
     other = bench.put("C", [T], ["two"], batch=1, indices=[1])
@@ -74,7 +74,7 @@ def test_rule_24_parts_of_a_batch_split_over_primaries_are_found_by_index() -> N
     assert wire.epoch_of(whole.versions[2]) == 2
 
 
-def test_rule_24_a_retry_of_what_was_half_done_does_the_other_half() -> None:
+def test_rule_24_retry_of_partly_applied_batch_applies_the_rest() -> None:
     bench = Bench(s="PB", t="BP")
     first = bench.put("P", [S, T], ["one", "two"])
     assert first.statuses == ["OK", "MOVED"]
@@ -86,7 +86,7 @@ def test_rule_24_a_retry_of_what_was_half_done_does_the_other_half() -> None:
     assert bench.get("P", T).value == "two"
 
 
-def test_rule_24_below_the_watermark_nothing_is_executed() -> None:
+def test_rule_24_request_below_watermark_is_not_executed() -> None:
     bench = Bench(s="PB", t="PB")
     first = bench.put("P", S, "one", batch=1)
     bench.put("P", S2, "two", batch=3, watermark=3)
@@ -95,7 +95,7 @@ def test_rule_24_below_the_watermark_nothing_is_executed() -> None:
     assert bench.held_by("P", S3) is None
 
 
-def test_rule_24_the_watermark_travels_to_the_next_primary() -> None:
+def test_rule_24_watermark_survives_takeover() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.put("P", S2, "two", batch=3, watermark=3)
     bench.crash("P")
@@ -114,7 +114,7 @@ def test_rule_24_a_failed_condition_is_remembered() -> None:
     assert bench.get("P", S).value == "since then"
 
 
-def test_rule_24_one_batch_may_hit_and_miss() -> None:
+def test_rule_24_retry_of_batch_repeats_met_and_unmet_results() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one", client="y")
     first = bench.delete("P", [S, S2, S], client="x")
@@ -126,7 +126,7 @@ def test_rule_24_one_batch_may_hit_and_miss() -> None:
     assert bench.get("P", [S, S2]).results == ["new", "new"]
 
 
-def test_rule_24_a_primary_that_answered_maybe_remembers_the_result() -> None:
+def test_rule_24_primary_remembers_result_after_replying_maybe() -> None:
     bench = Bench(s="PBC", t="BPC")
     bench.drop("C", "P", "ACK")
     first = bench.put("P", [S, S2], ["one", "two"])
@@ -142,7 +142,7 @@ def test_rule_24_a_primary_that_answered_maybe_remembers_the_result() -> None:
     assert [wire.epoch_of(version) for version in retry.versions] == [1, 1]
 
 
-def test_rule_25_a_duplicate_of_a_try_that_was_refused_does_nothing() -> None:
+def test_rule_25_duplicate_of_refused_attempt_has_no_effect() -> None:
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")
     grants = bench.drop("B", "P", "GRANT")
@@ -160,7 +160,7 @@ def test_rule_25_a_duplicate_of_a_try_that_was_refused_does_nothing() -> None:
     assert bench.again(refused, "P").status == "OK", "the next try is another matter"
 
 
-def test_rule_25_a_deadline_that_was_too_far_away_comes_nearer() -> None:
+def test_rule_25_attempt_refused_for_distant_deadline_stays_refused() -> None:
     """(Found by the simulator.)"""
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")
@@ -175,7 +175,7 @@ def test_rule_25_a_deadline_that_was_too_far_away_comes_nearer() -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_rule_25_a_duplicate_of_a_try_that_was_done_denies_nothing() -> None:
+def test_rule_25_duplicate_of_applied_attempt_gets_no_definite_refusal() -> None:
     """The first still waits for its commit when the duplicate arrives, after the lease or the deadline has passed."""
     for later_ms in (700, 810):
         duplicate_denies_nothing(later_ms)
@@ -218,7 +218,7 @@ def test_rule_24_sessions_outlive_every_deadline() -> None:
 # --- rule 26: deadlines ----------------------------------------------------------------------------------------------
 
 
-def test_rule_26_late_work_is_dropped_before_it_is_applied() -> None:
+def test_rule_26_request_past_deadline_is_not_applied() -> None:
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")
     write, read = bench.put("P", S, "late", timeout_ms=100), bench.get("P", S, timeout_ms=100)
@@ -228,7 +228,7 @@ def test_rule_26_late_work_is_dropped_before_it_is_applied() -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_rule_26_a_node_that_slept_reads_its_clock_after_its_inbox() -> None:
+def test_rule_26_deadline_is_checked_after_pause() -> None:
     bench = Bench(s="PB", t="PB")
     bench.pause("P")
     write = bench.put("P", S, "late", timeout_ms=100)
@@ -238,7 +238,7 @@ def test_rule_26_a_node_that_slept_reads_its_clock_after_its_inbox() -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_rule_26_a_request_that_waited_for_the_map_is_checked_when_the_map_comes() -> None:
+def test_rule_26_deadline_is_checked_after_waiting_for_map() -> None:
     bench = Bench(s="PB", t="PB")
     bench.decide(t="BP")
     write = bench.put("P", S, "late", timeout_ms=100, routed_by=2)
@@ -247,7 +247,7 @@ def test_rule_26_a_request_that_waited_for_the_map_is_checked_when_the_map_comes
     assert write.status == "LATE"
 
 
-def test_rule_26_deadlines_are_told_in_the_nodes_clock() -> None:
+def test_rule_26_deadline_is_converted_to_node_clock() -> None:
     bench = Bench(s="PB", t="PB", rates={"P": 1.1})
     bench.client("x")
     bench.advance(3000)
@@ -261,7 +261,7 @@ def test_rule_26_deadlines_are_told_in_the_nodes_clock() -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_rule_25_a_refusal_that_nobody_remembers_is_not_definite(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_25_unrecorded_refusal_is_not_definite(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "MAX_REFUSED_ATTEMPTS", 0)
     monkeypatch.setattr(sessions, "RECORDS_LIMIT", 2)
     bench = Bench(s="PB", t="PB")
@@ -271,7 +271,7 @@ def test_rule_25_a_refusal_that_nobody_remembers_is_not_definite(monkeypatch: py
     assert bench.put("P", S3, "one", client="y").status == "MAYBE"
 
 
-def test_a_condition_that_failed_before_the_rest_was_done_elsewhere_is_looked_at_afresh() -> None:
+def test_unmet_condition_is_reevaluated_after_retry_at_other_primary() -> None:
     """P remembers which conditions failed there, and B does not: a delete that found nothing at P finds something at B.
     What P answers afterwards must fit one order of the operations. (Found by the simulator.)"""
     bench = Bench(s="PB", t="PB")
@@ -290,7 +290,7 @@ def test_a_condition_that_failed_before_the_rest_was_done_elsewhere_is_looked_at
     assert third.versions == sorted(third.versions)
 
 
-def test_rule_25_a_write_without_room_for_its_session_is_never_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_25_attempt_refused_at_session_limit_is_never_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(s="PB", t="PB")
     lost = bench.drop("x", "P", "REQUEST")
     asked = bench.put("P", S, "one", client="x")

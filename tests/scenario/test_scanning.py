@@ -40,7 +40,7 @@ def rest(bench: Bench, at: str, cursor: int | None, **how: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("mode", [wire.SCAN_KEYS, wire.SCAN_ENTRIES])
-def test_a_scan_goes_on_at_whoever_is_primary(mode: int) -> None:
+def test_scan_continues_across_primary_changes(mode: int) -> None:
     bench = Bench(s="PBC", t="CPB", others="L")
     bench.put("P", KEYS, ["v"] * len(KEYS))
     seen: list[Any] = []
@@ -64,7 +64,7 @@ def test_a_scan_goes_on_at_whoever_is_primary(mode: int) -> None:
     assert set(KEYS) - {KEYS[1]} <= set(seen) <= set(KEYS)
 
 
-def test_a_frozen_scan_that_meets_a_failover_shows_that_it_began_anew() -> None:
+def test_frozen_scan_reports_restart_after_failover() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", KEYS, ["v"] * len(KEYS))
     bench.advance(1)
@@ -81,7 +81,7 @@ def test_a_frozen_scan_that_meets_a_failover_shows_that_it_began_anew() -> None:
 
 
 @pytest.mark.parametrize("mode", [wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_FROZEN, wire.SCAN_COUNT])
-def test_rule_08_a_page_waits_for_the_commit_of_what_it_shows(mode: int) -> None:
+def test_rule_08_page_waits_for_commit(mode: int) -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", KEYS[:2], ["v", "w"])
     slow = bench.hold("P", "B", "BATCH")
@@ -94,7 +94,7 @@ def test_rule_08_a_page_waits_for_the_commit_of_what_it_shows(mode: int) -> None
     assert ask.value[0] == (None if mode == wire.SCAN_COUNT else [KEYS[1]])
 
 
-def test_a_page_of_an_expired_entry_does_not_hold_it() -> None:
+def test_scan_omits_expired_entries() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", KEYS, ["v"] * len(KEYS), ttls=[100] * 20 + [0] * 20)
     bench.advance(101)
@@ -112,7 +112,7 @@ def test_expiries_of_a_frozen_scan_are_in_cluster_time() -> None:
     assert wire.unpack_u64(versions) == [bench.held_by("P", KEYS[0])[0]]  # type: ignore[index]
 
 
-def test_several_shards_at_once_and_each_by_itself_where_one_is_not_here() -> None:
+def test_scan_of_several_shards_has_status_per_shard() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", KEYS[:2], ["v", "w"])
     ask = bench.op(operations.SCAN, "P", ["", ""], [4, 4], operands=[0, 0], shards=[0, 1])
@@ -141,7 +141,7 @@ def test_several_shards_at_once_and_each_by_itself_where_one_is_not_here() -> No
         ([""] * 65, [4] * 65, [0] * 65, [0] * 65),
     ],
 )
-def test_a_scan_that_makes_no_sense_is_refused(
+def test_malformed_scan_is_refused(
     keys: list[Any], values: list[Any] | None, operands: list[int] | None, shards: list[int]
 ) -> None:
     assert validation.PAGES_LIMIT == 64
@@ -150,7 +150,7 @@ def test_a_scan_that_makes_no_sense_is_refused(
     assert bench.put("P", S, "v").status == "OK"
 
 
-def test_any_cursor_and_walk_are_taken() -> None:
+def test_any_cursor_and_scan_id_are_accepted() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", KEYS, ["v"] * len(KEYS))
     for cursor, what in ((2**64 - 1, 4), (0, 2**63 - 1), (2**63, 0)):
@@ -159,7 +159,7 @@ def test_any_cursor_and_walk_are_taken() -> None:
         assert ask.status == "OK"
 
 
-def test_a_client_has_an_identity() -> None:
+def test_request_with_client_id_zero_is_refused() -> None:
     """Client id 0 stands for expiries and evictions, so a request must not use it."""
     bench = Bench(s="PB", t="BP")
     deadline_ms = bench.clock_ms("P") + 100
@@ -174,7 +174,7 @@ def test_a_client_has_an_identity() -> None:
     assert bench.held_by("P", S) is None
 
 
-def test_a_scan_gives_way_to_the_requests_of_others() -> None:
+def test_scan_yields_to_other_clients() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", KEYS, ["v"] * len(KEYS), client="y")
     first = bench.scan("P")
@@ -203,7 +203,7 @@ def test_a_scan_does_not_wait_for_its_own_client() -> None:
     assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3, "the other one is gone"
 
 
-def test_a_scan_that_waits_too_long_is_late() -> None:
+def test_paced_scan_past_deadline_returns_late() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", KEYS, ["v"] * len(KEYS), client="y")
     bench.scan("P")
@@ -212,7 +212,7 @@ def test_a_scan_that_waits_too_long_is_late() -> None:
     assert ask.status == "LATE"
 
 
-def test_what_is_due_is_deleted_before_a_scan_shows_anything() -> None:
+def test_scan_returns_keys_until_they_expire() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", KEYS, ["v"] * len(KEYS), ttls=[100 + number for number in range(len(KEYS))])
     began_ms = bench.now_ms

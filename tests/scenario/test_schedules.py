@@ -8,7 +8,7 @@ from tests.scenario.harness import S2, T2, Bench, S, T
 from zkv.core.protocol import wire
 
 
-def test_schedule_1_a_refusal_whose_acknowledgement_was_lost() -> None:
+def test_schedule_1_refusal_survives_lost_ack() -> None:
     """Rule 6: B refuses s in batch 1, that ack is lost, batch 2 carries t and is acked cumulatively, P crashes."""
     bench = Bench(s="PBC", t="PB")
     bench.drop("*", "P", "MAP")  # P learns of the change from acknowledgements alone
@@ -34,7 +34,7 @@ def test_schedule_1_a_refusal_whose_acknowledgement_was_lost() -> None:
     assert on_s.status == "UNANSWERED"
 
 
-def test_schedule_1_the_sender_learns_the_map_and_both_come_through() -> None:
+def test_schedule_1_both_writes_commit_after_primary_learns_map() -> None:
     bench = Bench(s="PBC", t="PB")
     maps = bench.hold("*", "P", "MAP")
     bench.decide(s="PB")
@@ -61,7 +61,7 @@ def lease_reads(bench: Bench, pid: str) -> None:
     assert reads_at(bench, pid)
 
 
-def test_schedule_2_a_read_lease_that_was_given_before_the_learner_had_to_grant() -> None:
+def test_schedule_2_learner_waits_for_read_lease_granted_before_it_joined() -> None:
     """Rule 15 (b): L's last grant to P is old. P gives B a read lease, then reports L filled. The set becomes {P, B,
     L}, then {L}: P is proven dead, B is cut off. L must wait until B's read lease has ended."""
     bench = Bench(s="PB", t="BP", others="L")
@@ -98,7 +98,7 @@ def test_schedule_2_a_read_lease_that_was_given_before_the_learner_had_to_grant(
     assert 0 < read_until < served_from
 
 
-def test_schedule_3_the_wait_list_names_whom_the_learner_never_saw() -> None:
+def test_schedule_3_wait_list_names_replica_that_learner_never_saw() -> None:
     """Rule 1: B was dropped before L was filled. Only the wait list tells L that B may still hold a lease."""
     bench = Bench(s="PB", t="BP", others="L")
     bench.drop("P", "M", "ACTIVE")  # the manager never hears that the second epoch was active
@@ -123,7 +123,7 @@ def test_schedule_3_the_wait_list_names_whom_the_learner_never_saw() -> None:
     assert bench.active("s") == "L"
 
 
-def test_schedule_5_only_an_active_primary_fills_and_reports() -> None:
+def test_schedule_5_only_active_primary_backfills_and_reports() -> None:
     """Rule 22: P is not active yet, because B holds a read lease, and must not fill L. If it did and then died, L would
     take over without waiting for B."""
     bench = Bench(s="PB", t="BP", others="L")
@@ -147,7 +147,7 @@ def test_schedule_5_only_an_active_primary_fills_and_reports() -> None:
     assert bench.filled == {"s": {"L"}}
 
 
-def test_schedule_6_a_fill_under_steady_load_finishes() -> None:
+def test_schedule_6_backfill_finishes_under_steady_load() -> None:
     """Rule 22: L is filled when it has every batch up to the commit point, though newer ones are always under way."""
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S2, "one")
@@ -164,7 +164,7 @@ def test_schedule_6_a_fill_under_steady_load_finishes() -> None:
     assert number < 250
 
 
-def test_schedule_4_a_dropped_member_that_goes_on_receiving_our_grants() -> None:
+def test_schedule_4_grants_to_dropped_replica_do_not_delay_takeover() -> None:
     """Rule 15 (a): B has lost s, but is primary of t, so N goes on granting it leases. N must still activate s."""
     bench = Bench(s="BNC", t="BN")
     bench.put("B", S, "one")
@@ -182,7 +182,7 @@ def test_schedule_4_a_dropped_member_that_goes_on_receiving_our_grants() -> None
     assert bench.get("N", S).value == "one"
 
 
-def test_schedule_7_a_first_try_that_arrives_after_everything() -> None:
+def test_schedule_7_first_attempt_delayed_past_two_takeovers_is_refused() -> None:
     """Rule 19: the first try is held up, the retry succeeds at N, the session is forgotten, P is primary again."""
     bench = Bench(s="PN", t="NP")
     cut_off = bench.hold("x", "P", "REQUEST")
@@ -202,7 +202,7 @@ def test_schedule_7_a_first_try_that_arrives_after_everything() -> None:
     assert bench.get("P", S, client="y").value == "two", "a write takes effect at most once"
 
 
-def test_schedule_8_a_tail_of_a_long_gone_primary_brings_nothing_back() -> None:
+def test_schedule_8_old_tail_does_not_resurrect_deleted_key() -> None:
     """Rules 16, 17: B adopts entries of P; one is deleted, and its tombstone dropped. The tail of the next takeover
     must not contain it."""
     bench = Bench(s="PBCD", t="DCBP", tombstone_ms=1000)
@@ -236,7 +236,7 @@ def test_schedule_8_a_tail_of_a_long_gone_primary_brings_nothing_back() -> None:
     assert bench.held_by("D", S) is None
 
 
-def test_schedule_8_batches_of_two_dead_primaries_make_one_tail() -> None:
+def test_schedule_8_tail_combines_batches_of_two_crashed_primaries() -> None:
     """Rule 17: a tail covers the streams of all senders. B adopts an entry of P and dies; D must adopt it, too."""
     bench = Bench(s="PBCD", t="DCBP")
     bench.drop("P", "B", "BATCH")
@@ -259,7 +259,7 @@ def test_schedule_8_batches_of_two_dead_primaries_make_one_tail() -> None:
     assert bench.get("D", S).value == "on C alone"
 
 
-def test_schedule_8_the_former_primary_stays_as_a_backup_with_the_longest_tail() -> None:
+def test_schedule_8_demoted_primary_supplies_longest_tail() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.drop("P", "B", "BATCH")
     bench.drop("P", "C", "BATCH")
@@ -274,7 +274,7 @@ def test_schedule_8_the_former_primary_stays_as_a_backup_with_the_longest_tail()
 
 
 @pytest.mark.parametrize(("fast", "slow"), [("PN", ""), ("N", "P"), ("P", "N")])
-def test_schedule_8_leases_with_the_clock_rates_at_the_edge_of_the_margin(fast: str, slow: str) -> None:
+def test_schedule_8_leases_do_not_overlap_at_maximum_clock_drift(fast: str, slow: str) -> None:
     """Rules 15, 29: P does not hear of the change and serves for as long as its clock allows. N begins as soon as its
     own clock allows."""
     bench = Bench(s="PN", t="NP", rates=dict.fromkeys(fast, 1.1) | dict.fromkeys(slow, 1.0))

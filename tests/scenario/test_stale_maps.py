@@ -62,7 +62,7 @@ class Schedule:
             self.pause: 6,
             self.resume: 8,
             self.disturb: 5,
-            self.mend: 6,
+            self.heal: 6,
             self.decide: 4,
             self.tell: 8,
             self.crash: 0.6,
@@ -252,7 +252,7 @@ class Schedule:
             self.story.append(f"{self.now} pause {pid} ...")
             self.bench.pause(pid)
             for _ in range(self.rng.choice((2, 3, 5))):
-                self.rng.choice((self.write, self.write, self.mend, self.resume, self.tell))()
+                self.rng.choice((self.write, self.write, self.heal, self.resume, self.tell))()
             self.story.append(f"{self.now} ... resume {pid}")
             self.bench.resume(pid)
 
@@ -282,6 +282,6 @@ class Schedule:
 
 
 @pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 300))])
-def test_whoever_learns_late_breaks_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_is_linearizable_with_delayed_maps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_leases, "EARLY_ACK_PAUSE_MS", seed % 2 * 1000.0)
     Schedule(seed).run()

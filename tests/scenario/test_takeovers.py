@@ -36,7 +36,7 @@ def test_rule_16_a_new_primary_adopts_the_longest_tail() -> None:
     assert bench.held_by("B", S) == bench.held_by("C", S)
 
 
-def test_rule_16_a_new_primary_sends_each_member_what_it_lacks() -> None:
+def test_rule_16_new_primary_sends_missing_entries_to_each_replica() -> None:
     bench = bench_with_a_tail(reached="B")
     written = bench.held_by("B", S)
     acks = bench.hold("C", "B", "ACK")
@@ -50,7 +50,7 @@ def test_rule_16_a_new_primary_sends_each_member_what_it_lacks() -> None:
     assert bench.held_by("C", S) == written
 
 
-def test_rule_16_every_member_of_the_new_set_is_asked() -> None:
+def test_rule_16_takeover_waits_for_tail_of_every_replica() -> None:
     bench = Bench(s="PBCD", t="CBP")
     bench.drop("P", "B", "BATCH")
     bench.drop("P", "C", "BATCH")
@@ -67,7 +67,7 @@ def test_rule_16_every_member_of_the_new_set_is_asked() -> None:
     assert bench.held_by("C", S) == bench.held_by("D", S)
 
 
-def test_rule_16_a_tail_of_an_earlier_epoch_is_no_answer() -> None:
+def test_rule_16_tail_of_earlier_epoch_is_ignored() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.crash("P")
     tails = bench.hold("C", "B", "TAILS")
@@ -84,7 +84,7 @@ def test_rule_16_a_tail_of_an_earlier_epoch_is_no_answer() -> None:
     assert bench.active("s") == "B"
 
 
-def test_rule_16_no_entry_is_made_before_activation() -> None:
+def test_rule_16_no_write_is_applied_before_activation() -> None:
     bench = bench_with_a_tail(reached="C")
     tails = bench.hold("C", "B", "TAILS")
     bench.change(s="BC", t="CB", dead="P")
@@ -98,7 +98,7 @@ def test_rule_16_no_entry_is_made_before_activation() -> None:
     assert bench.held_by("C", S) == bench.held_by("B", S) != None  # noqa: E711
 
 
-def test_rule_16_a_primary_that_stays_sends_its_pending_entries_again() -> None:
+def test_rule_16_primary_that_stays_resends_pending_entries() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("P", "B", "BATCH")
     first = bench.put("P", S, "one")
@@ -112,7 +112,7 @@ def test_rule_16_a_primary_that_stays_sends_its_pending_entries_again() -> None:
     assert bench.held_by("B", S) == version, "under its original version"
 
 
-def test_rule_16_nothing_of_an_earlier_epoch_counts_before_activation() -> None:
+def test_rule_16_acks_of_earlier_epoch_commit_nothing_before_activation() -> None:
     bench = Bench(s="PBC", t="PBC")
     acks = bench.hold("B", "P", "ACK")
     write = bench.put("P", S, "one")
@@ -127,7 +127,7 @@ def test_rule_16_nothing_of_an_earlier_epoch_counts_before_activation() -> None:
     assert write.status == "OK"
 
 
-def test_rule_16_receivers_skip_what_they_have() -> None:
+def test_rule_16_replicas_skip_entries_they_have() -> None:
     bench = Bench(s="PBC", t="CBP")
     for value in ("one", "two"):
         bench.put("P", S, value)
@@ -158,7 +158,7 @@ def test_rule_16_a_takeover_starts_over_when_the_epoch_changes_again() -> None:
 # --- rule 17: tails --------------------------------------------------------------------------------------------------
 
 
-def test_rule_17_activation_commits_and_members_record_it() -> None:
+def test_rule_17_activation_commits_tail_on_all_replicas() -> None:
     bench = bench_with_a_tail(reached="C")
     bench.change(s="BC", t="CB", dead="P")
     bench.advance(50)
@@ -168,7 +168,7 @@ def test_rule_17_activation_commits_and_members_record_it() -> None:
         assert bench.node(pid).state.storage.tails.collect({0}, lambda shard: 0) == {0: []}
 
 
-def test_rule_17_an_entry_half_refused_stays_in_the_tail_of_who_applied_it() -> None:
+def test_rule_17_partly_refused_entry_stays_in_tail() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("*", "P", "MAP")
     bench.drop("B", "C")
@@ -188,7 +188,7 @@ def test_rule_17_an_entry_half_refused_stays_in_the_tail_of_who_applied_it() -> 
     assert bench.get("B", S).value == "on C alone", "C's position covers it, so B must have it"
 
 
-def test_rule_17_the_commit_point_of_a_stream_says_nothing_of_lost_shards() -> None:
+def test_rule_17_stream_commit_point_does_not_cover_lost_shards() -> None:
     bench = Bench(s="PBC", t="PC")
     bench.drop("P", "B", "BATCH")
     bench.drop("P", "x")
@@ -203,7 +203,7 @@ def test_rule_17_the_commit_point_of_a_stream_says_nothing_of_lost_shards() -> N
     assert bench.get("B", S).value == "on C alone"
 
 
-def test_rule_17_batches_of_a_turn_that_brings_a_map_leave_under_the_map_they_were_made_under() -> None:
+def test_rule_17_batch_keeps_map_version_it_was_created_under() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("P", "B", "FENCED")
     bench.pause("P")
@@ -217,7 +217,7 @@ def test_rule_17_batches_of_a_turn_that_brings_a_map_leave_under_the_map_they_we
 # --- rule 18: demotion answers ---------------------------------------------------------------------------------------
 
 
-def test_rule_18_held_replies_of_a_lost_shard_say_maybe() -> None:
+def test_rule_18_held_replies_of_lost_shard_return_maybe() -> None:
     bench = Bench(s="PBC", t="PB")
     bench.drop("C", "P", "ACK")
     write = bench.put("P", S, "one")
@@ -235,7 +235,7 @@ def test_rule_18_held_replies_of_a_lost_shard_say_maybe() -> None:
     assert bench.get("B", S).value == "one"
 
 
-def test_rule_18_nothing_held_is_dropped_by_an_activation() -> None:
+def test_rule_18_held_replies_survive_activation() -> None:
     bench = Bench(s="PBC", t="BPC")
     bench.drop("C", "P", "ACK")
     asks = [bench.put("P", S, "one"), bench.get("P", S), bench.delete("P", S), bench.delete("P", S)]
@@ -248,7 +248,7 @@ def test_rule_18_nothing_held_is_dropped_by_an_activation() -> None:
 # --- rule 19: old routes ---------------------------------------------------------------------------------------------
 
 
-def test_rule_19_a_request_routed_before_the_reign_is_refused() -> None:
+def test_rule_19_request_routed_before_primary_term_is_refused() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.change(s="BCP")
     bench.change(s="PBC")
@@ -261,14 +261,14 @@ def test_rule_19_a_request_routed_before_the_reign_is_refused() -> None:
     assert bench.put("P", T2, "t was never lost", routed_by=1).status == "OK"
 
 
-def test_rule_19_a_reign_goes_on_through_epochs_of_the_same_primary() -> None:
+def test_rule_19_primary_term_spans_consecutive_epochs() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.change(s="PB")
     bench.advance(50)
     assert bench.put("P", S, "one", routed_by=1).status == "OK"
 
 
-def test_rule_19_a_reign_that_was_interrupted_unseen_is_a_new_one() -> None:
+def test_rule_19_missed_epoch_starts_new_primary_term() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("*", "P", "MAP")
     bench.change(s="BCP")
@@ -279,7 +279,7 @@ def test_rule_19_a_reign_that_was_interrupted_unseen_is_a_new_one() -> None:
     assert bench.put("P", S, "old", routed_by=1).status == "OLD_ROUTE"
 
 
-def test_a_request_that_meets_a_takeover_waits_for_it() -> None:
+def test_request_waits_for_takeover() -> None:
     bench = Bench(s="PBC", t="PBC")
     tails = bench.hold("B", "P", "TAILS")
     bench.change(s="PB")
@@ -294,7 +294,7 @@ def test_a_request_that_meets_a_takeover_waits_for_it() -> None:
     assert asked[1].value == "one", "in the order in which they came"
 
 
-def test_and_is_refused_when_that_takes_too_long() -> None:
+def test_request_is_refused_when_takeover_takes_too_long() -> None:
     """A request that waits for a takeover is refused after `MAX_WAIT_MS`."""
     bench = Bench(s="PBC", t="PBC")
     bench.hold("B", "P", "TAILS")
@@ -304,7 +304,7 @@ def test_and_is_refused_when_that_takes_too_long() -> None:
     assert asked.status == "NOT_READY"
 
 
-def test_the_requests_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zkv.core.node.serving.deferred.MAX_DEFERRED_BYTES", 100)
     bench = Bench(s="PBC", t="PBC")
     bench.hold("B", "P", "TAILS")

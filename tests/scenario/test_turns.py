@@ -41,7 +41,7 @@ class BusyTown(Town):
 
 
 @pytest.mark.parametrize("clients", [24, *(pytest.param(more, marks=pytest.mark.slow) for more in (64, 200))])
-def test_clients_of_large_batches_harm_nobody(clients: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_batches_delay_neither_heartbeats_nor_small_gets(clients: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """16,000 keys a call, all nodes busy: nobody is suspected, no call fails, no small get waits for long."""
     monkeypatch.setattr(routing, "BATCH_OPS", routing.BATCH_OPS // SLOWNESS)
     monkeypatch.setattr(wire, "SMALL_BYTES", 200)
@@ -65,7 +65,7 @@ def test_clients_of_large_batches_harm_nobody(clients: int, monkeypatch: pytest.
     assert town.manager.core.map is before
 
 
-def test_writes_alone_cost_no_copies_on_a_narrow_network(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saturated_network_drops_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """More is written than the nodes' network cards (10 Mbit/s) can pass on. Leases must not queue behind batches."""
     monkeypatch.setattr(ThrottledNetwork, "bytes_per_ms", 1250.0)
     town = Town(nodes=5, replicas=3, shards=16, scatter_width=4)
@@ -81,7 +81,7 @@ def test_writes_alone_cost_no_copies_on_a_narrow_network(monkeypatch: pytest.Mon
     assert town.manager.core.map is before
 
 
-def test_rule_25_what_there_is_no_room_for_is_refused_for_certain() -> None:
+def test_rule_25_refusal_for_full_queue_is_definite() -> None:
     """A duplicate of the request that arrives after the refusal must not be executed."""
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")

@@ -64,7 +64,7 @@ class Watcher:
 # --- what is told ----------------------------------------------------------------------------------------------------
 
 
-def test_a_watch_is_told_what_happens_as_soon_as_it_does() -> None:
+def test_watch_delivers_events_immediately() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "before")
     watcher = Watcher(bench, "P")
@@ -78,7 +78,7 @@ def test_a_watch_is_told_what_happens_as_soon_as_it_does() -> None:
     assert watcher.read("P") == [("delete", S, None), ("put", S2, "three")]
 
 
-def test_every_kind_of_event_is_told_with_its_version() -> None:
+def test_watch_delivers_each_event_kind_with_its_version() -> None:
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
     put = bench.put("P", [S, S2, S3], ["v", "w", "x"], ttls=[50, 0, 0])
@@ -93,7 +93,7 @@ def test_every_kind_of_event_is_told_with_its_version() -> None:
     assert [until > 0 for until in wire.unpack_u64(expiries)] == [True, False, False, True, False, False]
 
 
-def test_only_what_begins_with_the_prefix_is_told_and_the_token_goes_on_all_the_same() -> None:
+def test_prefix_filters_events_and_token_still_advances() -> None:
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P", prefix=S2)
     before = watcher.token
@@ -110,7 +110,7 @@ def test_only_what_begins_with_the_prefix_is_told_and_the_token_goes_on_all_the_
     assert events(bytes_too) == [], "str and bytes keys are watched apart"
 
 
-def test_a_question_about_several_shards_is_answered_as_soon_as_one_has_something() -> None:
+def test_poll_of_several_shards_returns_on_first_event() -> None:
     bench = Bench(s="PB", t="PC")
     begun = bench.watch("P", {"s": wire.NOW, "t": wire.NOW})
     ask = bench.watch("P", {"s": begun.versions[0], "t": begun.versions[1]})
@@ -119,7 +119,7 @@ def test_a_question_about_several_shards_is_answered_as_soon_as_one_has_somethin
     assert events(ask, 1) == [("put", T, "v")]
 
 
-def test_many_events_come_in_several_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_events_are_split_across_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "REPLY_EVENTS", 3)
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
@@ -138,7 +138,7 @@ def test_many_events_come_in_several_answers(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("ack", ["all", "primary"])
-def test_nothing_is_told_before_its_commit(ack: str) -> None:
+def test_events_are_not_delivered_before_commit(ack: str) -> None:
     bench = Bench(s="PBC", t="CPB")
     watcher = Watcher(bench, "P")
     slow = bench.hold("C", "P", "ACK")
@@ -151,7 +151,7 @@ def test_nothing_is_told_before_its_commit(ack: str) -> None:
     assert watcher.take(ask) == [("put", S, "one"), ("put", S2, "two")]
 
 
-def test_expiries_are_told_at_their_commit() -> None:
+def test_expiry_event_is_delivered_at_commit() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "v", ttls=[100])
     watcher = Watcher(bench, "P")
@@ -164,7 +164,7 @@ def test_expiries_are_told_at_their_commit() -> None:
     assert watcher.take(ask) == [("expire", S, None)]
 
 
-def test_a_watch_that_begins_amid_writes_begins_behind_them() -> None:
+def test_new_watch_starts_after_pending_writes() -> None:
     """All writes up to the token are committed when the answer comes, so a client that then reads misses none."""
     bench = Bench(s="PB", t="BP")
     slow = bench.hold("P", "B", "BATCH")
@@ -178,7 +178,7 @@ def test_a_watch_that_begins_amid_writes_begins_behind_them() -> None:
     assert [value for _, _, value in events(ask)] == ["after", "later"]
 
 
-def test_what_a_member_refused_is_not_told_by_who_was_deposed() -> None:
+def test_deposed_primary_does_not_deliver_refused_write() -> None:
     """P has lost s to B without hearing of it, and B refuses its write. P must not tell watches of that write."""
     bench = Bench(s="PB", t="PB")
     watcher = Watcher(bench, "P")
@@ -203,7 +203,7 @@ def test_what_a_member_refused_is_not_told_by_who_was_deposed() -> None:
 # --- going on at another node ----------------------------------------------------------------------------------------
 
 
-def test_after_a_crash_the_watch_goes_on_at_the_new_primary_without_gap_or_duplicate() -> None:
+def test_watch_resumes_after_crash_without_gap_or_duplicate() -> None:
     bench = Bench(s="PBC", t="CPB")
     watcher = Watcher(bench, "P")
     bench.put("P", S, 1)
@@ -226,7 +226,7 @@ def test_after_a_crash_the_watch_goes_on_at_the_new_primary_without_gap_or_dupli
     assert watcher.read("C") == [("put", S2, 4), ("put", S2, 5)], "C was sent the tail, or had it"
 
 
-def test_a_tail_that_a_member_was_sent_again_is_told_once() -> None:
+def test_resent_tail_is_delivered_once() -> None:
     bench = Bench(s="PBC", t="CPB")
     watcher = Watcher(bench, "P")
     bench.drop("P", "C", "BATCH")
@@ -240,7 +240,7 @@ def test_a_tail_that_a_member_was_sent_again_is_told_once() -> None:
     assert watcher.read("C") == [("put", S, "v"), ("put", S2, "w"), ("expire", S, None)]
 
 
-def test_nothing_of_a_tail_is_told_before_the_takeover_is_over() -> None:
+def test_tail_is_not_delivered_before_takeover_completes() -> None:
     bench = Bench(s="PBC", t="CPB")
     watcher = Watcher(bench, "P")
     bench.drop("P", "C", "BATCH")
@@ -258,7 +258,7 @@ def test_nothing_of_a_tail_is_told_before_the_takeover_is_over() -> None:
     assert watcher.read("B") == [("put", S, "v")]
 
 
-def test_a_learner_that_became_primary_knows_what_came_before_it_and_since() -> None:
+def test_promoted_learner_has_complete_history() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2], ["old", "old"])
     early = Watcher(bench, "P")
@@ -278,7 +278,7 @@ def test_a_learner_that_became_primary_knows_what_came_before_it_and_since() -> 
     assert [value for _, _, value in early.read("L")] == [1, 2, 3, 4, 5, 6, 7], "it inherited what came before"
 
 
-def test_a_learner_is_told_nothing_of_the_past_before_it_subscribes() -> None:
+def test_history_is_not_sent_before_learner_subscribes() -> None:
     """History that arrives before the learner subscribes would be lost. Here the epoch of s changes in the middle of a
     fill, which t keeps going. (Found by the simulator.)"""
     bench = Bench(s="PB", t="PB", others="L", fill_bytes_per_s=65_536)
@@ -297,7 +297,7 @@ def test_a_learner_is_told_nothing_of_the_past_before_it_subscribes() -> None:
     assert [value for _, _, value in early.read("L")] == list(range(8))
 
 
-def test_a_history_is_inherited_as_far_as_it_reaches() -> None:
+def test_learner_inherits_only_retained_history() -> None:
     bench = Bench(s="PB", t="BP", others="L", history_bytes=3000)
     early = Watcher(bench, "P")
     for number in range(40):
@@ -313,7 +313,7 @@ def test_a_history_is_inherited_as_far_as_it_reaches() -> None:
     assert early.ask("L").status == "GONE", "nor did P know it any more"
 
 
-def test_a_token_at_which_a_learner_was_activated_is_not_gone() -> None:
+def test_latest_token_stays_valid_on_promoted_learner() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", [S, S2], ["old", "old"])
     watcher = Watcher(bench, "P")
@@ -326,7 +326,7 @@ def test_a_token_at_which_a_learner_was_activated_is_not_gone() -> None:
     assert watcher.read("L") == [("put", S, "new")]
 
 
-def test_a_demoted_primary_answers_who_waits_at_once() -> None:
+def test_demoted_primary_replies_to_waiting_polls_immediately() -> None:
     bench = Bench(s="PB", t="PB")
     begun = bench.watch("P", {"s": wire.NOW, "t": wire.NOW})
     ask = bench.watch("P", {"s": begun.versions[0], "t": begun.versions[1]})
@@ -335,7 +335,7 @@ def test_a_demoted_primary_answers_who_waits_at_once() -> None:
     assert ask.versions[1] >= begun.versions[1]
 
 
-def test_what_waits_for_its_beginning_when_the_shard_is_lost_may_be_asked_again() -> None:
+def test_starting_watch_returns_maybe_when_shard_is_lost() -> None:
     """A new watch waits for the commit of earlier writes. If P loses the shard meanwhile it answers MAYBE."""
     bench = Bench(s="PBC", t="CPB")
     slow = bench.hold("P", "B", "BATCH")
@@ -348,7 +348,7 @@ def test_what_waits_for_its_beginning_when_the_shard_is_lost_may_be_asked_again(
     assert begun.versions == [0]
 
 
-def test_a_node_that_does_not_serve_the_shard_says_so() -> None:
+def test_watch_of_shard_served_elsewhere_returns_moved() -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.watch("P", {"s": wire.NOW, "t": wire.NOW}).statuses == ["OK", "MOVED"]
     assert bench.watch("B", {"s": 5}).status == "MOVED"
@@ -360,7 +360,7 @@ def test_a_node_that_does_not_serve_the_shard_says_so() -> None:
 # --- history that is gone --------------------------------------------------------------------------------------------
 
 
-def test_what_is_not_remembered_any_more_is_gone() -> None:
+def test_token_before_retained_history_returns_gone() -> None:
     bench = Bench(s="PB", t="PB", history_bytes=1)
     watcher = Watcher(bench, "P")
     quiet = Watcher(bench, "P", "t")
@@ -379,7 +379,7 @@ def test_what_is_not_remembered_any_more_is_gone() -> None:
     assert fresh.read("B") == [("put", S, "new")]
 
 
-def test_history_that_is_cut_while_somebody_waits_costs_him_nothing() -> None:
+def test_waiting_poll_misses_nothing_when_history_is_trimmed() -> None:
     """A client that waits is told of each event when it happens."""
     bench = Bench(s="PB", t="PB", history_bytes=1)
     watcher = Watcher(bench, "P")
@@ -390,7 +390,7 @@ def test_history_that_is_cut_while_somebody_waits_costs_him_nothing() -> None:
 
 
 @pytest.mark.parametrize("fresh", [False, True], ids=["that backed it up", "that has just started"])
-def test_a_shard_that_was_reset_says_that_the_past_is_gone(fresh: bool) -> None:
+def test_token_from_before_shard_reset_returns_gone(fresh: bool) -> None:
     bench = Bench(s="PB", t="PB", others="" if fresh else "C")
     watcher = Watcher(bench, "P")
     bench.put("P", S, "old")
@@ -416,7 +416,7 @@ def test_a_shard_that_was_reset_says_that_the_past_is_gone(fresh: bool) -> None:
 # --- bounds ----------------------------------------------------------------------------------------------------------
 
 
-def test_questions_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_polls_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "POLLS_LIMIT", 2)
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
@@ -426,7 +426,7 @@ def test_questions_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     assert [len(events(ask)) for ask in asks] == [1, 1, 0]
 
 
-def test_a_question_is_answered_before_its_deadline() -> None:
+def test_poll_returns_before_its_deadline() -> None:
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
     ask = bench.watch("P", {"s": watcher.token}, timeout_ms=100)
@@ -435,7 +435,7 @@ def test_a_question_is_answered_before_its_deadline() -> None:
     assert bench.watch("P", {"s": watcher.token}, timeout_ms=20).status == "OK", "at once, if there is no time"
 
 
-def test_shards_that_nobody_watches_cost_nothing() -> None:
+def test_unwatched_shards_stop_being_tracked() -> None:
     bench = Bench(s="PB", t="PB")
     for shard in "st":
         Watcher(bench, "P", shard).read("P")
@@ -445,7 +445,7 @@ def test_shards_that_nobody_watches_cost_nothing() -> None:
     assert set(tracks) == set()
 
 
-def test_two_who_watch_the_same_are_told_the_same() -> None:
+def test_two_watches_of_one_shard_receive_same_events() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, 0)
     one = Watcher(bench, "P")
@@ -462,14 +462,14 @@ def test_two_who_watch_the_same_are_told_the_same() -> None:
 
 
 @pytest.mark.parametrize(("operands", "shards"), [(None, [0]), ([1, 2], [0]), ([1], [7])])
-def test_a_watch_that_makes_no_sense_is_refused(operands: list[int] | None, shards: list[int]) -> None:
+def test_malformed_watch_is_refused(operands: list[int] | None, shards: list[int]) -> None:
     bench = Bench(s="PB", t="BP")
     ask = bench.op(operations.WATCH, "P", [""], None, operands=operands, shards=shards)
     assert ask.status == "REFUSED"
     assert bench.put("P", S, "v").status == "OK"
 
 
-def test_a_token_from_the_future_is_answered_with_itself() -> None:
+def test_future_token_is_returned_unchanged() -> None:
     bench = Bench(s="PB", t="BP")
     ask = bench.watch("P", {"s": 2**63})
     bench.put("P", S, "v")
@@ -478,7 +478,7 @@ def test_a_token_from_the_future_is_answered_with_itself() -> None:
     assert ask.versions == [2**63]
 
 
-def test_a_watch_at_once_tells_all_or_is_refused() -> None:
+def test_immediate_poll_covers_all_shards_or_is_refused() -> None:
     bench = Bench(s="PB", t="BP")
     token = Watcher(bench, "P").token
 
@@ -494,7 +494,7 @@ def test_a_watch_at_once_tells_all_or_is_refused() -> None:
     assert at_once(0, 1).statuses == ["NOT_READY"] * 2
 
 
-def test_a_patient_watch_waits_long_and_does_not_keep_its_node_awake() -> None:
+def test_idle_long_poll_waits_without_keeping_node_awake() -> None:
     bench = Bench(s="PB", t="BP")
     watcher, contact = Watcher(bench, "P"), bench.node("P").manager_link
     wanted_ms = contact.last_request_ms

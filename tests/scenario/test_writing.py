@@ -15,7 +15,7 @@ from zkv.core.shardmap import shard_of
 # --- rule 2: boot ids ------------------------------------------------------------------------------------------------
 
 
-def test_rule_02_a_frame_for_an_earlier_start_is_refused() -> None:
+def test_rule_02_frame_for_earlier_boot_is_refused() -> None:
     bench = Bench(s="PB", t="PB")
     bench.crash("B")
     bench.start("B'")
@@ -27,7 +27,7 @@ def test_rule_02_a_frame_for_an_earlier_start_is_refused() -> None:
     assert "B' -> P REFUSED" in bench.trace
 
 
-def test_rule_02_an_acknowledgement_counts_for_its_own_boot_alone() -> None:
+def test_rule_02_ack_counts_only_for_its_boot_id() -> None:
     bench = Bench(s="PB", t="PB", others="C")
     acks = bench.hold("B", "P", "ACK")
     ask = bench.put("P", S, "one")
@@ -42,7 +42,7 @@ def test_rule_02_an_acknowledgement_counts_for_its_own_boot_alone() -> None:
 # --- rule 3: fencing -------------------------------------------------------------------------------------------------
 
 
-def test_rule_03_members_refuse_entries_of_an_epoch_below_the_one_they_know() -> None:
+def test_rule_03_replicas_refuse_entries_of_older_epoch() -> None:
     bench = Bench(s="PBC", t="CBP")
     bench.drop("*", "P", "MAP")
     bench.decide(s="BC")
@@ -54,7 +54,7 @@ def test_rule_03_members_refuse_entries_of_an_epoch_below_the_one_they_know() ->
     assert not bench.serves("P", "s")
 
 
-def test_rule_03_the_fence_stands_while_only_one_member_knows() -> None:
+def test_rule_03_one_replica_is_enough_to_fence_primary() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("*", "P", "MAP")
     bench.decide(s="BC")
@@ -70,7 +70,7 @@ def test_rule_03_the_fence_stands_while_only_one_member_knows() -> None:
 # --- rule 4: a refusal teaches the map -----------------------------------------------------------------------------
 
 
-def test_rule_04_a_primary_pulls_the_map_from_the_member_that_refused_it() -> None:
+def test_rule_04_primary_pulls_map_from_refusing_replica() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.decide(s="PB")
     bench.tell("B")  # and there the manager dies, in mid-broadcast
@@ -81,7 +81,7 @@ def test_rule_04_a_primary_pulls_the_map_from_the_member_that_refused_it() -> No
     assert bench.held_by("B", S) == (ask.version, "one", 0)
 
 
-def test_rule_04_a_member_pulls_the_map_before_it_acts_on_an_epoch() -> None:
+def test_rule_04_replica_pulls_map_before_acting_on_new_epoch() -> None:
     bench = Bench(s="PBC", t="PBC")
     maps = bench.hold("P", "C", "MAP")
     bench.decide(s="PCB")
@@ -95,7 +95,7 @@ def test_rule_04_a_member_pulls_the_map_before_it_acts_on_an_epoch() -> None:
     assert ask.status == "OK"
 
 
-def test_rule_04_a_client_that_knows_a_newer_map_is_not_asked_for_it() -> None:
+def test_rule_04_node_never_takes_map_from_client() -> None:
     """A client could bring any map, so a node asks only the manager, and members at their own addresses."""
     bench = Bench(s="PB", t="PB", others="C")
     bench.client("x")
@@ -111,7 +111,7 @@ def test_rule_04_a_client_that_knows_a_newer_map_is_not_asked_for_it() -> None:
     assert bench.node("P").map.version == 1
 
 
-def test_rule_04_a_request_by_a_newer_map_waits_for_that_map() -> None:
+def test_rule_04_request_routed_by_newer_map_waits_for_it() -> None:
     bench = Bench(s="PB", t="PB")
     bench.decide(s="BP")
     ask = bench.put("P", S, "one", routed_by=2)
@@ -124,7 +124,7 @@ def test_rule_04_a_request_by_a_newer_map_waits_for_that_map() -> None:
 # --- rule 5: commit --------------------------------------------------------------------------------------------------
 
 
-def test_rule_05_a_write_waits_for_every_member_however_long() -> None:
+def test_rule_05_write_waits_indefinitely_for_every_replica() -> None:
     bench = Bench(s="PBC", t="PBC")
     acks = bench.drop("C", "P", "ACK")
     ask = bench.put("P", S, "one")
@@ -167,7 +167,7 @@ def test_rule_05_acknowledgements_of_the_former_epoch_do_not_count() -> None:
 # --- rule 6: partial refusal -----------------------------------------------------------------------------------------
 
 
-def test_rule_06_a_refusal_is_repeated_until_a_batch_shows_the_newer_map() -> None:
+def test_rule_06_refusal_is_repeated_until_primary_has_newer_map() -> None:
     bench = Bench(s="PB", t="PB", others="C")
     bench.drop("*", "P", "MAP")
     acks = bench.hold("B", "P", "ACK")
@@ -188,7 +188,7 @@ def test_rule_06_a_refusal_is_repeated_until_a_batch_shows_the_newer_map() -> No
     assert wire.decode_body(seen.held[0].data)[2] == []
 
 
-def test_rule_06_what_is_refused_does_not_hold_up_the_rest_of_its_batch() -> None:
+def test_rule_06_refused_entry_does_not_block_rest_of_batch() -> None:
     bench = Bench(s="PB", t="PB")
     bench.drop("*", "P", "MAP")
     bench.decide(s="BP")
@@ -211,7 +211,7 @@ def _refused_in_the_turn_of_a_write(bench: Bench) -> tuple[Ask, Ask]:
     return first, second
 
 
-def test_rule_06_a_write_and_a_refusal_in_one_turn_of_a_primary_that_stays() -> None:
+def test_rule_06_write_and_refusal_in_one_step_commit_if_primary_stays() -> None:
     bench = Bench(s="PBC", t="BPC", others="L")
     maps = [bench.hold("*", "P", kind) for kind in ("MAP", "MAP_DELTA")]
     bench.decide(s="PBC+L")
@@ -224,7 +224,7 @@ def test_rule_06_a_write_and_a_refusal_in_one_turn_of_a_primary_that_stays() -> 
     assert (first.status, second.status) == ("OK", "OK")
 
 
-def test_rule_06_a_write_and_a_refusal_in_one_turn_of_a_primary_that_goes() -> None:
+def test_rule_06_write_and_refusal_in_one_step_return_maybe_if_demoted() -> None:
     bench = Bench(s="PBC", t="BPC")
     maps = [bench.hold("*", "P", kind) for kind in ("MAP", "MAP_DELTA")]
     slow = bench.hold("B", "C")  # C learns of the new epoch a moment later
@@ -243,7 +243,7 @@ def test_rule_06_a_write_and_a_refusal_in_one_turn_of_a_primary_that_goes() -> N
 # --- rule 7: streams -------------------------------------------------------------------------------------------------
 
 
-def test_rule_07_a_gap_is_refused_and_sent_again() -> None:
+def test_rule_07_batch_after_gap_is_refused_and_resent() -> None:
     bench = Bench(s="PB", t="PB")
     lost = bench.drop("P", "B", "BATCH")
     first = bench.put("P", S, "one")
@@ -257,7 +257,7 @@ def test_rule_07_a_gap_is_refused_and_sent_again() -> None:
     assert bench.held_by("B", S) == (second.version, "two", 0)
 
 
-def test_rule_07_a_batch_lost_without_a_successor_is_sent_again() -> None:
+def test_rule_07_lost_last_batch_is_resent() -> None:
     bench = Bench(s="PB", t="PB")
     lost = bench.drop("P", "B", "BATCH")
     ask = bench.put("P", S, "one")
@@ -266,7 +266,7 @@ def test_rule_07_a_batch_lost_without_a_successor_is_sent_again() -> None:
     assert ask.status == "OK"
 
 
-def test_rule_07_a_batch_that_comes_twice_is_applied_once() -> None:
+def test_rule_07_duplicate_batch_is_applied_once() -> None:
     bench = Bench(s="PB", t="PB")
     held = bench.hold("P", "B", "BATCH")
     bench.put("P", S, "old")
@@ -278,7 +278,7 @@ def test_rule_07_a_batch_that_comes_twice_is_applied_once() -> None:
     assert bench.held_by("B", S) == bench.held_by("P", S)
 
 
-def test_rule_07_streams_go_on_after_a_visit_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_07_streams_continue_after_return_from_foreign_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """N holds nothing when another cluster's manager has the port for a moment. B remembers how far N's stream had
     come, and would take new batches with old numbers for known ones, and acknowledge them."""
     monkeypatch.setattr(manager_link, "FOREIGN_MANAGER_WAIT_MS", 0.0)
@@ -306,7 +306,7 @@ def test_rule_07_streams_go_on_after_a_visit_to_another_cluster(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("kind", ["get", "exists", "delete of what a pending delete removed", "retry", "many"])
-def test_rule_08_a_reply_waits_for_the_commit_of_what_it_shows(kind: str) -> None:
+def test_rule_08_reply_waits_for_commit_of_what_it_reveals(kind: str) -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S2, "before")
     acks = bench.hold("B", "P", "ACK")
@@ -329,7 +329,7 @@ def test_rule_08_a_reply_waits_for_the_commit_of_what_it_shows(kind: str) -> Non
     assert ask.status == ("UNMET" if kind.startswith("delete") else "OK")
 
 
-def test_rule_08_a_delete_of_what_never_was_depends_on_nothing() -> None:
+def test_rule_08_delete_of_unknown_key_waits_for_no_commit() -> None:
     bench = Bench(s="PB", t="PB")
     bench.drop("B", "P", "ACK")
     bench.put("P", S, "one")
@@ -337,7 +337,7 @@ def test_rule_08_a_delete_of_what_never_was_depends_on_nothing() -> None:
     assert (ask.status, ask.version) == ("UNMET", 0)
 
 
-def test_rule_08_the_commit_point_is_kept_per_replica_set() -> None:
+def test_rule_08_commit_point_is_kept_per_replica_group() -> None:
     bench = Bench(s="PB", t="PC")
     acks = bench.hold("B", "P", "ACK")
     first = bench.put("P", S, "one")
@@ -349,7 +349,7 @@ def test_rule_08_the_commit_point_is_kept_per_replica_set() -> None:
     assert (first.status, read.value) == ("OK", "one")
 
 
-def test_rule_08_a_batch_over_two_sets_waits_for_both() -> None:
+def test_rule_08_batch_across_two_groups_waits_for_both() -> None:
     bench = Bench(s="PB", t="PC")
     acks = bench.hold("B", "P", "ACK")
     ask = bench.put("P", [S, T], ["one", "two"])
@@ -361,7 +361,7 @@ def test_rule_08_a_batch_over_two_sets_waits_for_both() -> None:
 # --- rules 9 and 10: outcomes, deletes -----------------------------------------------------------------------------
 
 
-def test_rule_09_members_apply_the_outcome_not_the_condition() -> None:
+def test_rule_09_replicas_apply_outcome_not_condition() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one")
     held = bench.hold("P", "B", "BATCH")
@@ -373,7 +373,7 @@ def test_rule_09_members_apply_the_outcome_not_the_condition() -> None:
     assert bench.held_by("B", S) == bench.held_by("P", S)
 
 
-def test_deletes_of_many_keys_say_of_each_whether_it_was_there() -> None:
+def test_multi_key_delete_reports_whether_each_key_existed() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2, T], ["v", "w", "x"])
     all_there = bench.delete("P", [S, T])
@@ -384,7 +384,7 @@ def test_deletes_of_many_keys_say_of_each_whether_it_was_there() -> None:
     assert bench.delete("P", [S, S]).statuses == ["OK", "UNMET"], "the second meets nothing"
 
 
-def test_rule_10_a_delete_leaves_a_version_until_all_have_passed_it() -> None:
+def test_rule_10_tombstone_is_kept_until_all_replicas_have_it() -> None:
     bench = Bench(s="PBC", t="PBC", tombstone_ms=1000)
     bench.put("P", S, "one")
     acks = bench.hold("C", "P", "ACK")
@@ -400,7 +400,7 @@ def test_rule_10_a_delete_leaves_a_version_until_all_have_passed_it() -> None:
     assert bench.get("P", S).version == 0
 
 
-def test_rule_10_a_key_written_again_outlives_its_tombstone() -> None:
+def test_rule_10_rewritten_key_survives_tombstone_collection() -> None:
     bench = Bench(s="PB", t="PB", tombstone_ms=1000)
     bench.put("P", S, "one")
     bench.delete("P", S)
@@ -410,7 +410,7 @@ def test_rule_10_a_key_written_again_outlives_its_tombstone() -> None:
     assert bench.held_by("B", S) == bench.held_by("P", S)
 
 
-def test_a_backup_does_not_vouch_for_what_it_lacks_nor_ends() -> None:
+def test_backup_distrusts_primary_that_commits_unsent_version() -> None:
     """Its primary says that a version is committed which it has never sent. No correct primary does that."""
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "one")
