@@ -35,6 +35,7 @@ class _Session(dict[str, Any]):
     accessed = False
     modified = False
     renews = False
+    """Whether `renew_session` has requested a new session id."""
 
     def mark_accessed(self) -> None:
         """Record that the session was read. `request.session` calls this."""
@@ -166,7 +167,10 @@ class SessionMiddleware:
 
 
 def renew_session(request: HTTPConnection) -> None:
-    """Give the session a new id. Call this at login to prevent session fixation: the old id would be logged in too."""
+    """Give the session a new id.
+
+    Call this at login. Otherwise anyone who knew the id before the login would be logged in too (session fixation).
+    """
     request.scope["session"].renews = True
 
 

@@ -1,8 +1,8 @@
 """A chaos test worker that dumps the main cluster during the faults, and loads each dump into a second cluster.
 
-The second cluster must then hold exactly the entries of the dump. Those entries are also recorded as reads between the
-start and the end of the dump. Some dumps are killed, which must leave no file. Sometimes the second cluster, which has
-a small memory limit, is filled until it refuses writes.
+The second cluster must then hold exactly the entries of the dump. Each entry is also added to the test's history, as a
+read that took place at some time during the dump. Some dumps are killed, and must then leave no file under the final
+name. Sometimes the second cluster, which has a small memory limit, is filled until it refuses writes.
 """
 
 from __future__ import annotations
@@ -122,6 +122,7 @@ class Dumper(Worker):
             contents = verify(stream)
             stream.seek(0)
             for _, content in Reader(stream):
+                # The dump of a shard may have been restarted. Only the entries of its last attempt count.
                 if not isinstance(content, Entries) or contents.attempts[content.shard] != content.attempt:
                     continue
                 versions, expiries = wire.unpack_u64(content.versions), wire.unpack_u64(content.expiries)
@@ -143,6 +144,7 @@ class Dumper(Worker):
 
     def _load(self, other: Client, file: Path, held: DumpEntries, *, by_command: bool) -> None:
         began_ms = self.recorder.now_ms()
+        # Delete all str keys, and then all bytes keys.
         other.flush()
         other.flush(b"")
         with AdminLink(self.job.other_manager, timeout_s=10) as link:
@@ -208,7 +210,7 @@ class Dumper(Worker):
     def _check_memory_limit(self, other: Client) -> None:
         """Fill the second cluster up to its memory limit.
 
-        It must then refuse writes with an error that has the limit, still serve reads and deletes, and accept writes
+        It must then refuse writes with an error that states the limit, still serve reads and deletes, and accept writes
         again after the deletes.
         """
         began_ms, stuffing, put = self.recorder.now_ms(), b"s" * FILLER_BYTES, []

@@ -42,6 +42,7 @@ class Outcome(NamedTuple):
     status: int
     """Exit status of the command, or 128 plus the number of the signal that killed it."""
     token: int
+    """The fencing token of the lock, which the command received in `TOKEN_VARIABLE`."""
     lost: str
     """Why the lock was lost before the command exited; empty if it was not lost."""
     released: bool

@@ -44,9 +44,9 @@ class StoredState:
     events: tuple[Event, ...] = ()
     """The most recent events, oldest first."""
     backfilled: Mapping[int, frozenset[int]] = field(default_factory=dict)
-    """By shard, the learners reported as backfilled in its current epoch (SAFETY 22)."""
+    """For each shard, the boot ids of the learners whose copy was completed in its current epoch (SAFETY 22)."""
     factors: Mapping[str, float] = field(default_factory=dict)
-    """By node name, the weight factor assigned by `shards.memory_pressure`."""
+    """For each node name, the factor by which `shards.memory_pressure` multiplies the weight of that node."""
     features: frozenset[str] = frozenset()
     """The enabled features; see `membership.feature_negotiation`."""
     anchor: Anchor | None = None
@@ -125,9 +125,10 @@ class Publish(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Connect to `endpoint`, whose port `boot` has bound, and report whether the connection was refused (SAFETY 32).
+    """Check whether the node with boot id `boot` still listens at `endpoint`, by connecting to it (SAFETY 32).
 
-    A runtime whose network stack differs from `stack` ignores the request, because a refusal proves nothing there.
+    The runtime reports whether the connection was refused. `stack` identifies the node's machine and network namespace.
+    A runtime that runs elsewhere ignores the request, because a refusal there does not prove that the node has exited.
     """
 
     boot: int

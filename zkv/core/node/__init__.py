@@ -2,8 +2,8 @@
 
 - `node`: the entry point `Node.step`, which dispatches frames and runs the ticks.
 - `events`: the inputs of a step other than frames and the time.
-- `state`: `NodeState`, which joins the owners of shared state: `context`, `outbox`, `stats`, `tick_timer`, and
-  `storage.storage`, `replication.peers` and `wal.buffer`.
+- `state`: `NodeState`, through which the components reach the state that they share. Its parts are defined in
+  `context`, `outbox`, `stats`, `tick_timer`, `storage.storage`, `replication.peers` and `wal.buffer`.
 - `map_sync` fetches newer shard maps, and `map_installer` applies them.
 - `fast_path`: a shortcut for frames that carry a single operation.
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
@@ -18,9 +18,10 @@
 A write passes through these modules in order:
 
 1. `serving.admission` validates the request, `serving.deduplication` recognises a retry, and `serving.executor`
-   executes the operations.
+   executes the operations. `fast_path` replaces all three for most requests that hold one write and are not retries.
 2. `Storage.apply` updates the store and queues a WAL record. The runtime fetches the records through `wal.port`, and
    appends them to the WAL (`zkv.runtime.wal.writer`) before it sends any frame.
 3. `replication.primary` sends the write to the backups, and `replication.backup` applies it there.
-4. `replication.primary` acknowledges the write to the client once every in-sync replica has it.
+4. `replication.primary` acknowledges the write to the client once every in-sync replica has it. With
+   `ack="primary"`, the reply normally does not wait for the backups (see `replication.read_leases`).
 """

@@ -2,7 +2,8 @@
 
 A separate thread sends them, because the manager may be down, paused or busy for a long time, while the launcher must
 keep reaping, restarting and replying. Each request is retried until it gets a reply, even across a manager restart.
-Without a death report, the cluster would detect the death only by a timeout, which takes longer (SAFETY 32).
+A death report tells the manager that a node's process has exited. Without it, the cluster would detect the exit only by
+a timeout, which takes longer (SAFETY 32).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ManagerLink"]
 
-# The next attempt follows immediately, because the message may have been lost or the manager restarted.
+# How long to wait for a reply. The request is then sent again at once: it may have been lost, or the manager restarted.
 _ATTEMPT_TIMEOUT_S: Final = 0.5
 _QUEUE_LIMIT: Final = 4096
 
@@ -44,6 +45,7 @@ class ManagerLink:
         self._requests: deque[_Request] = deque()
         self._endpoint: str | None = None
         self._generation = 0
+        """Number of manager starts so far. The thread reconnects when it changes."""
         self._closed = False
         # A daemon thread, so that an attempt that hangs cannot keep the launcher from exiting.
         self._thread = threading.Thread(target=self._run, name="manager-talk", daemon=True)
@@ -84,7 +86,7 @@ class ManagerLink:
         self._thread.join(2 * _ATTEMPT_TIMEOUT_S)
 
     def _run(self) -> None:
-        # Imported in the thread, because loading ZeroMQ takes as long as starting a node.
+        # Loading ZeroMQ is slow, so import it in this thread, where it does not hold up the start of the nodes.
         from zkv.runtime.client.admin_link import AdminLink
 
         link: AdminLink | None = None

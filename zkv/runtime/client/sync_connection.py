@@ -3,16 +3,16 @@
 A connection has no thread of its own. One of the threads that wait for results is the *leader*: it polls the sockets
 and runs the core for all of them. The others, the *followers*, put their calls into an inbox, wake the leader if
 necessary, and sleep. A follower wakes when its results have arrived, or when the leader has finished its own call and
-hands over. A single thread thus never waits for another one, and the calls of many threads are sent together. This is
-the leader/followers pattern (Schmidt et al., POSA2), with batching as in a group commit.
+hands over. A program with one thread thus needs no thread switch, and the calls of many threads are sent together. This
+is the leader/followers pattern (Schmidt et al., POSA2), with batching as in a group commit.
 
 A call may also be left *pending*: the caller collects the result later, and can wait for any of several pending calls,
 as a watch does. Replies that arrive while no thread is waiting stay in the socket's queue.
 
 A signal handler may raise an exception at any line, which has four consequences:
 
-- Leadership records its owner, and is acquired and released in one atomic operation each.
-- A thread that leaves runs its cleanup twice, in case the first run is interrupted.
+- One atomic operation both makes a thread the leader and records which thread it is. Another one releases the role.
+- A thread that stops waiting repeats its cleanup if the first attempt was interrupted.
 - Sleeping threads wake periodically, in case a wakeup was lost.
 - An exception during a step makes the connection unusable, because the core may be inconsistent.
 
@@ -106,7 +106,7 @@ class _Waiter(PendingCall):
 
 
 class _Watcher(_Waiter):
-    """A thread that waits until any of several pending calls finishes, or until a deadline."""
+    """A thread that waits for any of several pending calls, or for a deadline. It need not belong to a key watch."""
 
     __slots__ = ("pending",)
 
@@ -132,8 +132,8 @@ class Connection(BaseConnection):
     def __init__(self, manager: str, *, aside: int = 0, **options: Any) -> None:
         """Open the connection.
 
-        `aside` only distinguishes shared connections with the same options: a signal handler that interrupts a step on
-        one connection needs a different one.
+        `aside` is not used here. Clients with equal options share a connection, so a different `aside` gives the caller
+        a separate one. A signal handler needs that if it has interrupted the leader of the usual connection.
         """
         occupy_standard_streams()
         # Create these first: a fork may happen at any line, and the child closes both in `after_fork`.

@@ -1,4 +1,4 @@
-"""Replication between nodes. A write is acknowledged to the client in `primary`, once all in-sync replicas have it.
+"""Replication between nodes. `primary` acknowledges a write, by default once all in-sync replicas have it.
 
 - `primary`: sends writes to the backups, advances the commit point and releases the replies.
 - `backup`: applies and acknowledges batches, and fences off old primaries.

@@ -1,7 +1,7 @@
 """Track the leases that let a primary serve on its own and tell its successor how long to wait (SAFETY 11, 12, 15).
 
-`Node` requests and grants leases, this module records them, and `Primary` checks them before a request is executed and
-again before its reply is sent.
+`LeaseRenewal` requests and grants leases, this module records them, and `Primary` checks them before a request is
+executed and again before its reply is sent.
 
 A primary requests a *grant* from every peer to which it replicates. A grant applies to all shards that the two share,
 and carries the grantor's map version. It covers a shard only if the grantor knew the shard's latest change and the

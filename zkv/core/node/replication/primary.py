@@ -1,8 +1,9 @@
 """The primary role: replicate writes, advance the commit point and acknowledge clients (SAFETY 5-12, 18, 19).
 
-This is where a write is acknowledged. The executor passes the write to `replicate` and its reply to
-`reply_after_commit`. At the end of the step, `flush` sends one batch per group. When the last backup acknowledges the
-batch, `_advance_commit` commits it, and `_send_reply` checks the leases once more and sends the reply.
+This is where a write is acknowledged. `Executor` passes the write to `replicate`, and `Admission` passes its reply to
+`reply_after_commit`; the fast path calls both itself. At the end of the step, `flush` sends one batch per group. When
+the last backup acknowledges the batch, `_advance_commit` commits it, and `_send_reply` checks the leases once more and
+sends the reply.
 
 A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
 active shards.

@@ -1,12 +1,11 @@
-"""Store the results of each client's writes, so that retries are deduplicated and a write takes effect once (SAFETY
-24).
+"""Store the results of each client's writes, so that a retried write takes effect only once (SAFETY 24).
 
 A write is identified by (client id, batch, index). For each batch that a client may still retry, every replica stores
 the versions and other results of its operations. A batch takes one record, which refers to the lists that were
-replicated, so there is no cost per operation. `Executor` looks up each retry here and replies with the original result.
+replicated, so there is no cost per operation. `Deduplicator` finds the original result of a retry here.
 
-Batches below a client's watermark are forgotten. The session of a silent client is forgotten after `ttl_ms`, which is
-longer than any request can live.
+Each request carries the client's *watermark*, the lowest batch number that it may still retry. Batches below it are
+forgotten. The session of a silent client is forgotten after `ttl_ms`, which is longer than any request can live.
 
 The design follows RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015), with one
 record per batch instead of one per operation.

@@ -1,12 +1,12 @@
 """Define the WAL records, from which a restarted node rebuilds its data, and their encoding (SAFETY 34).
 
 Most records are the replication parts by which the node changed its data, such as `WritesPart`. The methods of
-`NodeState` that apply a part also queue it in `NodeState.wal_records`. The record types defined here describe boots,
-shard maps, positions and compacted entries.
+`Storage` that apply a part also queue it in the `WalBuffer`. The record types defined here describe boots, shard maps,
+positions and compacted entries.
 
-After each step, the runtime fetches the records with `Node.take_wal_records` and appends them to the WAL as one unit
-(`zkv.runtime.wal`) before it sends any frame of that step. `wal_recovery` replays them at the next start and compacts
-the WAL when it has grown too large.
+After each step, the runtime fetches the records with `WalPort.take_records` and appends them to the WAL as one unit
+(`zkv.runtime.wal`) before it sends any frame of that step. `recovery` replays them at the next start, and `rewrite`
+produces the records that compaction needs.
 """
 
 from __future__ import annotations

@@ -20,7 +20,10 @@ class StateStore(Protocol):
     """A linearizable, versioned set of pages. Every call returns or raises StoreUnavailable within a few seconds."""
 
     def read(self, *, whole: bool = True) -> tuple[int, Pages]:
-        """Return the version (0 before the first swap) and all pages, or without `whole` only the head page."""
+        """Return the version (0 before the first swap) and the pages.
+
+        If `whole` is false, only the head page is returned. That page names the leading manager.
+        """
 
     def swap(self, version: int, pages: Pages) -> int | None:
         """Atomically and durably replace these pages if the store still has `version`.
@@ -33,7 +36,7 @@ class StateStore(Protocol):
 
 
 def execute_request(store: StateStore, request: Read | Swap) -> StoreReply:
-    """Execute a request of the election on the store. A failure is returned in the result instead of being raised."""
+    """Perform a read or swap for the leader election. StoreUnavailable is reported in the reply instead of raised."""
     try:
         if isinstance(request, Read):
             return StoreReply(*store.read(whole=request.whole))
