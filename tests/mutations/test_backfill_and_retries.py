@@ -1,0 +1,73 @@
+"""Directed scenarios for mutations of backfills and retries (SAFETY 20-25)."""
+
+from tests.scenario.harness import Bench, S
+from zkv.core import operations
+from zkv.core.client import routing
+from zkv.core.node.storage.entries import is_large
+
+
+def test_backfill_replaces_retained_value_with_newer_one_of_same_length():
+    """L retains a large value as after WAL recovery. P overwrites it, and L is backfilled and takes over."""
+    old, new = "a" * 40_000, "b" * 40_000
+    assert is_large(old)
+    bench = Bench(s="PB", t="BP", others="L")
+    bench.put("P", S, old)
+    bench.node("L").state.storage.reusable.keep(0, [bench.held_by("P", S)])
+    assert bench.put("P", S, new).status == "OK"
+    bench.decide(s="PB+L")
+    batches = bench.hold("P", "B", "BATCH")  # delays the activation until the offer has arrived
+    bench.tell("P", "B", "L")
+    assert "L -> P OFFER" in bench.trace
+    bench.heal(batches)
+    bench.advance(200)
+    assert bench.filled == {"s": {"L"}}
+    bench.change(s="LPB")
+    bench.advance(50)
+    assert bench.get("L", S).value == new
+
+
+def test_learner_is_not_reported_while_its_chunks_are_lost():
+    """P sends the whole backfill at once, and none of it reaches L."""
+    bench = Bench(s="PB", t="BP", others="L")
+    assert bench.put("P", S, "one").status == "OK"
+    lost = bench.drop("P", "L", "BATCH")
+    bench.change(s="PB+L")
+    bench.advance(200)
+    assert bench.held_by("L", S) is None
+    assert not bench.filled
+    bench.heal(lost)
+    bench.advance(1000)
+    assert bench.filled == {"s": {"L"}}
+
+
+def test_acknowledged_write_survives_takeover_by_reported_learner():
+    """L is reported and then misses a write. P and B die, and L takes over."""
+    bench = Bench(s="PB", t="BP", others="L")
+    bench.put("P", S, "old")
+    bench.change(s="PB+L")
+    bench.advance(200)
+    assert bench.filled == {"s": {"L"}}
+    bench.drop("P", "L", "BATCH")
+    write = bench.put("P", S, "new")
+    bench.crash("P")
+    bench.crash("B")
+    bench.change(s="L", t="L", dead="PB")
+    bench.advance(800)
+    assert bench.get("L", S).value == ("new" if write.status == "OK" else "old")
+
+
+def test_writes_of_one_call_keep_their_order_when_its_first_batch_is_lost(monkeypatch):
+    """A call writes one key twice, in two batches. The first batch is lost and retried."""
+    monkeypatch.setattr(routing, "BATCH_OPS", 1)
+    bench = Bench(s="PB", t="PB")
+    bench.client("x")
+    bench.call("x", operations.PUT, [S], ["old"])
+    bench.advance(50)
+    requests = bench.hold("x", "P", "REQUEST")
+    call = bench.call("x", bytes((operations.PUT,) * 2), [S, S], ["first", "second"])
+    del requests.held[0]
+    bench.heal(requests)
+    bench.advance(3000)
+    assert call.done
+    assert call.failure is None
+    assert bench.get("P", S, client="y").value == "second"
