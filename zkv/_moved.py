@@ -42,8 +42,9 @@ class MovedModules:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        current = vars(importlib.import_module(MOVED[module.__name__]))
-        vars(module).update({name: value for name, value in current.items() if not name.startswith("_")})
+        for source in ("zkv.errors", MOVED[module.__name__]):  # some exceptions have moved to zkv.errors
+            names = vars(importlib.import_module(source))
+            vars(module).update({name: value for name, value in names.items() if not name.startswith("_")})
 
 
 def install() -> None:

@@ -1,0 +1,88 @@
+"""The structure of the package: imports point one way, folders stay small, and runtimes do not reach into cores."""
+
+import ast
+import importlib
+import subprocess
+import sys
+from collections import Counter
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+import pytest
+
+import zkv
+from zkv._moved import MOVED
+
+PACKAGE = Path(zkv.__file__).parent
+FILES = {
+    ".".join(("zkv", *path.relative_to(PACKAGE).with_suffix("").parts)).removesuffix(".__init__"): path
+    for path in PACKAGE.rglob("*.py")
+}
+LAYERS = (
+    {"errors", "violations", "codecs", "_moved"},
+    {"core"},
+    {"values", "runtime", "linearizability"},
+    {"text"},
+    {"client"},
+    {"launcher", "dump", "monitor", "integrations"},
+    {"web", "bench", "local", "remote"},
+    {"cli"},
+    {"sim", "demo", "pytest_plugin"},
+)
+"""From the bottom up. A package imports only from lower layers."""
+RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
+
+
+def imports_of(module):
+    """Return the modules of zkv that a module imports anywhere, also in functions and for type checking."""
+    found = set()
+    for node in ast.walk(ast.parse(FILES[module].read_text(encoding="utf-8"))):
+        if isinstance(node, ast.Import):
+            found.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            found.update(name if (name := f"{node.module}.{one.name}") in FILES else node.module for one in node.names)
+    return (found & FILES.keys()) - {module, "zkv"}  # `zkv` has the version, and loads its other names on first use
+
+
+@pytest.fixture(scope="module")
+def imports():
+    return {module: imports_of(module) for module in FILES if module != "zkv"}
+
+
+def test_packages_import_only_from_lower_layers(imports):
+    edges = {(module.split(".")[1], other.split(".")[1]) for module, others in imports.items() for other in others}
+    assert {(a, b) for a, b in edges if a != b and RANK[b] >= RANK[a]} <= {("codecs", "errors")}
+
+
+def test_modules_have_no_import_cycle(imports):
+    assert len(list(TopologicalSorter(imports).static_order())) == len(imports)
+
+
+def test_every_folder_is_described_and_has_at_most_16_modules():
+    sizes = Counter(path.parent for path in FILES.values())
+    assert {folder: size for folder, size in sizes.items() if size > 16} == {}
+    assert [folder for folder in sizes if not ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes()))] == []
+
+
+def test_node_runtime_neither_reads_the_state_of_its_core_nor_assigns_to_the_core():
+    offences = []
+    for path in (*(PACKAGE / "runtime" / "node").glob("*.py"), *(PACKAGE / "runtime" / "wal").glob("*.py")):
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            is_of_core = isinstance(node, ast.Attribute) and {"core", "node", "_node", "heap"} & set(
+                ast.unparse(node.value).split(".")
+            )
+            if is_of_core and (node.attr == "state" or isinstance(node.ctx, ast.Store)):
+                offences.append(f"{path.name}: {ast.unparse(node)}")
+    assert offences == []
+
+
+@pytest.mark.parametrize("old", MOVED)
+def test_old_module_path_provides_the_same_classes(old):
+    current, moved = importlib.import_module(MOVED[old]), importlib.import_module(old)
+    classes = {name: one for name, one in vars(current).items() if isinstance(one, type) and not name.startswith("_")}
+    assert {name: getattr(moved, name) for name in classes} == classes
+
+
+def test_old_module_path_works_as_the_first_import():
+    code = "from zkv.client.queues import Job; from zkv.local.plan import LaunchError; import zkv.net.admin"
+    assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0
