@@ -22,6 +22,7 @@ from zkv.core.manager.effects import Persist, Publish
 from zkv.core.manager.frame_handler import FrameHandler
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.membership import admission
+from zkv.core.manager.membership.failure_detector import FailureDetector
 from zkv.core.manager.membership.foreign_nodes import ForeignNodes
 from zkv.core.manager.membership.probes import Probes
 from zkv.core.manager.shards import lost_shards, reconfigure
@@ -33,6 +34,7 @@ from zkv.core.node import map_installer
 from zkv.core.node.cluster_clock import ClusterClock as NodeClock
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.map_installer import MapInstaller
+from zkv.core.node.map_sync import MapSync
 from zkv.core.node.node import Node
 from zkv.core.node.replication import backfill_reuse
 from zkv.core.node.replication.backfill import Backfill, Backfills
@@ -123,9 +125,21 @@ def rule_01_wait_list_forgotten(patch: Patch) -> None:
 
 
 @mutation
+def rule_02_earlier_boots_accepted(patch: Patch) -> None:
+    """A restarted node accepts frames that are addressed to its earlier boot."""
+    patch.edit(Node, "_check_addressee", "header.target not in (0, self.boot)", "False")
+
+
+@mutation
 def rule_03_stale_epochs_accepted(patch: Patch) -> None:
     """A backup accepts entries whose epoch is older than the one that it knows."""
     patch.edit(Backup, "_filter_by_epoch", "self._is_current_primary(sender, shard, wire.epoch_of(version))", "True")
+
+
+@mutation
+def rule_04_newer_maps_not_pulled(patch: Patch) -> None:
+    """A node requests a newer map only from the manager, and not from the member whose frame revealed it."""
+    patch.edit(MapSync, "_pull_map", "(source, MANAGER)", "(MANAGER,)")
 
 
 @mutation
@@ -168,6 +182,12 @@ def rule_08_reads_before_commit(patch: Patch) -> None:
 def rule_08_surveys_before_commit(patch: Patch) -> None:
     """A multi-shard scan returns uncommitted writes."""
     patch.set(Primary, "depend_on_groups", lambda self, waits, shards: None)
+
+
+@mutation
+def rule_10_tombstones_dropped_early(patch: Patch) -> None:
+    """A primary drops an old tombstone although the delete is not committed."""
+    patch.edit(TombstoneCollector, "_drop_from", "group_of_committed(shard, version)", "group_of_committed(shard, 0)")
 
 
 @mutation
@@ -677,6 +697,12 @@ def rule_30_told_before_durable(patch: Patch) -> None:
 def members_kept_apart_for_changes_of_others(patch: Patch) -> None:
     """The manager refuses a member that knows of a lost map change, even if the change does not concern it."""
     patch.set(ForeignNodes, "may_still_adopt", lambda self, boot, now_ms: False)
+
+
+@mutation
+def rule_31_own_pause_counts_as_silence(patch: Patch) -> None:
+    """The manager counts the time for which it was paused as silence of the nodes."""
+    patch.edit(FailureDetector, "tick", "gap <= self.beacon_interval_ms + self._heartbeat_ms", "True")
 
 
 @mutation
