@@ -161,7 +161,7 @@ def test_what_is_wrong_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def played(page: str, blocks: list[Block], shell: Shell, directory: Path) -> Iterator[str]:
     """Run the blocks in turn; yields what was wrong, each with its place."""
     comparison = Comparison()
-    python = shlex.join([sys.executable, "-W", "error", str(ROOT / "tests" / "process" / "pages.py"), page])
+    python = shlex.join([sys.executable, "-W", "error", str(ROOT / "tests" / "docs" / "pages.py"), page])
     sessions = 0
     for block in blocks:
         place = f"{page}:{block.line}"
