@@ -1,6 +1,6 @@
 # Targets make the environment in .venv first if need be; nothing has to be installed by hand but Python >= 3.11.
 # PYTHON=/path/to/python chooses the interpreter; PYTEST="-k placement -x" is passed to pytest, which runs the files of
-# tests on JOBS processes; FULL=1 has it run the slow tests, too.
+# tests on JOBS processes; FULL=1 adds the extended and the slow tests.
 
 .DEFAULT_GOAL := help
 SHELL := /bin/bash
@@ -17,24 +17,29 @@ TESTS := tests
 LOWEST := --no-print-directory VENV=.venv-lowest CONSTRAINTS=constraints-lowest.txt
 FULL ?=
 SEEDS ?=
+MUTATIONS ?=
 MINUTES ?= 10
 FRAMES ?= 1000000
 JOBS ?= 2
 PAGE ?= docs/REPORT.md
-# Thousands of processes are started here; without bytecode each compiles zkv anew, which takes it as long as to start.
+# Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test pytest test-lowest traces prove fuzz lock audit release bench figures report site pdf screenshots format lint settings reference clean
+.PHONY: help demo test test-extended pytest test-lowest traces prove fuzz lock audit release bench figures report site pdf screenshots format lint settings reference clean
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
 
 demo: $(STAMP) ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
 
-test: lint pytest ## Run ruff, mypy and all tests (about fifteen minutes on two cores)
+test: lint ## Run ruff, mypy and the default tests (about five minutes on two cores; FULL=1 runs all tests)
+	@ZKVTEST_TIERS=default $(MAKE) --no-print-directory pytest
 
-pytest: $(STAMP) ## Run the tests alone
+test-extended: ## Run the process tests that `make test` leaves out (about ten minutes)
+	@ZKVTEST_TIERS=extended $(MAKE) --no-print-directory pytest
+
+pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
 	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(JOBS) --dist loadfile $(PYTEST) $(TESTS)
 
 # mypy is left out, because the type stubs of old versions differ.
@@ -48,7 +53,8 @@ traces: $(STAMP) ## Run the four traces: print each command and what came back, 
 	@trap 'rm -f results/traces.partial' EXIT; \
 	$(PY) launch/traces.py | tee results/traces.partial && mv results/traces.partial results/traces.txt
 
-prove: $(STAMP) ## Simulate as many seeds as you give it time for, and report (MINUTES=10 or SEEDS=5000; JOBS=2)
+prove: $(STAMP) ## Simulate as many seeds as you give it time for, and report (MINUTES=10 or SEEDS=5000; JOBS=2; MUTATIONS=1)
+	@$(if $(MUTATIONS),$(PY) -m zkv.sim --hunt --seeds 300 --jobs $(JOBS))
 	@$(PY) -m zkv.sim $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --standbys 10 --limiters 10 --jobs $(JOBS)
 
 fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=1000000; ten minutes)
@@ -155,7 +161,7 @@ clean: ## Remove the environment and what the tools left behind
 	rm -rf $(VENV) .venv-lowest build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# Made anew whenever what the package needs has changed.
+# Rebuilt whenever the package's requirements change.
 $(STAMP): setup.cfg pyproject.toml $(CONSTRAINTS)
 	@python="$(PYTHON)"; \
 	if [ -z "$$python" ]; then \

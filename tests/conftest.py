@@ -16,6 +16,11 @@ separate_stderr()
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
 pytest_plugins = ["pytester", "tests.support.mutations"]
 
+EXTENDED = (
+    "tests/process/",
+)
+"""Process tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
+
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.
 settings.register_profile("zkv", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("zkv-brief", settings.get_profile("zkv"), max_examples=50)
@@ -45,9 +50,19 @@ def pytest_runtest_makereport():
     return report
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out slow tests, unless ZKVTEST_FULL is set, as in `make test FULL=1`."""
+def pytest_collection_modifyitems(config, items):
+    """Keep the tests of the selected tiers.
+
+    ZKVTEST_TIERS lists them, and ZKVTEST_FULL selects all. With neither, everything but the slow tier runs, so that
+    `pytest FILE` works for any file.
+    """
     if not os.environ.get("ZKVTEST_FULL"):
-        slow = [item for item in items if item.get_closest_marker("slow")]
-        items[:] = [item for item in items if item not in slow]
-        config.hook.pytest_deselected(items=slow)
+        tiers = os.environ.get("ZKVTEST_TIERS", "default extended").split()
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in tiers])
+        items[:] = [item for item in items if tier_of(item) in tiers]
+
+
+def tier_of(item):
+    if item.get_closest_marker("slow"):
+        return "slow"
+    return "extended" if item.nodeid.startswith(EXTENDED) else "default"

@@ -343,8 +343,8 @@ def test_wait_returns_when_all_keys_exist(shell: Shell, kv: Client) -> None:
 
 
 def test_wait_for_missing_key_times_out(shell: Shell) -> None:
-    shell.fails(4, "wait", "none", "--timeout", "0.05")
-    fields = shell.json_of_failure(4, "wait", "none", "--timeout", "0.05")
+    shell.fails(4, "wait", "none", "--timeout", "1")
+    fields = shell.json_of_failure(4, "wait", "none", "--timeout", "1")
     assert (fields["keys"], fields["ok"], fields["error"]) == (["none"], False, "TimedOut")
     assert not fields["outcome_unknown"]
 

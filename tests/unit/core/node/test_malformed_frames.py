@@ -16,7 +16,7 @@ from tests.scenario.harness import S2, Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, Frame
 from tests.unit.core.frames import BODIES
 from zkv.core import operations
-from zkv.core.node import map_sync, node
+from zkv.core.node import map_sync
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import PARTS, AdoptPart, BackfillPart, WritesPart
@@ -271,7 +271,7 @@ def test_stash_is_bounded_and_expires_when_map_never_arrives(monkeypatch: pytest
     for _ in range(20):
         bench.put("P", S, "x" * 100, routed_by=2**40)
     assert 1 <= len(stash) < 10
-    bench.advance(node.STASH_MS)
+    bench.advance(map_sync.STASH_MS)
     bench.put("P", S, "x", routed_by=2**40)
     assert len(stash) == 1
     check_health(bench)
