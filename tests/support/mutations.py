@@ -50,10 +50,12 @@ def pytest_pycollect_makeitem():
 
 
 def _mutant_of(item, detection):
+    name = f"{item.originalname}+{detection.mutation}"
     mutant = pytest.Function.from_parent(
         item.parent,
-        name=f"{item.name}+{detection.mutation}",
-        originalname=item.originalname,
+        name=name + item.name.removeprefix(item.originalname),
+        originalname=name,
+        callobj=item.obj,
         callspec=getattr(item, "callspec", None),
         fixtureinfo=item._fixtureinfo,
     )
