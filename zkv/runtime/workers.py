@@ -1,8 +1,8 @@
 """A bounded pool of background threads for jobs that may block, such as name lookups.
 
 Threads exist only while there are jobs, and the process does not wait for them when it exits. A signal handler may
-interrupt the caller at any line, so there is no lock: each shared change is one dictionary operation, and a thread
-claims its slot itself.
+interrupt the caller at any line, so a lock could deadlock. Instead, each change to shared state is a single dictionary
+operation. To run a job, a thread must first claim one of `THREADS` numbered *slots*; it exits if none is free.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ class Workers:
         self._pid = os.getpid()
         self._queue: dict[str, Callable[[], None]] = {}
         self._running: dict[str, object] = {}
-        """The thread that runs each key's job."""
+        """By key, an object that identifies the thread that is running its job."""
         self._slots: dict[int, object] = {}
+        """By slot number, the thread that has claimed the slot."""
 
     def has_job(self, key: str) -> bool:
         """Return whether a job with this key is queued or running."""
@@ -33,22 +34,27 @@ class Workers:
         return key in self._queue or key in self._running
 
     def submit(self, key: str, job: Callable[[], None]) -> None:
-        """Queue a job, unless one with this key is running or the queue is full. The caller resubmits it if
-        necessary.
+        """Queue a job, replacing any queued job with the same key.
+
+        The job is silently dropped if one with this key is running or the queue is full. The caller must submit it
+        again if it is still needed.
         """
         self._notice_fork()
         if key in self._running or len(self._queue) >= QUEUE_LIMIT:
             return
         is_new = key not in self._queue
         self._queue[key] = job
-        # A longer queue has its threads already, even if they have not claimed their slots yet.
+        # For a new key, start a thread if a slot is free, unless more than `THREADS` jobs are queued: threads were
+        # started for the earlier jobs, although they may not have claimed their slots yet. For a key that was already
+        # queued, start a thread only if no slot is claimed.
         if (len(self._slots) < THREADS and len(self._queue) <= THREADS) if is_new else not self._slots:
             with suppress(RuntimeError):  # no thread can be started: the next `submit` tries again
                 _thread.start_new_thread(_work, (self._queue, self._running, self._slots))
 
     def _notice_fork(self) -> None:
-        """Drop the parent's jobs after a fork, because their threads do not exist here. A fork made in C runs no
-        hook.
+        """Drop the parent's jobs after a fork, because their threads do not exist in the child.
+
+        This compares process ids, because a fork made by C code bypasses the hooks of `os.register_at_fork`.
         """
         if self._pid != os.getpid():
             self._queue, self._running, self._slots = {}, {}, {}
@@ -56,6 +62,7 @@ class Workers:
 
 
 def _work(queue: dict[str, Callable[[], None]], running: dict[str, object], slots: dict[int, object]) -> None:
+    """Run queued jobs until this thread finds no job or no free slot. This is the body of each thread."""
     thread = object()
     # The queue is checked after the slot is released, so a job that found all slots taken is not left behind.
     while queue:

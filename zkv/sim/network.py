@@ -17,6 +17,7 @@ Pid = str
 """The name of a simulated process: its role and number, and for a node how often it has been started."""
 
 DUPLICATE_LATE_MS: Final = 400.0
+"""Maximum delay of the duplicate of a frame."""
 
 
 class VirtualClock:
@@ -64,7 +65,9 @@ class Network:
         """Partitioned link -> True if it holds frames until it heals, or False if it drops them."""
         self._held: dict[tuple[Pid, Pid], list[object]] = {}
         self._last_ms: dict[tuple[Pid, Pid], float] = {}
+        """Link -> the arrival time of its last in-order frame, before which the next one must not arrive."""
         self._generation: dict[tuple[Pid, Pid], int] = {}
+        """Link -> how often it has been reset. A frame is lost if this number changes while it is in transit."""
         self.lost = 0
 
     def send(self, sender: Pid, receiver: Pid, message: object) -> None:
@@ -108,7 +111,10 @@ class Network:
         self.partitioned[link] = hold
 
     def heal(self, links: Iterable[tuple[Pid, Pid]] | None = None) -> None:
-        """Heal these links, or all links, and deliver the frames that they held."""
+        """End the partition of these links, and deliver the frames that they held.
+
+        Without `links`, end all partitions and also remove the extra latency of all slow links.
+        """
         if links is None:
             self.slow.clear()
             links = list(self.partitioned)

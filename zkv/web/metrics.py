@@ -46,6 +46,9 @@ def _family(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequence
 
 
 def _histograms(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequence[Any]]) -> Metric:
+    """Build a histogram family. Each row has the label values, followed by a sequence that holds the count of each
+    bucket (not cumulative) and then the sum of all durations in milliseconds.
+    """
     family = HistogramMetricFamily(f"zkv_{name}_duration_seconds", text, labels=labels)
     for *named, (*counts, sum_ms) in rows:
         family.add_metric(named, list(zip(_BOUNDS, accumulate(counts), strict=True)), sum_ms / 1000)
@@ -74,6 +77,7 @@ class Metrics(Collector):
             yield _family("disk_trouble", "1 while the node's disk is in this state.", ["node", "state"], troubles)
             versions = [(name, one["version"], 1) for name, one in nodes.items() if one.get("version")]
             yield _family("node_info", "The version of zkv that the node runs.", ["node", "version"], versions)
+        # For each node that is up: its own report, and the manager's status of it unless that is stale.
         known = {
             name: {**(nodes[name] if view.is_fresh else {}), **reports.get(name, {})}
             for name in nodes

@@ -54,8 +54,8 @@ RESULT_LOST: Final = {
 class ClientCore:
     """The client's side of the protocol.
 
-    `submit` starts a call; `send_fast` does so if nothing else is in flight (`fast_path`). The runtime calls `step`
-    until the call is done, or reads `finished` after each step.
+    `submit` starts a call. `send_fast` is a shortcut that can be used if nothing else is in flight (see `fast_path`).
+    The runtime calls `step` until the call is done, or reads `finished` after each step.
 
     Two options affect reads that any replica may serve: `hedging` sends a slow read to a second replica, and `sticky`
     always prefers the same replica of a shard.
@@ -197,7 +197,10 @@ class ClientCore:
         self.liveness.reset()
 
     def _fail(self, call: Call, make_failure: Callable[[int | None, Batch | None, bool], Failure]) -> None:
-        """Fail the unfinished operations of a call with `make_failure(shard, batch, is in doubt)`."""
+        """Fail the unfinished operations of a call with `make_failure(shard, batch, unknown)`.
+
+        `unknown` is true if the operation may have been executed. `shard` and `batch` are None for an unrouted call.
+        """
         if call in self._unrouted:
             self._unrouted.remove(call)
             call.failures = dict.fromkeys(range(max(call.count, 1)), make_failure(None, None, False))
@@ -377,7 +380,9 @@ class ClientCore:
             link.record_latency(latency_ms)
             self.router.selector.record_latency(latency_ms)
         if was_timed_out and type(batch.op) is bytes:
-            pass  # accepting part of it and retrying the rest would reorder operations on the same key
+            # Ignore a late reply to a batch of mixed operations. Accepting some of its results and retrying the rest
+            # would reorder operations on the same key.
+            pass
         elif statuses is None and type(attempt.indices) is range and batch.remaining is None:
             batch.complete_all(versions, values, header.sender, state.finished)
         elif not batch.done:

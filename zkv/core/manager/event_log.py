@@ -18,28 +18,28 @@ KINDS: Final = frozenset(
         "join",
         "suspect",
         "down",
-        "back",
+        "back",  # a member that was down or reported dead is up again
         "death",
         "takeover",
-        "fill",
+        "fill",  # a backfill has finished
         "healed",
         "drain",
         "drained",
         "move",
         "handover",
         "memory",
-        "reset",
-        "regained",
+        "reset",  # lost shards were recreated empty
+        "regained",  # lost shards were restored from disk
         "lost",
-        "layout",
+        "layout",  # a placement file was applied, or is no longer used
         "layout_refused",
         "manager",
-        "doubt",
-        "isolated",
-        "pardoned",
-        "shunned",
+        "doubt",  # most nodes stopped responding at once
+        "isolated",  # a member is marked down because most of its peers cannot reach it
+        "pardoned",  # an "isolated" or "shunned" member is no longer reported as unreachable
+        "shunned",  # a member is excluded from being primary because clients cannot reach it
         "features",
-        "protocol",
+        "protocol",  # a peer with another protocol version was refused
         "disk",
     )
 )

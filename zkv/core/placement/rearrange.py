@@ -25,6 +25,10 @@ round up, so that nodes that already have the extra copy keep it. Among moves of
 share shards are preferred. Each primary thus keeps few peers (`scatter_width`), while many nodes still take part in
 each repair, because none has much room.
 
+The *peers* of a node are the nodes with which it shares a shard. A *copyset* is a set of nodes that together hold all
+copies of some shard. A node's *ideal* is its unrounded share, and its *room* is the number of copies that it should
+still receive.
+
 No hashing or randomness is used, so equal input gives equal output on any machine.
 """
 
@@ -50,8 +54,9 @@ _NO_SHARD = -1
 up.
 """
 
-# Search modes of `_find_chain`: only moves that create no new copy; those moves first and then the others; all moves at
-# equal cost.
+# Search modes of `_find_chain`. Each item is one pass over the donors: True tries only the moves that create no new
+# copy, and False tries all moves. `_FREE` thus finds only chains without cost, `_CHEAPEST` prefers moves without cost,
+# and `_SHORTEST` treats all moves alike.
 _FREE: Final = (True,)
 _CHEAPEST: Final = (True, False)
 _SHORTEST: Final = (False,)
@@ -188,7 +193,10 @@ def _place_missing(copies: Copies) -> Iterator[None]:
 
 
 def _pick_peer(copies: Copies, shard: int) -> int:
-    """Return a node for a missing copy that adds few new peers to replicas that already have enough, or `NO_NODE`."""
+    """Return a node for a missing copy, chosen among the peers of the replicas that have `scatter_width` peers or more.
+
+    This keeps those replicas from gaining further peers. Return `NO_NODE` if no such node can take the copy.
+    """
     members = copies.members[shard]
     peer_sets = [copies.peers(member) for member in members]
     # Ignore replicas that already have all nodes as peers.

@@ -381,9 +381,13 @@ class Join(NamedTuple):
     zone: Text = ""
     weight: Real = 1.0
     bound: Flag = False
+    """Whether the process itself bound the port of `endpoint`; see `Member.owns_port`."""
     stack: _Id = 0
+    """Identity of the node's network stack; see `Member.stack`."""
     member: Flag = False
+    """Whether the node has already seen itself listed in a map of this cluster."""
     lives: Flag = False
+    """Whether the node is reporting that it is alive, although the map lists it as dead."""
     settings: Table | None = None
     disk: Flag | None = None
     """Whether the node has a data directory."""
@@ -552,12 +556,12 @@ class DeadAck(Dead):
 
 @_body(wire.STATUS_PULL, as_nil)
 class StatusPull(NamedTuple):
-    """Requests the status of the cluster."""
+    """Requests the status of the cluster from the manager, or the detailed statistics of a node."""
 
 
 @_body(wire.STATUS, as_single_field)
 class Status(NamedTuple):
-    """The status of the cluster."""
+    """The reply to STATUS_PULL."""
 
     report: Table
 
@@ -789,7 +793,7 @@ class Grant(NamedTuple):
 
     token: Number
     synced: Number
-    """The last backfill completion in the requester's stream that the backup has synced to disk, if it has a disk."""
+    """Sequence number of the batch that ended the requester's last backfill to this node, or 0 until it is synced."""
 
 
 @_body(wire.TAIL_PULL)

@@ -8,6 +8,10 @@ On a fast link, fragmenting costs more than the delay that it avoids, so batches
 `FAST_WHOLE_FRAGMENTS` fragments are sent whole. On other links, requests and replies are fragmented at a smaller size
 than other frames, so that the waiting side sees progress.
 
+A peer whose address is `bytes` (a connection that it opened to this process) must also show that it reads its large
+replies. Once too many bytes are unconfirmed, the next large reply is fragmented on any link, so that the peer has to
+acknowledge it (see `slow_readers`).
+
 Fragments are not retransmitted. If one is lost, the transfer times out, and the frame is resent like any lost frame.
 """
 
@@ -35,12 +39,13 @@ STALLED_MS: Final = 1000.0
 CLIENT_STALLED_MS: Final = 5000.0
 """The stall timeout for requests and replies.
 
-It is longer because a client's network may be slow, a new TCP connection is in slow start, and no other frames wait for
-them.
+It is longer because a client's network may be slow, a new TCP connection is in slow start, and a stalled request
+or reply does not hold up frames that can be sent whole.
 """
 GUARANTEED_REPLY_BYTES: Final = UNREAD_BYTES
 """Bytes of replies that can always be queued for one connection, regardless of the other connections."""
 STREAM_KINDS: Final = frozenset((wire.BATCH,))
+"""Kinds that must stay in order: even a small frame queues behind earlier transfers to its destination."""
 CLIENT_KINDS: Final = frozenset((wire.REQUEST, wire.REPLY))
 FAST_WHOLE_KINDS: Final = CLIENT_KINDS | STREAM_KINDS
 """Kinds that are sent whole on a fast link, up to `FAST_WHOLE_FRAGMENTS` fragments."""
@@ -64,7 +69,7 @@ class _Transfer:
         self.sent_ms: list[float] = []
         """Send time of each fragment sent so far."""
         self.progress_ms = now_ms
-        """Time of the last acknowledgement."""
+        """Time of the last acknowledgement, or of the start of the transfer if there has been none."""
         self.stalled_ms = stalled_ms
 
 
@@ -75,7 +80,7 @@ class _Outbox:
 
     def __init__(self) -> None:
         self.frames: deque[bytes] = deque()
-        """Queued frames."""
+        """Frames whose sending has not begun, oldest first."""
         self.transfers: dict[int, _Transfer] = {}
         """Transfers by number. Only the last one has unsent fragments."""
         self.bytes = 0
@@ -117,7 +122,10 @@ class Fragments:
         return acks
 
     def outgoing(self, out: list[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
-        """Accept the frames in `out`, and return the frames and fragments to send now. The rest is queued."""
+        """Accept the frames in `out`, and return the frames and fragments to send now.
+
+        The remaining frames are queued, or silently dropped if the queue for their destination is full.
+        """
         if self._reassembler.by_source:  # saves a call in every step
             self._reassembler.drop_stalled(now_ms)
         if not self._outboxes and not self._acks:
@@ -129,6 +137,7 @@ class Fragments:
         to_send, self._acks = self._acks, []
         for to, frame in out:
             outbox = self._outboxes.get(to)
+            # `frame[3]` is the kind in the frame's header.
             if (outbox is None or frame[3] not in STREAM_KINDS) and self._admit_whole(to, frame, now_ms):
                 to_send.append((to, frame))
                 continue
@@ -144,7 +153,7 @@ class Fragments:
         return to_send
 
     def _admit_whole(self, to: Address, frame: bytes, now_ms: float) -> bool:
-        """Return whether a frame can be sent whole. If so, count a large reply as unread."""
+        """Return whether a frame can be sent whole. If so, record a large reply with `SlowReaders`."""
         if len(frame) <= SHORT_BYTES:
             return True
         if len(frame) > self._whole_bytes(to, frame, now_ms):
@@ -204,7 +213,7 @@ class Fragments:
         self._transfers += 1
         is_client_kind = frame[3] in CLIENT_KINDS
         fragment_bytes = self._speeds.fragment_bytes(to, now_ms, assume_slow=is_client_kind)
-        if len(frame) <= fragment_bytes:  # small enough to send whole, but the receiver must show that it reads
+        if len(frame) <= fragment_bytes:  # split it anyway: an acknowledgement shows that the receiver is reading
             fragment_bytes = -(-len(frame) // 2)
         stalled_ms = max(CLIENT_STALLED_MS, self._stalled_ms) if is_client_kind else self._stalled_ms
         return _Transfer(frame, self._transfers, fragment_bytes, now_ms, stalled_ms)
@@ -228,7 +237,7 @@ class Fragments:
         self._reassembler.forget(peer)
 
     def receive(self, source: Address, frame: bytes, now_ms: float) -> tuple[wire.Header, bytes] | None:
-        """Return (header, frame) if `frame` is a whole frame or the last fragment of one, or else None.
+        """Return (header, whole frame) if `frame` is a whole frame or completes one, or else None.
 
         Raises `Malformed`.
         """

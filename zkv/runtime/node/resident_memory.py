@@ -31,11 +31,14 @@ CHECK_MS: Final = 20.0
 """Shortest interval between two measurements of the resident memory."""
 STEP_MS: Final = 2.0
 URGENT_STEP_MS: Final = 25.0
-"""Time that a pass may use after each step. The longer time applies while the process is larger than its limit allows.
-This applies backpressure to writes, on backups too, so that the pass keeps up with them.
+"""Time that a pass may use after each step. `URGENT_STEP_MS` applies while the resident memory exceeds the sum of the
+memory limit, the initial size of the process, the watch history and `WASTE_BYTES`. The longer slices slow down writes,
+on backups too, so that the pass keeps up with them.
 """
 RETRY_FACTOR: Final = 50
-"""If a pass leaves waste behind, the next attempt waits this many times the duration of that pass."""
+"""If a pass leaves waste behind, the next one waits this many times the duration of that pass, and at least `RETRY_MS`.
+It starts earlier only if the waste grows by more than half of the tolerated amount.
+"""
 RETRY_MS: Final = 1000.0
 WARN_MS: Final = 10_000.0
 """Interval at which the node's memory limit is compared with the cgroup's."""
@@ -64,8 +67,8 @@ class Reclaimer:
         self._pass: Iterator[None] | None = None
         self._spent_ms = self._check_ms = self._retry_ms = 0.0
         self._left_bytes = 0
-        """The minimum waste since the last pass finished. Sessions and queues count as waste that no pass can
-        release.
+        """The lowest waste measured since the last pass finished. Growth is measured from here, because the waste
+        includes sessions and queues, which no pass can release.
         """
         self._changes = -1
         """The value of `MemoryPort.change_count` when the last pass began."""
@@ -107,6 +110,7 @@ class Reclaimer:
         return has_grown or (time_ms >= self._retry_ms and heap.change_count() != self._changes)
 
     def _reclaim(self, heap: MemoryPort) -> Iterator[None]:
+        """Run one pass, yielding wherever it may be paused."""
         disable_huge_pages()
         yield from self._release()
         if self._waste_bytes(heap) <= _tolerated_bytes(heap) * 3 // 4:

@@ -68,7 +68,7 @@ SOCKET_RETRY_MS: Final = 1000.0
 SAVE_ATTEMPTS: Final = 3
 """How many times a stopping node attempts to rewrite a failed WAL."""
 CONFIRM_MS: Final = 1000.0
-"""How long it then waits for a shard map that shows its WAL as usable again."""
+"""How long a stopping node that has rewritten its WAL waits for a shard map that shows the WAL as usable again."""
 
 
 class NodeServer:
@@ -134,12 +134,14 @@ class NodeServer:
             self.links.poller.register(self.reader.fd)
         self.publisher: Socket | None = None
         self._heartbeats_to = ""
+        """The endpoint to which `publisher` sends heartbeats, or "" if it must be connected anew."""
         self._listening_to: tuple[str, int] = ("", 0)
+        """The map endpoint and `ManagerLink.subscription` at the last subscription. A change causes a new one."""
         self._map_version = 0
         self._events: list[Event] = []
         """Events for the core's next step."""
         self._load, self._secrets = Load(), 0
-        """What the last `ProcessStats` event was made from."""
+        """The load and the fingerprint of the secrets that were reported in the last `ProcessStats` event."""
         self.links.poller.register(self._listeners.zap_socket)
         self._link_monitor = LinkMonitor(self.links)
         self._unreachable: dict[int, str | None] = {}

@@ -21,7 +21,7 @@ from zkv.runtime.wal.segments import WalDamaged
 
 
 class NodeReport(NamedTuple):
-    """The result for one node directory. `held` is None if it cannot be replayed."""
+    """The result for one node directory. `held` is the data in its WAL, or None if that cannot be replayed."""
 
     path: Path
     files: Inspection
@@ -33,6 +33,7 @@ class Coverage(NamedTuple):
 
     shards: int = 0
     keys: int = 0
+    """Number of live keys, counting only the best replica of each shard."""
     incomplete: Sequence[int] = ()
     """Shards whose only replicas may lack acknowledged writes."""
     missing: Sequence[int] = ()
@@ -47,7 +48,7 @@ def is_node_directory(path: Path) -> bool:
 
 
 def node_directories(path: Path) -> list[Path]:
-    """Return the node directories of a node directory, a cluster's data directory or a run directory.
+    """Return the node directories at `path`: a run directory, a cluster's data directory, or that of one node.
 
     Raises UsageError if there is none, and OSError.
     """
@@ -90,6 +91,9 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     newest = max((one for one in maps if one.cluster == cluster), key=lambda one: one.version)
     keys, incomplete, missing = 0, [], []
     for number, shard in enumerate(newest.shards):
+        # One (is complete, position, number of keys) for each directory that holds the data of a listed replica. It is
+        # complete unless it is marked as incomplete or the map says that its member had no working WAL. `max` therefore
+        # prefers a complete copy, and then the highest position.
         copies = [
             (
                 not is_marked and all(newest.members[boot].disk for boot in boots),
@@ -115,9 +119,8 @@ def stored_state(state_dir: Path) -> StoredState | None:
     """Return the manager's state, or None if it is missing or damaged, in which case a restart uses the nodes' map."""
     with tempfile.TemporaryDirectory(prefix="zkv-verify-") as scratch:
         try:
-            for file in state_dir.glob(
-                f"{FILE_NAME}*"
-            ):  # work on a copy, because SQLite writes to the files that it opens
+            # Work on a copy, because SQLite writes to the files that it opens.
+            for file in state_dir.glob(f"{FILE_NAME}*"):
                 shutil.copyfile(file, Path(scratch, file.name))
             with closing(Sqlite(scratch)) as store:
                 return StatePages(store.read()[1]).stored

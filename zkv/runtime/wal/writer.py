@@ -2,8 +2,8 @@
 
 `WalWriter.append` writes the records of one step, and `WalWriter._sync` flushes them to disk. Written records survive a
 process crash at once, and a power failure after they are synced. With durability "disk", `append` syncs before it
-returns. In addition, a background thread syncs every second, records the synced extent (as Kafka records its recovery
-point), and checks that the files still exist.
+returns. In addition, a background thread syncs every second, checks that the files still exist, and records the
+*extent*: the first segment that is needed and the point up to which the WAL is synced (like Kafka's recovery point).
 
 The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
 defines the files. Each segment starts with a header, so older segments are needed only for their entries, and
@@ -60,7 +60,7 @@ RETIRED_S: Final = 600.0
 RETIRED_PART: Final = 0.1
 """Retired segments may use at most this fraction of the free space beyond `SPARE_BYTES`."""
 RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
-"""They are also limited to this size, or to the size of the WAL if that is larger."""
+"""Retired segments are also limited to this total size, or to the size of the WAL if that is larger."""
 
 
 class WalWriter:
@@ -105,8 +105,9 @@ class WalWriter:
         self.segments = deque(self._existing.sizes.items())
         """(number, bytes) of each finished segment that is still needed, oldest first."""
         self.number = 0
+        """Number of the active segment, to which records are appended."""
         self._size = 0
-        """`number` is the active segment, and this is its size in bytes."""
+        """Size of the active segment in bytes."""
         self._roll_at = 0
         """The size at which the active segment is finished. It allows for the header, which may be long."""
         self._created_ns = self._existing.created_ns or time.time_ns()
@@ -128,6 +129,7 @@ class WalWriter:
         self._lacks_entries = False
         """Whether that rewrite is unfinished. `synced_appends` does not advance until it is finished."""
         self._probe_s = 0.0
+        """When the disk is next tested with a synced write; see `PROBE_S`."""
         self._files_lock = threading.Lock()
         """Held while files are checked, renamed or deleted."""
         self._sync_lock = threading.Lock()
@@ -157,11 +159,16 @@ class WalWriter:
         return [str(os.fstat(self._lock).st_ino), _machine_boot_id(), self.durability]
 
     def _sign_lock(self) -> None:
+        """Write the lock file's inode, the machine's boot id and the durability into the lock file, except in a copy.
+
+        The next run derives `is_copy` and `is_intact` from them.
+        """
         if not self.is_copy:
             os.pwrite(self._lock, " ".join(self._identity()).ljust(100).encode(), 0)
             sync_file(self._lock)
 
     def _check_format(self) -> int:
+        """Return the directory's format, and correct its `format` file. Raises UsageError if it is not zkv's."""
         version, files = layout.read_format(self.path), layout.segment_files(self.path).values()
         if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
             found = FORMAT  # in a copy, the `format` file may predate a migration
@@ -331,7 +338,7 @@ class WalWriter:
     def append(self, records: bytes, header: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int] | None:
         """Write the records of one step, and return their location as (segment, offset), or None if the WAL has failed.
 
-        `is_awaited` says that frames which depend on the records are sent next. With durability "disk", the records are
+        Pass `is_awaited` if frames that depend on the records are sent next. With durability "disk", the records are
         then synced before this returns. `header` is called if a new segment must be started.
         """
         location = self.number, self._size + RECORD_HEADER.size
@@ -386,7 +393,8 @@ class WalWriter:
     def retire(self, before: int, *, keep: bool = True) -> None:
         """Retire the segments below `before`, whose live entries have all been appended again.
 
-        They are deleted after `RETIRED_S`, or without `keep` after the next sync. An I/O error sets `failure`.
+        They are deleted after `RETIRED_S`, or after the next background sync if `keep` is false. An I/O error sets
+        `failure`.
         """
         if self.failure is not None:
             return

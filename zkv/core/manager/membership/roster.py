@@ -13,6 +13,9 @@ proven dead is removed at once.
 
 A proof of death can be wrong. If the map lists a node as dead while a shard still names it, the node reports that it is
 alive. It is readmitted, because it may hold the last copy of that shard.
+
+Most durations are measured on the *awake clock* (`Roster.awake_ms`), which stops while the manager is paused, so that a
+pause of the manager is not mistaken for silence of the members.
 """
 
 from __future__ import annotations
@@ -39,19 +42,20 @@ FORGET_DEAD_MS: Final = 60_000.0
 FORGET_DOWN_MS: Final = 600_000.0
 """How long dead and down members that hold no shard stay in the roster."""
 DEAD_LIMIT: Final = 16
-"""Beyond this number the oldest dead members are removed at once, because each restart of the manager resets their
-timers.
+"""Number of dead members that wait for `FORGET_DEAD_MS`; older ones are removed as soon as no shard refers to them.
+Without this limit they could accumulate, because each restart of the manager resets their timers.
 """
 PROBATION_MS: Final = 1000.0
 """How long a member that has returned receives no shards. Flapping increases it."""
 RETIRED_LIMIT: Final = 8192
+"""Number of boot ids to which `mark_dead` trims the list of those that must not join again."""
 
 
 class Liveness(NamedTuple):
     """The result of evaluating all members in one step."""
 
     fresh: set[int]
-    """Members that are up and were heard recently. A shard may be left with only these as replicas."""
+    """Members that are up and were heard recently. It is safe to reduce a shard's replicas to these."""
     pairs: set[tuple[int, int]]
     """Pairs (primary, backup) that cannot reach each other. The backup must leave the shards of that primary."""
 
@@ -116,8 +120,8 @@ class Roster:
         self._since_ms: dict[int, float] = {}
         """By member, when its state last changed on the awake clock."""
         self._returned_ms: dict[int, float] = {}
-        """When each recently returned member came back from DOWN. No shard is left to it alone yet, because other
-        members may be about to return too.
+        """When each recently returned member came back from DOWN. For `dead_ms` it is not counted in
+        `Liveness.fresh`, because other members may be about to return too.
         """
         self._cached: tuple[Liveness, list[Member]] | None = None
         """The last result of `evaluate` and the members that are down. Set only while nothing but silence or a report

@@ -70,6 +70,7 @@ rate at which about one chunk in eight is late.
 BURST_MS: Final = 20.0
 """Unused bandwidth accumulates for at most this long."""
 REPORT_LIMIT: Final = 8192
+"""Maximum number of shards in one report."""
 REPORT_MS: Final = 200.0
 """Interval at which reports are repeated until the manager has acknowledged them."""
 
@@ -123,7 +124,9 @@ class Backfill:
         self.last_seq = 0
         """The newest batch that the learner must have: the last chunk, or the batch with the shards' activation."""
         self.joined = False
+        """Whether commits require the learner's acknowledgements (phase 3)."""
         self.reported = False
+        """Whether the backfill is complete and its report to the manager has been queued (phase 4)."""
 
     def remove_shards(self, shards: AbstractSet[int]) -> None:
         """Forget that `shards` were sent. If they return to the group, they are sent again from the start."""
@@ -380,7 +383,7 @@ class Backfills:
     # --- promotion to replica -----------------------------------------------------------------------------------------
 
     def _promote(self, backfill: Backfill) -> None:
-        """Join a learner that has every chunk, and report it once it has everything that is committed (SAFETY 22)."""
+        """Move a backfill to the join phase and then to the report phase, if it is ready for them (SAFETY 22)."""
         state, group = self.state, backfill.group
         acked = state.peers.stream_to(backfill.learner).acked
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
@@ -453,7 +456,8 @@ class Backfills:
     def abandon(self, shards: Iterable[int]) -> None:
         """Forget what was sent and reported for `shards`, because their epoch has changed.
 
-        This matters because a shard may return to an existing group after its learner has cleared it (SAFETY 20).
+        A shard may return to the same group after the learner has discarded its copy, and must then be sent again in
+        full (SAFETY 20).
         """
         gone = set(shards)
         for shard in gone:
