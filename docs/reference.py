@@ -1,7 +1,7 @@
-"""Writes docs/REFERENCE.md: the public interface, from its signatures and docstrings.
+"""Generate docs/REFERENCE.md from the signatures and docstrings of the public interface.
 
-`make reference` runs it, and a test fails if the page is out of date. So the page says the same as `help()`. To correct
-it, change the docstring.
+`make reference` runs this script, and a test fails if the page is out of date. To correct the page, change the
+docstring.
 """
 
 from __future__ import annotations
@@ -41,35 +41,44 @@ from zkv.client.watch import Watch
 from zkv.codecs import Codec, PickleCodec
 
 WIDTH: Final = 100
-"""Longest line of a signature."""
+"""Maximum line length of a signature."""
 
 HEAD: Final = """\
 # Reference
 
-<!-- Made by `python docs/reference.py > docs/REFERENCE.md` (`make reference`); a test keeps it true. -->
+<!-- Made by `python docs/reference.py > docs/REFERENCE.md` (`make reference`); do not edit. -->
 
-Everything that `from zkv import …` gives, and `zkv.codecs`, from the docstrings; [CLIENT.md](CLIENT.md) is the guide.
-A `Key` is a `str` or `bytes`. Names that end in `_s` are seconds; as arguments they take a `Duration`, which is a
-number or a `timedelta`. In the examples, which the tests run, `kv` is a
-`Client` of a cluster without keys, `cluster` its `LocalCluster`, and `...` stands for anything.
+This page describes the public names of `zkv` and `zkv.codecs`. For an introduction, see [CLIENT.md](CLIENT.md).
+
+A `Key` is a `str` or `bytes`. Names that end in `_s` are in seconds; such arguments accept a `Duration`, which is a
+number or a `timedelta`. In the examples, `kv` is a `Client` of an empty cluster, `cluster` is its `LocalCluster`, and
+`...` stands for any text. The test suite runs the examples.
 """
 
 ASYNC: Final = """\
-`AsyncClient(…)` takes what [`Client`](#client) takes, and has the same methods with the same arguments, results and
-errors: each returns a coroutine, to be awaited. `pipeline()`, `lock()`, `scan()`, `watch()` and `stats()` return at
-once; a pipeline is used with `async with`, or `await p.execute()`, a lock with `async with`, or `await lock.acquire()`
-and so on, a scan with `async for`, a watch with `async with` and `async for`, or `await watch.poll()`. There is no Map
-for it. The methods of its `queue()` are awaited; its jobs and its `mirror()` are used with `async with`.
+`AsyncClient` has the same constructor and methods as [`Client`](#client), with the same arguments, results and errors.
+Its methods return coroutines, except for these, which return immediately:
+
+- `pipeline()`: use the pipeline with `async with`, or call `await p.execute()`.
+- `lock()`: use the lock with `async with`, or await its methods, as in `await lock.acquire()`.
+- `scan()`: iterate with `async for`.
+- `watch()`: use the watch with `async with` and `async for`, or call `await watch.poll()`.
+- `queue()`: await the methods of the queue, and use its jobs with `async with`.
+- `mirror()`: use the mirror with `async with`.
+- `stats()`.
+
+`Map` has no asynchronous version.
 """
 
 PIPELINE: Final = """\
-It has the methods on one key, `get`, `entry`, `exists`, `put`, `cas`, `getset`, `delete`, `incr`, `append`, `touch`,
-`persist` and `ttl`, with the arguments that they have in [`Client`](#client), but for `read`, `timeout_s` and `ack`;
-each returns a [`Handle`](#handle) of its result.
+A pipeline has the single-key methods `get`, `entry`, `exists`, `put`, `cas`, `getset`, `delete`, `incr`, `append`,
+`touch`, `persist` and `ttl`. They take the same arguments as in [`Client`](#client), except for `read`, `timeout_s` and
+`ack`. Each returns a [`Handle`](#handle) for its result.
 """
 
 LOCAL_CLUSTER: Final = """\
-`manager`: endpoint of the manager, which also a restarted one has. As pytest fixtures: [TESTING.md](TESTING.md).
+The attribute `manager` is the manager's endpoint, which stays the same after a restart. For the pytest fixtures, see
+[TESTING.md](TESTING.md).
 """
 
 CODECS: Final = (Codec, PickleCodec)
@@ -78,24 +87,24 @@ Section = list[str]
 
 
 def to_markdown() -> str:
-    """The text of docs/REFERENCE.md."""
-    of_one = [name for name in vars(KeyOperations) if not name.startswith("_")]
-    of_many = [name for name in (*vars(Operations), *vars(ScanOperations)) if not name.startswith("_")]
-    others = [name for name in _public(Client) if name not in {*of_one, *of_many, "locate"}]
+    """Return the text of docs/REFERENCE.md."""
+    single_key = [name for name in vars(KeyOperations) if not name.startswith("_")]
+    multi_key = [name for name in (*vars(Operations), *vars(ScanOperations)) if not name.startswith("_")]
+    others = [name for name in _public(Client) if name not in {*single_key, *multi_key, "locate"}]
     client = [
-        *_class(Client, _prose(_about_face(Client)), _bullets(ClientBase)),
-        *_methods(Client, of_one, "One key"),
-        *_methods(Client, [name for name in of_many if name != "locate"], "Many keys"),
+        *_class(Client, _prose(_introduction(Client)), _bullets(ClientBase)),
+        *_methods(Client, single_key, "One key"),
+        *_methods(Client, [name for name in multi_key if name != "locate"], "Many keys"),
         *_methods(Client, [*others, "locate"], "More"),
     ]
     sections = {
         "Client": client,
-        "AsyncClient": ["## AsyncClient", ASYNC, *_prose(_about_face(AsyncClient))],
+        "AsyncClient": ["## AsyncClient", ASYNC, *_prose(_introduction(AsyncClient))],
         "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute"])],
         "Handle": [*_class(Handle, _doc(Handle), signature=False), *_methods(Handle, _public(Handle))],
         "Lock": [*_class(Lock, _doc(Lock), _lock_attributes(), signature=False), *_methods(Lock, _public(Lock))],
         "Watch": [
-            *_class(Watch, _doc(Watch), ["Made by [`Client.watch`](#client-watch)."], signature=False),
+            *_class(Watch, _doc(Watch), ["Created by [`Client.watch`](#client-watch)."], signature=False),
             *_methods(Watch, _public(Watch)),
         ],
         **{
@@ -134,13 +143,13 @@ def _class(cls: type, *about: Section, signature: bool = True) -> Section:
     return parts + [part for section in about for part in section]
 
 
-def _about_face(cls: type) -> str:
-    """The docstring of a client up to the options, which are the same for both clients."""
+def _introduction(cls: type) -> str:
+    """Return a client's docstring without the options, which both clients share."""
     return (cls.__doc__ or "").partition("Args:")[0]
 
 
 def _bullets(cls: type) -> Section:
-    """The docstring of a class from its second paragraph on, with `Args:` and the like as lists."""
+    """Format a class's docstring from its second paragraph on, with sections such as `Args:` as lists."""
     parts: Section = []
     for paragraph in re.split(r"\n\n(?=\S)", inspect.cleandoc(cls.__doc__ or ""))[1:]:
         lines: list[str] = []
@@ -162,11 +171,12 @@ def _bullets(cls: type) -> Section:
 
 def _lock_attributes() -> Section:
     limits = inspect.cleandoc(locks.__doc__ or "").split("\n\n")[1:]
-    return ["Made by [`Client.lock`](#client-lock). `token`: its fencing token while it is held, else None.", *limits]
+    token = "The attribute `token` is the fencing token while the lock is held, and None otherwise."
+    return [f"Created by [`Client.lock`](#client-lock). {token}", *limits]
 
 
 def _result(cls: type) -> Section:
-    """A NamedTuple, with the docstrings of its fields."""
+    """Format a NamedTuple, with the docstrings of its fields."""
     fields = []
     for node, following in _neighbours(_parsed(cls).body):
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
@@ -183,7 +193,7 @@ def _errors() -> Iterator[str]:
     for cls in (*classes, AdminRefused, LaunchError):
         yield f"### {cls.__name__}"
         bases = [base.__name__ for base in cls.__bases__]
-        yield f"A kind of {' and '.join(f'`{base}`' for base in bases)}."
+        yield f"Subclass of {' and '.join(f'`{base}`' for base in bases)}."
         yield from _doc(cls)
 
 
@@ -191,7 +201,7 @@ def _errors() -> Iterator[str]:
 
 
 def _public(cls: type) -> list[str]:
-    """Methods and properties in the order in which they are written."""
+    """Return the public methods and properties in source order."""
     found = []
     for name in dir(cls):
         thing = getattr(cls, name)
@@ -220,7 +230,7 @@ def _id(cls: type, name: str) -> str:
 
 
 def _signature(name: str, signature: inspect.Signature) -> str:
-    """As it would be written, without `self`."""
+    """Format a signature as in source code, without `self`."""
     parts = []
     star = False
     for parameter in signature.parameters.values():
@@ -248,7 +258,7 @@ def _signature(name: str, signature: inspect.Signature) -> str:
 
 
 def _overloads(cls: type, name: str) -> list[str]:
-    """The signatures that type checkers see, if the result depends on the arguments."""
+    """Return the `@overload` signatures of a method, if it has any."""
     found = []
     for node in ast.walk(_parsed(cls)):
         if not isinstance(node, ast.FunctionDef) or node.name != name:
@@ -282,7 +292,7 @@ def _doc(thing: Any) -> Section:
 
 
 def _prose(text: str) -> Section:
-    """Paragraphs as they are; examples and indented text in fences."""
+    """Split a docstring into paragraphs, and put examples and indented text in code fences."""
     parts: Section = []
     for paragraph in re.split(r"\n\s*\n", inspect.cleandoc(text)):
         before, prompt, example = paragraph.partition(">>> ")
