@@ -1,15 +1,15 @@
-"""A bench for written schedules: production cores, and links whose frames a test can hold, drop and release.
+"""A harness for scripted scenarios: production cores, connected by links whose frames a test can hold or drop.
 
-The random simulations do not find every schedule (docs/SAFETY.md lists those that they missed). So a test here writes
-one down step by step: which node learns which map, which frame is lost, which node dies when.
+Random simulation does not reach every interleaving (docs/SAFETY.md lists some that it missed). A scenario test
+therefore spells one out: which node receives which map, which frame is lost, and when a node crashes.
 
-- Nodes are capital letters, clients small ones. The manager is "M": it answers reports, and changes the map only when
-  the test says so, or when a primary needs new epochs.
-- The cluster has two shards, `s` and `t`; a set is written as its members, the primary first: `s="PBC"`; learners
-  follow a plus: `s="PB+L"`.
-- A frame arrives at once, unless a fault drops or holds it; time stands still until `advance`.
-- The manager knows cluster time (`cluster_ms`), unless the bench is `timeless`.
-- After every turn of a node the bench checks the node's invariants, and that no two nodes serve the same shard.
+- Nodes are named by upper-case letters and clients by lower-case letters. The manager, "M", is a stub. It replies to
+  reports, and changes the map only when the test asks for it or a primary needs new epochs.
+- The cluster has two shards, `s` and `t`. A shard's in-sync replicas are written with the primary first, as in
+  `s="PBC"`. Learners follow a plus sign, as in `s="PB+L"`.
+- Frames are delivered immediately unless a fault drops or holds them. Time passes only in `advance`.
+- The manager knows cluster time (`cluster_ms`) unless `timeless` is set.
+- After each step of a node, the harness checks the node's invariants and that no two nodes serve the same shard.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ __all__ = ["S2", "S3", "T2", "Ask", "Bench", "S", "T"]
 
 
 class Bench:
-    """A small cluster, formed under map version 1 and serving."""
+    """A small cluster that starts out formed and serving under map version 1."""
 
     def __init__(
         self,
@@ -73,17 +73,17 @@ class Bench:
         self.asks: dict[int, Ask] = {}
         self.faults: list[Fault] = []
         self.lost: list[Frame] = []
-        """What faults dropped, oldest first."""
+        """Frames that faults have dropped, oldest first."""
         self.trace: list[str] = []
         self.reported: dict[int, int] = {}
-        """shard -> newest epoch whose activation a primary reported to the manager."""
+        """For each shard, the epoch whose activation a primary last reported to the manager."""
         self.filled: dict[str, set[str]] = {}
-        """shard -> learners that its primary reported filled under the present epoch."""
+        """For each shard, the learners that its primary has reported as backfilled in the current epoch."""
         self.manager_boot = 7
         self.timeless = timeless
-        """Whether the manager does not know cluster time."""
+        """If true, the manager does not know cluster time."""
         self.stepped_ms = 0.0
-        """By how much the manager's cluster time is wrong."""
+        """Error of the manager's cluster time, as after a step of its wall clock."""
         self._links: dict[tuple[str, str], deque[Frame]] = defaultdict(deque)
         self._batches: dict[str, int] = defaultdict(int)
         for name in names:
@@ -100,7 +100,7 @@ class Bench:
     # --- processes ------------------------------------------------------------------------------------------------
 
     def start(self, pid: str) -> None:
-        """Start a node (N' is the second start of N), and welcome it."""
+        """Start a node and send it a WELCOME. The name N' denotes the second boot of node N."""
         boot = LOW + ord(pid[0]) + 256 * pid.count("'")
         self.boots[boot] = pid
         self._add(pid, Node(pid[0], boot, f"tcp://{pid}:1"))
@@ -108,7 +108,7 @@ class Bench:
         self.settle()
 
     def client(self, pid: str) -> ClientCore:
-        """A production client, which learned the map of this moment from the manager."""
+        """Start a production client and send it the current map."""
         core = ClientCore(LOW + ord(pid), random.Random(ord(pid)))
         self._add(pid, core)
         self._send(Frame("M", pid, MANAGER, self._welcome()))
@@ -116,7 +116,7 @@ class Bench:
         return core
 
     def _add(self, pid: str, core: Node | ClientCore) -> None:
-        # Each clock starts at another value, so that code that compares the clocks of two processes fails.
+        # Each clock has a different offset, so that code that compares the clocks of two processes fails.
         self.processes[pid] = Process(pid, core, 1e6 * ord(pid[0]), self.rates.get(pid[0], 1.0))
 
     def _welcome(self) -> bytes:
@@ -133,17 +133,17 @@ class Bench:
         return self.node(pid).boot
 
     def clock_ms(self, pid: str) -> float:
-        """What the clock of a process shows."""
+        """Return the time on the local clock of a process."""
         process = self.processes[pid]
         return process.offset_ms + self.now_ms * process.rate
 
     @property
     def cluster_ms(self) -> int:
-        """Cluster time, as the manager has it."""
+        """Cluster time according to the manager."""
         return int(BEGAN_MS + self.now_ms + self.stepped_ms)
 
     def crash(self, pid: str) -> None:
-        """The process dies. Frames that it has sent still arrive."""
+        """Crash a process. Frames that it has already sent are still delivered."""
         self.processes[pid].alive = False
         self.processes[pid].inbox.clear()
 
@@ -156,7 +156,7 @@ class Bench:
         self.settle()
 
     def active(self, shard: str) -> str:
-        """The living nodes that have activated `shard`, with or without a valid lease."""
+        """Return the names of the live nodes that have activated `shard`, with or without a valid lease."""
         number = SHARDS[shard]
         return "".join(pid for pid in self.boots.values() if self._is_active(pid, number))
 
@@ -164,7 +164,7 @@ class Bench:
         return self.processes[pid].alive and number in self.node(pid).primary.active
 
     def serves(self, pid: str, shard: str) -> bool:
-        """Whether a node would answer for `shard` at this moment: active, and leased."""
+        """Return whether a node would serve `shard` now, that is, has activated it and holds a valid lease."""
         node = self.node(pid)
         former_ms, node.state.now_ms = node.state.now_ms, self.clock_ms(pid)
         serves = self.processes[pid].alive and node.primary.covers((SHARDS[shard],))
@@ -172,13 +172,13 @@ class Bench:
         return serves
 
     def held_by(self, pid: str, key: str) -> tuple[int, Any, int] | None:
-        """The entry of `key` in a node's store: (version, value, expiry), or None."""
+        """Return the (version, value, expiry) of `key` in a node's store, or None."""
         return self.node(pid).state.storage.store.unpacked(shard_of(key, 2)).get(key)
 
-    # --- the manager by hand --------------------------------------------------------------------------------------
+    # --- the stub manager ---------------------------------------------------------------------------------------------
 
     def decide(self, *, s: str | None = None, t: str | None = None, dead: str = "") -> None:
-        """The manager decides on the next map, with epochs and wait lists (SAFETY 1), and tells nobody yet."""
+        """Create the next map, with new epochs and wait lists (SAFETY 1), without sending it to any process."""
         old, version = self.map, self.map.version + 1
         shards = list(old.shards)
         for number, replicas in enumerate((s, t)):
@@ -200,11 +200,11 @@ class Bench:
         self.previous, self.map = old, ShardMap(CLUSTER, version, members, tuple(shards))
 
     def reborn(self, shard: str) -> None:
-        """Change the last decision: it creates `shard` anew, empty (SAFETY 33)."""
+        """Amend the last decision so that it resets `shard` to a new, empty incarnation (SAFETY 33)."""
         self._alter(shard, created_epoch=self.map.shards[SHARDS[shard]].epoch)
 
     def withhold(self, shard: str) -> None:
-        """Change the last decision: nobody may serve `shard`, and its members keep the data."""
+        """Amend the last decision so that no node may serve `shard`, while its replicas keep the data."""
         self._alter(shard, withheld=True)
 
     def _alter(self, shard: str, **how: Any) -> None:
@@ -213,19 +213,19 @@ class Bench:
         self.map = ShardMap(CLUSTER, self.map.version, self.map.members, tuple(shards))
 
     def welcome(self, pid: str) -> None:
-        """The manager welcomes a node. If the test has changed `manager_boot`, it is a restarted manager."""
+        """Send a node a WELCOME. If the test has changed `manager_boot`, the node sees a restarted manager."""
         self._send(Frame("M", pid, MANAGER, self._welcome()))
         self.settle()
 
     def tell(self, *pids: str) -> None:
-        """The manager sends its map to these processes only."""
+        """Send the current map to the given processes only."""
         for pid in pids:
             data = wire.encode(wire.MAP, CLUSTER, self.manager_boot, 0, self.map.version, self.map.to_wire())
             self._send(Frame("M", pid, MANAGER, data))
         self.settle()
 
     def publish(self, *pids: str) -> None:
-        """The manager's broadcast of its last decision reaches these processes only."""
+        """Deliver the broadcast of the last decision, a map delta, to the given processes only."""
         old, new = self.previous, self.map
         changed = {n: shard for n, shard in enumerate(new.shards) if shard != old.shards[n]}
         members = tuple(member for boot, member in new.members.items() if old.members.get(boot) != member)
@@ -236,7 +236,7 @@ class Bench:
         self.settle()
 
     def beacon(self, *pids: str, rest_ms: float = 0.0) -> None:
-        """A beacon of the manager reaches these nodes, or all. `rest_ms`: it proposes that they rest for this time."""
+        """Deliver a beacon to the given nodes, or to all. A nonzero `rest_ms` proposes idle mode for that long."""
         body = [self.manager_boot, rest_ms] if rest_ms else [self.manager_boot]
         kind = wire.REST if rest_ms else wire.BEACON
         for pid in pids or tuple(pid for pid in self.boots.values() if self.processes[pid].alive):
@@ -244,7 +244,7 @@ class Bench:
         self.settle()
 
     def change(self, *, s: str | None = None, t: str | None = None, dead: str = "") -> None:
-        """The manager decides, and every living process learns it."""
+        """Create the next map and send it to every live process."""
         self.decide(s=s, t=t, dead=dead)
         self.tell(*(pid for pid, process in self.processes.items() if process.alive))
 
@@ -269,7 +269,7 @@ class Bench:
             self._send(Frame("M", frame.sender, MANAGER, self._welcome()))
 
     def _renew(self, primary: int) -> None:
-        """All shards of `primary` get new epochs, and everybody learns it."""
+        """Give all shards of `primary` new epochs, and send the new map to every live process."""
         sets = {}
         for name, number in SHARDS.items():
             entry = self.map.shards[number]
@@ -284,10 +284,10 @@ class Bench:
             if process.alive:
                 self._send(Frame("M", pid, MANAGER, data))
 
-    # --- clients by hand ------------------------------------------------------------------------------------------
+    # --- hand-built requests ------------------------------------------------------------------------------------------
 
     def put(self, at: str, keys: str | list[str], values: Any, **how: Any) -> Ask:
-        """A put, or several in one batch, sent to node `at`. `how`: see `_ask`."""
+        """Send node `at` a put, or a batch of puts. See `_ask` for the options in `how`."""
         keys, values = (keys, values) if isinstance(keys, list) else ([keys], [values])
         return self._ask(operations.PUT, at, keys, values, **how)
 
@@ -295,7 +295,7 @@ class Bench:
         return self._ask(operations.GET, at, keys if isinstance(keys, list) else [keys], None, **how)
 
     def get_any(self, at: str, keys: str | list[str], **how: Any) -> Ask:
-        """A get that a backup may answer."""
+        """Send a get that a backup may serve under a read lease."""
         return self._ask(operations.GET_ANY, at, keys if isinstance(keys, list) else [keys], None, **how)
 
     def exists(self, at: str, key: str, **how: Any) -> Ask:
@@ -305,15 +305,15 @@ class Bench:
         return self._ask(operations.DELETE, at, keys if isinstance(keys, list) else [keys], None, **how)
 
     def op(self, op: int, at: str, keys: list[str], values: list[Any] | None, **how: Any) -> Ask:
-        """Any operation by its number."""
+        """Send the operation with code `op`."""
         return self._ask(op, at, keys, values, **how)
 
     def mixed(self, at: str, ops: bytes, keys: list[str], values: list[Any], **how: Any) -> Ask:
-        """Operations of several kinds in one request."""
+        """Send operations of different kinds in one request."""
         return self._ask(ops, at, keys, values, **how)
 
     def touch(self, at: str, key: str, ttl_ms: int, **how: Any) -> Ask:
-        """Set a new time to live; 0: the key never expires."""
+        """Set the time to live of a key. With 0, the key never expires."""
         return self._ask(operations.TOUCH, at, [key], None, ttls=[ttl_ms], **how)
 
     def ttl(self, at: str, key: str, **how: Any) -> Ask:
@@ -330,12 +330,12 @@ class Bench:
         walk: int = 1,
         **how: Any,
     ) -> Ask:
-        """A page of a shard."""
+        """Request one page of a scan of `shard`."""
         what, shards = walk << wire.SCAN_MODE_BITS | mode, [SHARDS[shard]]
         return self._ask(operations.SCAN, at, [prefix], [what], operands=[cursor], shards=shards, **how)
 
     def watch(self, at: str, tokens: dict[str, int], *, prefix: str = "", **how: Any) -> Ask:
-        """Ask for the events of these shards after these tokens."""
+        """Request the events that follow the given token of each shard."""
         how |= {"operands": [*tokens.values()], "shards": [SHARDS[shard] for shard in tokens]}
         return self._ask(operations.WATCH, at, [prefix] * len(tokens), None, **how)
 
@@ -357,7 +357,7 @@ class Bench:
         shards: list[int] | None = None,
         ttls: list[int] | None = None,
     ) -> Ask:
-        """`routed_by`: the client's map version, by default the node's own."""
+        """Build and send a request. `routed_by` is the client's map version, and defaults to the node's."""
         writes = not operations.WRITES.isdisjoint(op) if isinstance(op, bytes) else op in operations.WRITES
         if batch is None and writes:
             batch = self._batches[client] = self._batches[client] + 1
@@ -379,7 +379,7 @@ class Bench:
         return ask
 
     def again(self, ask: Ask, at: str, *, routed_by: int | None = None) -> Ask:
-        """The same request again, under the same identity, as the client's next try."""
+        """Retry a request: send it with the same identity and the next attempt number."""
         retry = Ask(
             ask.client,
             ask.batch,
@@ -423,7 +423,7 @@ class Bench:
         self.settle()
 
     def _answered(self, frame: Frame) -> None:
-        """An answer to a request made by hand."""
+        """Record the reply to a hand-built request in its `Ask`."""
         if frame.kind not in ("REPLY", "REFUSED"):
             return
         body = wire.decode_body(frame.data)
@@ -439,30 +439,30 @@ class Bench:
     # --- faults ---------------------------------------------------------------------------------------------------
 
     def drop(self, sender: str = ANY, receiver: str = ANY, kind: str = ANY) -> Fault:
-        """From now on frames of this kind on this link are lost."""
+        """Drop all frames of this kind on this link from now on."""
         fault = Fault(sender, receiver, kind)
         self.faults.append(fault)
         return fault
 
     def hold(self, sender: str = ANY, receiver: str = ANY, kind: str = ANY) -> Fault:
-        """From now on frames of this kind on this link are held until they are released."""
+        """Hold all frames of this kind on this link from now on, until they are released."""
         fault = Fault(sender, receiver, kind, [])
         self.faults.append(fault)
         return fault
 
     def cut(self, pid: str) -> None:
-        """From now on all frames to and from `pid` are lost."""
+        """Partition `pid` from all other processes: drop every frame to or from it."""
         self.drop(pid, ANY)
         self.drop(ANY, pid)
 
     def heal(self, *faults: Fault) -> None:
-        """End these faults, or all; what was held arrives."""
+        """Remove the given faults, or all faults, and deliver the frames that they held."""
         for fault in faults or tuple(self.faults):
             self.faults.remove(fault)
             self.release(fault)
 
     def release(self, fault: Fault, most: int = 1_000_000) -> None:
-        """Let the oldest held frames arrive; the fault goes on."""
+        """Deliver up to `most` of the oldest held frames. The fault stays in effect."""
         held = fault.held or []
         for frame in held[:most]:
             self._links[frame.sender, frame.receiver].append(frame)
@@ -470,14 +470,14 @@ class Bench:
         self.settle()
 
     def replay(self, frame: Frame) -> None:
-        """A frame arrives (once more)."""
+        """Deliver a frame, possibly a duplicate, regardless of faults."""
         self._links[frame.sender, frame.receiver].append(frame)
         self.settle()
 
     # --- time and frames ------------------------------------------------------------------------------------------
 
     def advance(self, ms: float) -> None:
-        """Time passes: every process has a turn whenever it asked for one."""
+        """Advance time by `ms`, stepping each process at every wake-up time that it requests."""
         end_ms = self.now_ms + ms
         while True:
             self.settle()
@@ -494,7 +494,7 @@ class Bench:
         self.settle()
 
     def settle(self) -> None:
-        """Deliver all frames, also those sent in answer, until none is under way."""
+        """Deliver frames, including those sent in response, until none is in flight."""
         for _ in range(10_000):
             for link in self._links.values():
                 while link:
@@ -504,7 +504,7 @@ class Bench:
                 return
             for process in waiting:
                 self._turn(process)
-        raise AssertionError("the frames never come to rest")
+        raise AssertionError("frames are still in flight after 10,000 rounds")
 
     def _turn(self, process: Process) -> None:
         frames, process.inbox = process.inbox, []
@@ -522,7 +522,7 @@ class Bench:
                 assert len(servers) <= 1, f"{servers} all serve {shard}"
 
     def _listening(self, boot: int) -> str:
-        """The process that now has the address of `boot`: the latest start of that node."""
+        """Return the process that now listens on the address of `boot`, which is the latest boot of that node."""
         return [pid for pid in self.boots.values() if pid[0] == self.boots[boot][0]][-1]
 
     def _send(self, frame: Frame) -> None:
@@ -543,7 +543,7 @@ class Bench:
             process.inbox.append((frame.source, frame.data))
 
     def call(self, pid: str, op: int, keys: list[str], values: list[Any] | None, timeout_ms: float = 5000.0) -> Call:
-        """Begin a call of a production client, and deliver all frames. Time does not pass."""
+        """Submit a call to a production client and deliver all frames, without advancing time."""
         process = self.processes[pid]
         assert isinstance(process.core, ClientCore)
         now_ms = self.clock_ms(pid)

@@ -1,4 +1,7 @@
-"""The simulator driven by hand: no random faults, and a manager whose state can be taken from it and restored."""
+"""A scripted simulated cluster with a real manager core, whose state a test can save and restore.
+
+Unlike `harness.Bench`, it runs on the simulator. It injects no random faults.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,16 @@ from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodePr
 
 
 class Town(SimCluster):
-    """A simulated cluster whose manager may be started on an older state. The simulator's own checks forbid that, so
-    they are left out; only the invariants of nodes are checked."""
+    """A simulated cluster whose manager may be restarted from an older state.
+
+    The simulator's global checks forbid that, so they are disabled. Only the invariants of each node are checked.
+    """
 
     node_class, client_class = Node, ClientCore
 
     def __init__(self, seed: int = 1, **settings: Any) -> None:
         self.looks_at_nodes = True
-        """Whether the invariants of nodes are checked."""
+        """If true, a node's invariants are checked after each of its steps."""
         chosen: dict[str, Any] = {"nodes": 3, "replicas": 2, "shards": 4, "scatter_width": 2} | settings
         super().__init__(seed, ClusterSettings(**chosen), drift=0.0)
 
@@ -34,15 +39,15 @@ class Town(SimCluster):
 
     @property
     def durable(self) -> StoredState:
-        """What the manager has made durable."""
+        """The state that the manager has persisted."""
         assert self.manager_state is not None
         return self.manager_state
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
-        """Frames are not checked."""
+        """Skip the simulator's checks of frames."""
 
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
-        """Results are not checked here: tests do that."""
+        """Run the call's callback, if any. Checking the result is left to the test."""
         _, then = context
         if then is not None:
             then()
@@ -59,7 +64,7 @@ class Town(SimCluster):
         self.run(self.clock.now_ms + ms)
 
     def until(self, what: Any, limit_ms: float = 20_000.0) -> bool:
-        """Let time pass until `what()` is true."""
+        """Advance time until `what()` is true. Return False if that takes longer than `limit_ms`."""
         end_ms = self.clock.now_ms + limit_ms
         while not what():
             if self.clock.now_ms >= end_ms:
@@ -70,10 +75,10 @@ class Town(SimCluster):
     def form(self) -> None:
         assert self.until(
             lambda: self.manager_state is not None and self.manager_state.map.version and self.served()
-        ), "it did not form"
+        ), "the cluster did not form"
 
     def served(self) -> bool:
-        """Whether every shard is active somewhere."""
+        """Return whether every shard is active on some live node."""
         active = set()
         for process in self.nodes.values():
             if process.alive:
@@ -93,7 +98,7 @@ class Town(SimCluster):
         values: list[Any] | None = None,
         timeout_ms: float = 5000.0,
     ) -> Call:
-        """Begin a call of a client, and let time pass until it has ended."""
+        """Submit a call, and advance time until it completes."""
         now_ms = client.now_ms()
         call = Call(op, keys, values, now_ms, now_ms + timeout_ms)
         client.core.submit(call)
@@ -117,8 +122,11 @@ class Town(SimCluster):
         return {name for name, process in self.nodes.items() if process.alive}
 
     def restore_manager(self, stored: StoredState | None, down_ms: float = 1500.0) -> ManagerProcess:
-        """The manager dies, and starts again on another state. Frames that nodes send it meanwhile are held until it
-        runs, as in `zkv/runtime/transport/links.py`."""
+        """Crash the manager and restart it from the state `stored` after `down_ms`.
+
+        Frames that nodes send to the manager in the meantime are held until it runs, as in
+        `zkv/runtime/transport/links.py`.
+        """
         self.crash_manager()
         for process in self.nodes.values():
             self.network.partition((process.pid, MANAGER_PID), hold=True)

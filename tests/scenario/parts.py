@@ -1,4 +1,4 @@
-"""The parts of a `Bench` (bench.py): keys of its two shards, processes, frames, faults, requests made by hand."""
+"""Building blocks of `harness.Bench`: keys of its two shards, processes, frames, faults and hand-built requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from zkv.core.shardmap import shard_of
 CLUSTER = 0xC1
 LOW = 2**32
 BEGAN_MS = 1_700_000_000_000
-"""Cluster time when the bench's time is 0."""
+"""Cluster time at the start of a scenario."""
 ANY = "*"
 SHARDS = {"s": 0, "t": 1}
 STATUS_NAMES = {
@@ -52,7 +52,7 @@ T, T2 = next(_T), next(_T)
 
 @dataclass
 class Process:
-    """A node or a client: a core, a clock with a rate of its own, an inbox."""
+    """A node or client: a core with its own clock and inbox."""
 
     pid: str
     core: Node | ClientCore
@@ -79,7 +79,7 @@ class Frame:
 
 @dataclass
 class Fault:
-    """A fault on a link: frames that match are lost or, if `held` is a list, held in it."""
+    """A fault on a link. Matching frames are appended to `held`, or dropped if `held` is None."""
 
     sender: str
     receiver: str
@@ -96,7 +96,7 @@ class Fault:
 
 @dataclass
 class Ask:
-    """A request made by hand, and its answer once there is one."""
+    """A hand-built request, and its reply once that has arrived."""
 
     client: str
     batch: int
@@ -106,22 +106,22 @@ class Ask:
     values: list[Any] | None
     indices: list[int] | None
     deadline_ms: float
-    """In the bench's time."""
+    """Deadline on the harness clock, `Bench.now_ms`."""
     attempt: int = 1
     ack: str = "all"
     operands: list[int] | None = None
     shards: list[int] | None = None
-    """None: derived from the keys."""
+    """The shard of each key. If None, it is computed from the key."""
     ttls: list[int] | None = None
-    """Milliseconds to live, 0: for ever."""
+    """The time to live of each key in milliseconds; 0 means no expiry."""
     statuses: list[str] = field(default_factory=lambda: ["UNANSWERED"])
     versions: list[int] = field(default_factory=list)
     results: list[Any] = field(default_factory=list)
-    """Empty if no operation returned one."""
+    """The result of each operation, or an empty list if none returned a result."""
 
     @property
     def status(self) -> str:
-        """The status of its operations; if they differ, all of them, joined by slashes."""
+        """The status that all operations share or, if they differ, all statuses joined by slashes."""
         return self.statuses[0] if len(set(self.statuses)) == 1 else "/".join(self.statuses)
 
     @property
@@ -134,7 +134,7 @@ class Ask:
 
 
 def split_names(names: str) -> list[str]:
-    """ "PB'C" -> ["P", "B'", "C"]."""
+    """Split a string of node names: "PB'C" becomes ["P", "B'", "C"]."""
     pids: list[str] = []
     for letter in names:
         if letter == "'":

@@ -1,4 +1,4 @@
-"""Each kind of frame counts only from those who may send it (SAFETY 38), and costs a bounded amount."""
+"""Tests that frames are accepted only from authorised senders (SAFETY 38), and that their cost is bounded."""
 
 from __future__ import annotations
 

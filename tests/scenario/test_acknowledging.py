@@ -1,4 +1,4 @@
-"""When a write is acknowledged: by all, or early, and never with too few copies (SAFETY 27)."""
+"""Tests of acknowledgement levels and of `min_in_sync` (SAFETY 27)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ def test_rule_27_early_ack_precedes_commit_but_reads_wait() -> None:
     slow = bench.hold("P", "B", "BATCH")
     assert bench.put("P", S, "early", ack="primary").status == "OK"
     reader = bench.get("P", S)
-    assert reader.status == "UNANSWERED", "nobody reads it before its commit"
+    assert reader.status == "UNANSWERED", "a write is not readable before its commit"
     bench.heal(slow)
     assert reader.value == "early"
 
 
 @pytest.mark.parametrize("ack", ["all", "primary"])
 def test_rule_27_request_ack_level_overrides_cluster_setting(ack: str) -> None:
-    """The `ack` of a request overrides the cluster's setting."""
     bench = Bench(s="PB", t="BP", ack="primary" if ack == "all" else "all")
     bench.hold("P", "B", "BATCH")
     assert bench.put("P", S, "one", ack=ack).status == ("UNANSWERED" if ack == "all" else "OK")
@@ -36,7 +35,7 @@ def test_rule_27_early_write_is_reconciled_in_takeover() -> None:
     bench.faults.clear()
     bench.change(s="CB", t="B", dead="P")
     bench.advance(50)
-    assert bench.get("C", S).value == "early", "B had it"
+    assert bench.get("C", S).value == "early", "B had the write"
     assert bench.again(early, "C").version == early.version
 
 
@@ -57,13 +56,13 @@ def test_rule_27_failed_condition_waits_for_commit() -> None:
     slow = bench.hold("P", "B", "BATCH")
     assert bench.delete("P", S, ack="primary").status == "OK"
     missing = bench.delete("P", [S, S2], ack="primary")
-    assert missing.status == "UNANSWERED", "that S is missing depends on a delete that is not committed"
+    assert missing.status == "UNANSWERED", "the absence of S depends on an uncommitted delete"
     bench.heal(slow)
     assert missing.status == "UNMET"
 
 
 def _read_at_a_backup(bench: Bench) -> None:
-    """B has a read lease, and shows what it holds."""
+    """Give B a read lease, and check that it serves reads."""
     bench.put("P", S, "old")
     bench.get_any("B", S)
     bench.advance(130)
@@ -76,16 +75,16 @@ def test_rule_27_backup_never_returns_value_replaced_by_early_write() -> None:
     slow = bench.hold("P", "B", "BATCH")
     assert bench.put("P", S, "new", ack="primary").status == "OK"
     assert bench.get("P", S).status == "UNANSWERED", "the primary makes readers wait for the commit"
-    assert bench.get_any("B", S).status == "MOVED", "it has returned its lease"
+    assert bench.get_any("B", S).status == "MOVED", "B has returned its read lease"
     bench.advance(1200)
-    assert bench.get_any("B", S).status == "MOVED", "it is not given another while it lacks the write"
+    assert bench.get_any("B", S).status == "MOVED", "B gets no new read lease while it lacks the write"
     bench.heal(slow)
     bench.advance(130)
     assert bench.get_any("B", S).value == "new"
 
 
 def _assert_void_after_a_write(bench: Bench, grants: Fault) -> None:
-    """Read leases that are under way when a write is acknowledged early do not count when they arrive."""
+    """Assert that read leases in flight during an early acknowledgement are invalid when they arrive."""
     slow = bench.hold("P", "B", "BATCH")
     assert bench.put("P", S, "new", ack="primary").status == "OK"
     bench.heal(grants)
@@ -98,12 +97,12 @@ def test_rule_27_recall_voids_read_lease_in_flight() -> None:
     _read_at_a_backup(bench)
     grants = bench.hold("P", "B", "READ_GRANT")
     bench.advance(130)
-    assert grants.held, "it has asked again meanwhile"
+    assert grants.held, "B has requested another read lease"
     _assert_void_after_a_write(bench, grants)
 
 
 def test_rule_27_recall_voids_read_lease_despite_duplicate_request() -> None:
-    """The same if, before the write, a duplicate of an older READ_LEASE arrives at P."""
+    """A duplicate of an older READ_LEASE arrives at P before the write."""
     bench = Bench(s="PB", t="BP")
     questions = bench.hold("B", "P", "READ_LEASE")
     bench.put("P", S, "old")
@@ -114,7 +113,7 @@ def test_rule_27_recall_voids_read_lease_despite_duplicate_request() -> None:
     bench.heal(questions)
     grants = bench.hold("P", "B", "READ_GRANT")
     bench.advance(130)
-    assert grants.held, "it has asked again meanwhile"
+    assert grants.held, "B has requested another read lease"
     bench.replay(older)
     _assert_void_after_a_write(bench, grants)
 
@@ -126,7 +125,7 @@ def test_rule_27_early_write_waits_for_commit_if_recall_is_unanswered() -> None:
     write = bench.put("P", S, "new", ack="primary")
     bench.advance(MAX_WAIT_MS + 1)
     assert write.status == "UNANSWERED"
-    assert bench.get_any("B", S).value == "old", "nobody was told of the new one"
+    assert bench.get_any("B", S).value == "old", "the new value has not been acknowledged"
     bench.heal(slow)
     assert write.status == "OK"
     assert bench.get_any("B", S).value != "old"
@@ -155,7 +154,7 @@ def test_rule_27_min_in_sync_is_rechecked_before_ack() -> None:
     bench.faults.clear()
     bench.change(s="P", t="P", dead="BC")
     bench.advance(50)
-    assert held.status == "UNANSWERED", "it is on P alone now"
+    assert held.status == "UNANSWERED", "only P has the write"
     bench.change(s="P+L")
     bench.advance(200)
     bench.change(s="PL")
@@ -175,6 +174,6 @@ def test_rule_27_write_waiting_for_replicas_is_dropped_at_deadline() -> None:
     bench.advance(200)
     bench.change(s="PL")
     bench.advance(100)
-    assert held.status == "UNANSWERED", "its client has long said that the outcome is unknown"
+    assert held.status == "UNANSWERED", "the client has already reported an unknown outcome"
     assert not bench.node("P").primary.unleased
     assert bench.get("P", S).value == "one"

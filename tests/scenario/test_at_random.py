@@ -1,7 +1,7 @@
-"""Random schedules of expiries, evictions, changes of primaries and lost batches.
+"""Random schedules of expiries, evictions, primary changes and lost batches.
 
-At the end all members must hold the same entries, and the events of a watch must add up to just these. A schedule is
-short enough to be read when it fails.
+At the end, all replicas must hold the same entries, and replaying the events of a watch must produce exactly those
+entries. Each schedule is short enough to read when it fails.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Table = dict[str, tuple[int, Any, int]]
 
 
 class Schedule:
-    """One shard at three of four nodes, clients that write to it, and one that watches it."""
+    """One shard on three of four nodes, with several writing clients and one watch."""
 
     def __init__(self, seed: int, **settings: Any) -> None:
         self.rng = random.Random(seed)
@@ -32,7 +32,7 @@ class Schedule:
         self.members = "PBC"
         self.token = self.bench.watch("P", {"s": wire.NOW}).version
         self.table: Table = {}
-        """The entries that follow from the events."""
+        """The entries that result from replaying the watch events."""
         self.told = 0
 
     @property
@@ -60,7 +60,7 @@ class Schedule:
             self.bench.op(op, self.primary, keys, values, ttls=ttls, ack=ack, client=rng.choice("xyz"))
 
     def watch(self) -> None:
-        """Ask the present primary for all new events."""
+        """Fetch all new events from the current primary."""
         for _ in range(50):
             if not self.primary:
                 return
@@ -78,7 +78,7 @@ class Schedule:
             for version, kind, key, value, until in zip(
                 wire.unpack_u64(versions), kinds, keys, values, wire.unpack_u64(expiries), strict=True
             ):
-                assert version > self.token, "told twice"
+                assert version > self.token, "an event was delivered twice"
                 assert version > self.table.get(key, (0, None, 0))[0]
                 assert (value is None) == (kind != wire.PUT_EVENT)
                 self.token = version
@@ -89,7 +89,7 @@ class Schedule:
             self.token = ask.version
 
     def change(self) -> None:
-        """Another primary among the members; or one member is replaced by the fourth, as a manager would do it."""
+        """Make another replica the primary, or replace one replica with the fourth node as a manager would."""
         rng, bench = self.rng, self.bench
         bench.heal()
         bench.advance(rng.choice((0, 30)))
@@ -109,7 +109,7 @@ class Schedule:
                     break
             else:
                 return
-            self.watch()  # so the new member need not know earlier events
+            self.watch()  # catch up, so that the new replica does not need earlier events
             gone = rng.choice(self.members)
             self.members = outside + self.members.replace(gone, "")
             bench.change(s=self.members)
@@ -141,7 +141,7 @@ class Schedule:
         bench = self.bench
         primary = self.primary
         assert primary
-        # Around a change of the map a backup may keep a tombstone that the others have dropped.
+        # Around a map change, a backup may keep a tombstone that the other replicas have dropped.
         tables = {
             pid: {
                 key: row for key, row in bench.node(pid).state.storage.store.unpacked(0).items() if row[1] is not None
@@ -150,7 +150,7 @@ class Schedule:
         }
         for pid in self.members:
             store = bench.node(pid).state.storage.store
-            assert tables[pid] == tables[primary], f"{pid} holds something else than {primary}"
+            assert tables[pid] == tables[primary], f"the entries of {pid} differ from those of {primary}"
             assert store.bytes == sum(
                 store.size_of_entry(key, entry) for table in store.tables for key, entry in table.items()
             )
@@ -158,7 +158,7 @@ class Schedule:
                 expires_ms_of(entry) > 0 for table in store.tables for entry in table.values()
             )
             assert bench.node(pid).state.counters["malformed frames"] == 0
-        assert tables[primary] == self.table, "the events tell another story"
+        assert tables[primary] == self.table, "the events do not match the stored entries"
         assert all(not until or until > bench.cluster_ms for _, _, until in self.table.values())
         assert self.told > 10
 
@@ -174,7 +174,6 @@ def test_watch_events_reproduce_replica_contents(seed: int, monkeypatch: pytest.
 @pytest.mark.parametrize("eviction", ["lru", "ttl"])
 @pytest.mark.parametrize("seed", range(8))
 def test_watch_events_reproduce_replica_contents_with_eviction(seed: int, eviction: str) -> None:
-    """The same with evictions."""
     schedule = Schedule(seed, eviction=eviction, memory_limit_bytes=1700)
     schedule.run(120)
     schedule.check()

@@ -1,4 +1,4 @@
-"""Making new copies (SAFETY 20-23): who is filled with what, when it counts, and what may go wrong meanwhile."""
+"""Tests of backfill (SAFETY 20-23): what a learner receives, when it counts as complete, and faults on the way."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from zkv.core.node.replication import backfill
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One entry a chunk, one chunk under way: so that something can happen in the middle."""
+    """Use one entry per chunk and one chunk in flight, so that a test can intervene during a backfill."""
     monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 1)
     monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 1)
 
 
 def filled(bench: Bench, shard: str = "s", *, learners: str = "L") -> bool:
-    """Let time pass until the manager was told that the learners are filled, at most half a second."""
+    """Advance time by up to half a second, and return whether exactly these learners are reported as backfilled."""
     for _ in range(50):
         bench.advance(10)
         if bench.filled.get(shard, set()) == set(learners):
@@ -37,7 +37,7 @@ def test_rule_20_to_22_learner_is_backfilled_and_takes_over() -> None:
     bench.delete("P", S2)
     bench.change(s="PB+L")
     assert filled(bench)
-    assert entries(bench, "L") == entries(bench, "P"), "tombstones too"
+    assert entries(bench, "L") == entries(bench, "P"), "tombstones are copied too"
     bench.put("P", S3, "three")
     bench.change(s="LPB")
     bench.advance(50)
@@ -67,13 +67,13 @@ def test_rule_05_writes_wait_for_learner_only_after_backfill() -> None:
     bench.put("P", S, "one")
     deaf = bench.drop("P", "L", "BATCH")
     bench.change(s="PB+L")
-    assert bench.put("P", S, "two").status == "OK", "a learner that is being filled holds up nobody"
+    assert bench.put("P", S, "two").status == "OK", "writes do not wait for a learner during its backfill"
     bench.heal(deaf)
     assert filled(bench)
     bench.drop("P", "L", "BATCH")
     held = bench.put("P", S, "three")
     bench.advance(100)
-    assert held.status == "UNANSWERED", "one that was reported does"
+    assert held.status == "UNANSWERED", "writes wait for a learner once it is reported as backfilled"
     bench.change(s="PB")
     bench.advance(50)
     assert held.status == "OK"
@@ -86,14 +86,14 @@ def test_rule_11_backfilled_learner_must_grant_leases() -> None:
     bench.drop("L", "P", "GRANT")
     bench.advance(700)
     assert not bench.serves("P", "s")
-    assert bench.serves("B", "t"), "other shards do not mind"
+    assert bench.serves("B", "t"), "other shards are unaffected"
 
 
 def test_rule_20_backfill_restarts_from_empty_in_each_epoch() -> None:
     bench = Bench(s="PBL", t="BP", tombstone_ms=0)
     bench.put("P", [S, S2], ["one", "two"])
     bench.change(s="PB")
-    assert entries(bench, "L") == {}, "who is dropped keeps nothing"
+    assert entries(bench, "L") == {}, "a dropped replica discards its data"
     bench.drop("P", "L", "BATCH")
     bench.change(s="PB+L")
     bench.faults.clear()
@@ -102,7 +102,7 @@ def test_rule_20_backfill_restarts_from_empty_in_each_epoch() -> None:
     bench.delete("P", S)
     deaf = bench.hold("B", "L", "BATCH")
     bench.change(s="BP+L")
-    assert entries(bench, "L") == {}, "a new epoch, a new fill"
+    assert entries(bench, "L") == {}, "a new epoch restarts the backfill"
     bench.heal(deaf)
     assert filled(bench)
     assert bench.get("B", [S, S2]).results == [None, "two"]
@@ -110,7 +110,7 @@ def test_rule_20_backfill_restarts_from_empty_in_each_epoch() -> None:
 
 
 def test_rule_20_uncommitted_write_on_dropped_replica_does_not_return() -> None:
-    """P dies, and its uncommitted write is on L alone. L is dropped before anybody adopts the write, and returns."""
+    """P crashes with an uncommitted write that only L has. L is dropped before the write is adopted, then returns."""
     bench = Bench(s="PBL", t="BP")
     bench.put("P", S, "old")
     bench.drop("P", "B", "BATCH")
@@ -118,7 +118,7 @@ def test_rule_20_uncommitted_write_on_dropped_replica_does_not_return() -> None:
     assert lost.status == "UNANSWERED"
     bench.crash("P")
     bench.faults.clear()
-    bench.change(s="B", t="B", dead="P")  # L too is given up
+    bench.change(s="B", t="B", dead="P")  # L is dropped as well
     bench.advance(800)
     assert bench.get("B", S).value == "old"
     bench.change(s="B+L")
@@ -128,7 +128,7 @@ def test_rule_20_uncommitted_write_on_dropped_replica_does_not_return() -> None:
     assert bench.get("L", S).value == "old"
     retry = bench.again(lost, "L")
     assert retry.status == "OK"
-    assert bench.get("L", S).value == "on P and L alone", "the retry was executed, not remembered from a former life"
+    assert bench.get("L", S).value == "on P and L alone", "the retry was executed, not deduplicated by a stale session"
     assert entries(bench, "B")[S] == entries(bench, "L")[S]
 
 
@@ -140,7 +140,7 @@ def test_rule_20_tail_from_former_membership_is_discarded() -> None:
     bench.faults.clear()
     bench.decide(s="B", t="B", dead="P")
     bench.drop("B", "L")
-    bench.tell("B")  # L does not hear that it was dropped; the next map that it sees makes it a learner
+    bench.tell("B")  # L misses that it was dropped; the next map that it sees makes it a learner
     bench.advance(800)
     bench.faults.clear()
     bench.change(s="B+L")
@@ -154,10 +154,10 @@ def test_rule_20_tail_from_former_membership_is_discarded() -> None:
 
 
 def test_rule_20_tombstones_are_kept_during_backfill() -> None:
-    """The key is deleted after it was sent to L. While L is being filled the others must keep the tombstone."""
+    """The key is deleted after it was sent to L. The replicas must keep the tombstone until L is backfilled."""
     bench = Bench(s="PB", t="BP", others="L", tombstone_ms=0)
     bench.put("P", S, "one")
-    bench.drop("L", "P", "GRANT")  # everything is sent, but without its grants L may not join
+    bench.drop("L", "P", "GRANT")  # all chunks are sent, but L cannot join without granting a lease
     bench.change(s="PB+L")
     bench.advance(100)
     bench.delete("P", S)
@@ -167,7 +167,7 @@ def test_rule_20_tombstones_are_kept_during_backfill() -> None:
     assert filled(bench)
     bench.change(s="PBL")
     bench.advance(300)
-    assert [entries(bench, pid) for pid in "PBL"] == [{}, {}, {}], "now it is not needed any more"
+    assert [entries(bench, pid) for pid in "PBL"] == [{}, {}, {}], "the tombstone is dropped after the backfill"
 
 
 def test_rule_21_chunk_never_overwrites_newer_entry() -> None:
@@ -199,7 +199,7 @@ def test_rule_22_backfill_report_is_repeated_and_valid_for_one_epoch() -> None:
     assert filled(bench)
     bench.advance(1000)
     told = bench.trace.count("P -> M FILLED")
-    assert told > 3, "until the manager answers"
+    assert told > 3, "the report is repeated until the manager acknowledges it"
     bench.heal(acks)
     bench.advance(1000)
     told = bench.trace.count("P -> M FILLED")
@@ -207,11 +207,11 @@ def test_rule_22_backfill_report_is_repeated_and_valid_for_one_epoch() -> None:
     assert bench.trace.count("P -> M FILLED") == told
     bench.manager_boot = 8
     bench.welcome("P")
-    assert bench.trace.count("P -> M FILLED") == told + 1, "another manager may have forgotten it"
+    assert bench.trace.count("P -> M FILLED") == told + 1, "the report is repeated for a restarted manager"
     bench.drop("B", "L", "BATCH")
     bench.change(s="BP+L")
     bench.advance(1000)
-    assert bench.filled == {}, "the next epoch's fill has yet to be done"
+    assert bench.filled == {}, "the backfill of the new epoch is not complete"
 
 
 def test_rule_22_backfill_completes_only_when_chunks_are_acked() -> None:
@@ -225,7 +225,6 @@ def test_rule_22_backfill_completes_only_when_chunks_are_acked() -> None:
 
 
 def test_rule_22_backfill_completes_only_when_committed_writes_are_acked() -> None:
-    """A learner is not reported filled before it has acknowledged every committed write."""
     bench = Bench(s="PB", t="BP", others="L")
     bench.drop("L", "P", "GRANT")
     bench.change(s="PB+L")
@@ -246,14 +245,14 @@ def test_rule_23_backfill_transfers_sessions_and_watermarks() -> None:
     first = bench.put("P", S, "one", client="x")
     bench.put("P", S, "two", client="x")
     late = bench.put("P", [S, T][:1], ["three"], client="y", watermark=0)
-    bench.put("P", S2, "four", client="y", watermark=2)  # y is done with its first batch
+    bench.put("P", S2, "four", client="y", watermark=2)  # y has completed its first batch
     bench.change(s="PB+L")
     assert filled(bench)
     bench.change(s="L")
     bench.advance(800)
     again = bench.again(first, "L")
-    assert (again.status, again.version) == ("OK", first.version), "the first result"
-    assert bench.again(late, "L").status == "EXPIRED", "never executed a second time"
+    assert (again.status, again.version) == ("OK", first.version), "the retry returns the first result"
+    assert bench.again(late, "L").status == "EXPIRED", "the write is not executed twice"
     assert bench.get("L", S).value == "three"
 
 
@@ -297,7 +296,7 @@ def test_concurrent_backfills_are_reported_separately() -> None:
 
 
 def test_reset_shard_discards_data_of_previous_incarnation() -> None:
-    """SAFETY 33: a member that missed everything in between is named in the set of a shard that was reset."""
+    """SAFETY 33: a former replica that missed all intervening maps becomes a replica of the shard after a reset."""
     bench = Bench(s="PB", t="PB", others="C")
     bench.put("P", S, "old")
     deaf = [bench.drop("*", "B"), bench.drop("B", "*")]
@@ -332,11 +331,11 @@ def test_withheld_shard_keeps_data_and_is_not_served() -> None:
     assert bench.again(held, "P").status == "OK"
 
 
-# --- pace -----------------------------------------------------------------------------------------------------------
+# --- rate limits ------------------------------------------------------------------------------------------------------
 
 
 def bench_with_much(**settings: Any) -> Bench:
-    """P, the primary of s, holds 300 values of a thousand bytes. L is not a learner yet."""
+    """Return a cluster in which P, the primary of s, holds 300 values of 1000 bytes. L is not yet a learner."""
     bench = Bench(s="PB", t="BP", others="L", **settings)
     store = bench.node("P").state.storage.store
     keys = [f"k{number}" for number in range(300)]
@@ -355,7 +354,7 @@ def test_backfill_respects_bandwidth_limit() -> None:
     bench = bench_with_much(fill_bytes_per_s=100_000)
     bench.change(s="PB+L")
     bench.advance(1000)
-    assert 50_000 < bench.node("P").state.stats.fill_bytes < 200_000, "a second's worth, and a chunk"
+    assert 50_000 < bench.node("P").state.stats.fill_bytes < 200_000, "one second of bandwidth, plus one chunk"
     assert not bench.filled
     bench.advance(3000)
     assert bench.filled == {"s": {"L"}}
@@ -381,12 +380,12 @@ def test_backfill_slows_under_client_load_when_acks_are_late(late: bool) -> None
     bench.put("P", S, "v")
     bench.change(s="PB+L")
     for _ in range(60):
-        bench.put("P", S, "v")  # clients keep it busy
+        bench.put("P", S, "v")  # keep the primary busy with client requests
         bench.advance(10)
         if acks is not None:
             bench.release(acks)
     sent = bench.node("P").state.stats.fill_bytes
-    # In 0.6 s, 1/32 of the bandwidth is 150 kB. A chunk of a busy node has 16 kB.
+    # In 0.6 s, 1/32 of the bandwidth amounts to 150 kB. A busy node sends chunks of 16 kB.
     assert sent < 180_000 if late else sent > 180_000
 
 
@@ -399,10 +398,10 @@ def test_value_larger_than_chunk_is_backfilled() -> None:
 
 
 def test_rule_20_shard_readded_to_running_backfill_is_resent() -> None:
-    """The learner has cleared the shard, while the other shard of the group keeps the fill going."""
+    """The learner clears shard s while shard t, in the same group, keeps the backfill running."""
     bench = Bench(s="PB", t="PB", others="L")
     bench.put("P", [S, S2, S3, T], ["one", "two", "three", "t1"])
-    long = bench.drop("L", "P", "GRANT")  # without a grant no learner joins: so the fill of t takes long
+    long = bench.drop("L", "P", "GRANT")  # no learner joins without a grant, so the backfill of t stays open
     bench.change(s="PB+L", t="PB+L")
     bench.advance(300)
     assert entries(bench, "L") == entries(bench, "P")
@@ -416,13 +415,13 @@ def test_rule_20_shard_readded_to_running_backfill_is_resent() -> None:
 
 
 def test_rule_23_large_session_is_split_into_chunks() -> None:
-    """A client with thousands of operations must not make a turn as long as a lease."""
+    """A session with thousands of operations must not make one step last as long as a lease."""
     bench = Bench(s="PB", t="BP", others="L")
     writes = [bench.put("P", S, f"v{number}", client="x") for number in range(20)]
     bench.change(s="PB+L")
     assert filled(bench)
     pieces = bench.node("P").state.counters["chunks sent"]
-    assert pieces >= 20, "one remembered operation a piece, as CHUNK_ENTRIES is 1"
+    assert pieces >= 20, "each chunk holds one session record, because CHUNK_ENTRIES is 1"
     bench.change(s="LPB")
     bench.advance(50)
     assert [bench.again(write, "L").version for write in writes] == [write.version for write in writes]

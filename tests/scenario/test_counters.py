@@ -1,4 +1,4 @@
-"""The counter of a primary's versions is never used up: new epochs come in time, and it begins anew under them."""
+"""Tests of version counter exhaustion: a primary requests new epochs in time, and restarts its counter under them."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def test_primary_renews_epoch_when_counter_is_exhausted() -> None:
     three = bench.put("P", S, "three")
     assert bench.get("P", S).results == ["three"]
     assert three.version > two.version
-    assert three.version & wire.COUNTER_MASK < COUNTER_RENEW_AT, "there is room again"
+    assert three.version & wire.COUNTER_MASK < COUNTER_RENEW_AT, "the counter has restarted"
     epochs = [shard.epoch for shard in bench.map.shards]
     bench.advance(3000)
-    assert [shard.epoch for shard in bench.map.shards] == epochs, "it has not asked again"
+    assert [shard.epoch for shard in bench.map.shards] == epochs, "P has not requested further epochs"
 
 
 def test_exhausted_counter_blocks_only_writes_until_renewal() -> None:
@@ -41,7 +41,7 @@ def test_exhausted_counter_blocks_only_writes_until_renewal() -> None:
 
 
 def test_maximum_version_from_faulty_primary_does_not_block_next_epoch() -> None:
-    """A faulty P sends the highest version of its epoch. All versions of the next epoch are above it."""
+    """A faulty P sends the highest version of its epoch. All versions of the next epoch are still higher."""
     bench = Bench(s="PB", t="BP")
     batches = bench.hold("P", "B", "BATCH")
     bench.put("P", S, "one")

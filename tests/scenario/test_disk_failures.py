@@ -1,4 +1,4 @@
-"""A WAL that stopped being written never passes for an up-to-date copy (SAFETY 34, 35)."""
+"""Tests that a WAL whose writes have failed is never mistaken for an up-to-date replica (SAFETY 34, 35)."""
 
 from __future__ import annotations
 

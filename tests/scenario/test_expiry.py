@@ -1,4 +1,4 @@
-"""Rule 28: expiry takes effect as its committed delete, by the primary alone, in cluster time."""
+"""Tests of expiry (SAFETY 28): only the primary expires a key, in cluster time, by committing a delete."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zkv.core.shardmap import shard_of
 
 
 def left_ms(bench: Bench, at: str, key: str) -> int:
-    """The time to live that a node reports; -1: the key never expires."""
+    """Return the time to live that a node reports, or -1 if the key never expires."""
     left = bench.ttl(at, key).value
     assert type(left) is int
     return left
@@ -29,7 +29,7 @@ def test_rule_28_read_at_or_after_expiry_misses() -> None:
     bench.advance(1)
     gone = bench.get("P", S)
     assert gone.value is None
-    assert gone.version > put.version, "a delete like any other"
+    assert gone.version > put.version, "an expiry is a versioned delete"
     assert bench.node("P").state.stats.expired == 1
 
 
@@ -41,7 +41,7 @@ def test_rule_28_expired_keys_are_deleted_without_access() -> None:
         assert [bench.held_by(pid, key) and bench.held_by(pid, key)[1] for key in (S, S2, S3)] == [None, "v", "v"]  # type: ignore[index]
     bench.advance(1000)
     for pid in "PBC":
-        assert [bench.held_by(pid, key) is None for key in (S, S2, S3)] == [True, True, False], "not even a tombstone"
+        assert [bench.held_by(pid, key) is None for key in (S, S2, S3)] == [True, True, False], "no tombstone is left"
         assert bench.node(pid).state.storage.store.expiry.count == 0
 
 
@@ -68,7 +68,7 @@ def test_rule_28_expiry_takes_effect_as_its_committed_delete() -> None:
 
 
 def test_rule_28_deposed_primary_cannot_expire_keys_on_replicas() -> None:
-    """Members that know the newer epoch refuse its delete. The new primary deletes the key."""
+    """Replicas that know the newer epoch refuse the old primary's delete. The new primary deletes the key."""
     bench = Bench(s="PBC", t="BPC")
     bench.put("P", S, "v", ttls=[100])
     for kind in ("MAP", "MAP_DELTA"):
@@ -77,7 +77,7 @@ def test_rule_28_deposed_primary_cannot_expire_keys_on_replicas() -> None:
     bench.tell("B", "C")
     bench.drop("B", "C", "BATCH")
     bench.advance(105)
-    assert bench.held_by("C", S), "P's is refused, B's is lost"
+    assert bench.held_by("C", S), "P's delete is refused, and B's is lost"
     bench.faults.clear()
     bench.advance(2000)
     assert bench.active("s") == "B"
@@ -124,7 +124,7 @@ def test_operations_see_expiries_set_earlier_in_request() -> None:
     assert bench.get("P", S).value == "w"
 
 
-# --- more expires than one turn can delete ---------------------------------------------------------------------------
+# --- more keys expire than one step can delete ------------------------------------------------------------------------
 
 
 def test_rule_28_accessed_keys_expire_ahead_of_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,14 +153,14 @@ def test_rule_28_stalled_backup_does_not_make_expired_keys_readable(monkeypatch:
     writes = [bench.put("P", S3, number) for number in range(4)]
     assert writes[3].status == "BUSY"
     bench.advance(110)
-    assert bench.get("P", T).value is None, "another backup's shard goes on"
+    assert bench.get("P", T).value is None, "a shard with another backup is unaffected"
     assert bench.held_by("C", T) is None or bench.held_by("C", T)[1] is None  # type: ignore[index]
     read = bench.get("P", S)
-    assert read.status == "UNANSWERED", "it is deleted as it is met, and that is not committed"
+    assert read.status == "UNANSWERED", "the read triggers a delete, which is not yet committed"
     bench.heal(deaf)
     bench.advance(1000)
     assert (read.status, read.value) == ("OK", None)
-    assert bench.held_by("B", S2) is None, "what nobody met goes once there is room"
+    assert bench.held_by("B", S2) is None, "the unread key is deleted once the window has room"
 
 
 def test_rule_28_expiry_deletes_respect_replication_window(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -196,7 +196,7 @@ def test_rule_28_backup_redirects_reads_near_expiry_and_never_deletes() -> None:
     bench.hold("P", "*", "BATCH")
     bench.advance(5000)
     for pid in "BC":
-        assert bench.held_by(pid, S)[1] == "v", "only the primary's delete takes it away"  # type: ignore[index]
+        assert bench.held_by(pid, S)[1] == "v", "only the primary's delete removes the key"  # type: ignore[index]
 
 
 def test_rule_28_backup_without_cluster_time_redirects_expiring_keys() -> None:
@@ -216,7 +216,7 @@ def test_rule_28_backup_without_cluster_time_redirects_expiring_keys() -> None:
     assert bench.get_any("N", [S, S2]).results == ["v", "w"]
 
 
-# --- taking over -----------------------------------------------------------------------------------------------------
+# --- takeovers and backfill -------------------------------------------------------------------------------------------
 
 
 def test_rule_28_new_primary_deletes_keys_that_expired_before_takeover() -> None:
@@ -240,7 +240,7 @@ def test_rule_28_new_primary_deletes_keys_that_expired_before_takeover() -> None
 
 
 def test_rule_28_first_read_after_activation_misses_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The read is executed in the turn of the activation, before the new primary has deleted what has expired."""
+    """The read runs in the same step as the activation, before the new primary has deleted the expired keys."""
     monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", [S, S2, S3], ["v"] * 3, ttls=[100] * 3)
@@ -274,7 +274,7 @@ def test_rule_28_adopted_tail_keeps_expiries(reached: str) -> None:
     assert bench.again(touch, "B").status == "OK"
     assert bench.held_by("C", S2) == bench.held_by("B", S2)
     bench.advance(350)
-    assert bench.get("B", S2).value == "w", "the touch counts"
+    assert bench.get("B", S2).value == "w", "the touch has extended the expiry"
     bench.advance(50)
     assert bench.get("B", S).value is None
     assert bench.held_by("C", S) is None or bench.held_by("C", S)[1] is None  # type: ignore[index]
@@ -326,7 +326,7 @@ def test_rule_28_ttl_operations_are_refused_without_cluster_time() -> None:
     ):
         assert set(ask.statuses) == {"NOT_READY"}
         assert bench.get("P", S).value == "v"
-    assert bench.touch("P", S, 0).status == "OK", "to be there for ever needs no clock"
+    assert bench.touch("P", S, 0).status == "OK", "removing an expiry needs no cluster time"
     assert bench.put("P", S, "x", ttls=[0]).status == "OK"
     bench.timeless = False
     bench.advance(1500)
@@ -335,7 +335,7 @@ def test_rule_28_ttl_operations_are_refused_without_cluster_time() -> None:
 
 
 def test_rule_28_primary_without_cluster_time_refuses_expiring_keys() -> None:
-    """L joined while the manager did not know cluster time, was filled, and is now the only member."""
+    """L joined and was backfilled while the manager did not know cluster time. It is now the only replica."""
     bench = Bench(s="PB", t="BP")
     bench.put("P", [S, S2], ["v", "w"], ttls=[300, 0])
     bench.timeless = True
@@ -381,7 +381,7 @@ def test_rule_28_expiry_is_accurate_despite_clock_drift() -> None:
     assert bench.get("B", S).value is None
 
 
-# --- identities ------------------------------------------------------------------------------------------------------
+# --- retries and early acknowledgements -------------------------------------------------------------------------------
 
 
 def test_rule_24_retried_touch_is_not_reapplied() -> None:
@@ -400,8 +400,8 @@ def test_rule_24_retried_touch_is_not_reapplied() -> None:
     assert (again.status, again.version < version) == ("OK", True)
     assert left_ms(bench, "B", S) == 250
     bench.advance(250)
-    assert bench.again(first, "B").status == "OK", "it was done"
-    assert bench.get("B", S).value is None, "and does not bring back what has expired since"
+    assert bench.again(first, "B").status == "OK", "the retry returns the first result"
+    assert bench.get("B", S).value is None, "the retry does not revive the expired key"
 
 
 def test_rule_24_retry_returns_ttl_read_before_touch() -> None:
@@ -431,12 +431,12 @@ def test_rule_27_early_touch_waits_for_commit_of_key() -> None:
     slow = bench.hold("P", "B", "BATCH")
     bench.put("P", S, "v", ack="primary")
     touch = bench.touch("P", S, 100, ack="primary")
-    assert touch.status == "UNANSWERED", "it says that there is something"
+    assert touch.status == "UNANSWERED", "the reply would reveal an uncommitted key"
     bench.heal(slow)
     assert touch.status == "OK"
 
 
-# --- what clients may send -------------------------------------------------------------------------------------------
+# --- invalid requests -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("ttls", [[2**42 + 1], [2**64 - 1], [5, 5], [0, 0], []])

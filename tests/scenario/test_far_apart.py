@@ -21,7 +21,7 @@ MIB = 2**20
 
 
 def town_of(far_ms: float, **settings: Any) -> Town:
-    """A cluster in which every round trip takes `far_ms`, between members as well as to clients."""
+    """Return a formed cluster in which every round trip takes `far_ms`, between nodes as well as to clients."""
     town = Town(**settings)
     town.network.latency_ms = (far_ms / 2 - 2.0, far_ms / 2)
     town.form()
@@ -29,7 +29,7 @@ def town_of(far_ms: float, **settings: Any) -> Town:
 
 
 def narrow(mbit: float) -> Town:
-    """One node behind a network of `mbit` Mbit/s."""
+    """Return a cluster of one node on a network limited to `mbit` Mbit/s."""
     town = Town(nodes=1, replicas=1, scatter_width=0)
     town.form()
     town.network = ThrottledNetwork(town.clock, town.rng, town._deliver)
@@ -38,19 +38,19 @@ def narrow(mbit: float) -> Town:
 
 
 def events(town: Town) -> set[str]:
-    """The kinds of events since the cluster formed."""
+    """Return the kinds of events that the manager has recorded since the cluster formed."""
     told = town.manager.core.log.after(0, 1000)
     kinds = [event["kind"] for event in told]
     return set(kinds[kinds.index("formed") + 1 :])
 
 
 def copies(town: Town) -> list[int]:
-    """The number of copies of each shard."""
+    """Return the number of in-sync replicas of each shard."""
     assert town.manager_state is not None
     return [len(shard.replicas) for shard in town.manager_state.map.shards]
 
 
-# --- members that are far apart --------------------------------------------------------------------------------------
+# --- high latency between nodes ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("round_trip_ms", "times"), [(160, {}), (500, FAR)])
@@ -64,7 +64,7 @@ def test_cluster_with_high_latency_is_stable(round_trip_ms: float, times: dict[s
 
 
 def test_expired_lease_is_reacquired_with_high_latency() -> None:
-    """A backup is paused for a little longer than a lease. (With round trips of 300 ms and less this always worked.)"""
+    """A backup is paused for slightly longer than a lease, with round trips of more than half a lease."""
     town = town_of(350)
     client = town.client()
     town.put(client, {"key1": 1}, 30_000.0)
@@ -88,7 +88,7 @@ def test_failover_and_rejoin_succeed_with_high_latency() -> None:
     assert town.get(client, list(items), 10_000.0) == items
 
 
-# --- clients that are far away ---------------------------------------------------------------------------------------
+# --- slow links to clients --------------------------------------------------------------------------------------------
 
 
 def test_distant_client_neither_retries_nor_reports_nodes() -> None:
@@ -108,7 +108,7 @@ def test_distant_client_neither_retries_nor_reports_nodes() -> None:
 
 @pytest.mark.parametrize("far", [True, False])
 def test_slow_transfer_of_large_value_is_not_retried(far: bool) -> None:
-    """5 MiB over a round trip of 600 ms, or over 15 Mbit/s."""
+    """Transfer 5 MiB with a round trip of 600 ms, or at 15 Mbit/s. Either takes more than two seconds."""
     town = town_of(600, nodes=3, replicas=1, scatter_width=0) if far else narrow(15.0)
     client = town.client()
     value = bytes(5 * MIB)
@@ -119,18 +119,20 @@ def test_slow_transfer_of_large_value_is_not_retried(far: bool) -> None:
 
 @pytest.mark.parametrize(("mbit", "size"), [(1.0, MIB), (0.25, 100_000)])
 def test_call_on_slow_link_may_use_its_whole_timeout(mbit: float, size: int) -> None:
-    """1 MiB over 1 Mbit/s takes 8.4 s each way, 100 kB over 0.25 Mbit/s 3.2 s. The client waits while pieces arrive,
-    and an answer that is late all the same counts."""
+    """The client keeps waiting while fragments arrive, and accepts a late reply.
+
+    1 MiB at 1 Mbit/s takes 8.4 s in each direction, and 100 kB at 0.25 Mbit/s takes 3.2 s.
+    """
     town = narrow(mbit)
     client = town.client()
     town.put(client, {"key1": bytes(size)}, 20_000.0)
     assert not town.ask(client, operations.GET, ["key1"], None, 20_000.0).failures
     assert client.core.counts["requests"] <= 3
-    assert events(town) <= {"suspect"}, "its heartbeats take the same way"
+    assert events(town) <= {"suspect"}, "heartbeats share the slow link"
 
 
 def test_large_multi_get_succeeds_on_slow_link() -> None:
-    """12 values of 1 MiB over 30 Mbit/s: 3.3 s on the way, in several answers."""
+    """Twelve values of 1 MiB at 30 Mbit/s take 3.3 s and arrive in several replies."""
     town = narrow(30.0)
     client = town.client()
     keys = [f"key{number}" for number in range(12)]

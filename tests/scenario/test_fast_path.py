@@ -1,7 +1,7 @@
-"""The short way of single operations does and answers what the general way does.
+"""Tests that the fast path for single operations is equivalent to the general path.
 
-Random schedules run on production cores. Whenever a single operation is about to go the short way, a copy of its node
-has to go the general way. Both must leave the same state, and send the same frames.
+Random schedules run on production cores. When a node handles a frame on the fast path, a copy of the node handles the
+same frame on the general path. Both must end in the same state and send the same frames.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Request, read
 
 APART = frozenset(("counters", "_is_requested", "seen", "arrivals", "timing", "_unflushed_bytes"))
-"""Attributes in which the ways may differ: counters of rare paths, whether the periodic tasks run earlier, notes that
-are needed only while a reply is made or timed, and how much of a turn is used up, which small requests never do."""
+"""Attributes in which the paths may differ: counters of rare paths, whether a tick is requested early, data needed only
+to build or time a reply, and the step's byte budget, which small requests never exhaust.
+"""
 
 
 def picture(item: Any, seen: dict[int, int]) -> Any:
-    """What an object holds, as plain tuples. An object that was met before is only named."""
+    """Return a snapshot of an object as nested lists and tuples. An object seen before is replaced by a reference."""
     if item is None or isinstance(item, int | float | str | bytes):
         return item
     if isinstance(item, tuple | list | set | frozenset | bytearray | deque):
@@ -42,7 +43,7 @@ def picture(item: Any, seen: dict[int, int]) -> Any:
 
 
 def difference(one: Any, other: Any, where: str = "") -> str | None:
-    """Where two pictures first differ, and how."""
+    """Describe the first difference between two snapshots, or return None if they are equal."""
     if type(one) is not type(other) or not isinstance(one, list | tuple) or len(one) != len(other):
         return None if one == other else f"{where}: {one!r:.200} and {other!r:.200}"
     for place, (left, right) in enumerate(zip(one, other, strict=True)):
@@ -64,7 +65,7 @@ class Singles(Schedule):
 
 
 ENOUGH = 5
-"""Comparisons for each operation and each kind of frame."""
+"""Number of comparisons to make for each operation and each kind of frame."""
 OPS = sorted(operations.EVALUATIONS.keys() - {operations.APPEND} - operations.COMPARING)
 
 
@@ -85,7 +86,7 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
         if kind == wire.REQUEST:
             op = read(Request, frame).op
             what = operations.TABLE[op].name if isinstance(op, int) else "pipeline"
-        if compared[what] >= ENOUGH or node.backfills.running:  # a fill cannot be copied
+        if compared[what] >= ENOUGH or node.backfills.running:  # a running backfill cannot be copied
             return short(self, source, frame)
         other = copy.deepcopy(node, {id(same): same for same in (node.map, node.state.settings)})
         taken = short(self, source, frame)
@@ -106,7 +107,7 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize("write", ["put", "mixed", "large"])
 def test_get_does_not_overtake_earlier_write_of_same_client(write: str) -> None:
-    """Whoever gives up a write, and then looks whether it was done, must not get an answer from before it."""
+    """A client that abandons a write and then reads the key must not see the state from before the write."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "old")
     bench.pause("P")

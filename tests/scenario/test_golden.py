@@ -27,14 +27,14 @@ NOISE = re.compile(r"HEARTBEAT|JOIN|HELLO|WELCOME|ACCUSE|LEASE|GRANT")
 
 
 class Story:
-    """One bench, driven by the lines of a file."""
+    """An interpreter that runs the commands of one file on a `Bench`."""
 
     def __init__(self) -> None:
         self.bench: Bench | None = None
         self.asks: list[tuple[str, Ask]] = []
 
     def run(self, command: str) -> list[str]:
-        """Carry out one command, and return the lines that describe its result."""
+        """Run one command, and return the lines that describe its result."""
         verb, *words = command.split()
         options: dict[str, Any] = dict(word.split("=") for word in words if "=" in word)
         places = [KEYS.get(word, word) for word in words if "=" not in word]
@@ -43,7 +43,7 @@ class Story:
             self.bench.tell(*self.bench.processes)
             return self._describe(0)
         bench = self.bench
-        assert bench is not None, "a story begins with a cluster"
+        assert bench is not None, "the first command must be 'cluster'"
         before = len(bench.trace)
         match verb:
             case "put" | "get" | "delete" | "get_any":
@@ -81,7 +81,7 @@ class Story:
 
 
 def replay(text: str) -> str:
-    """Return the file with the results that its commands have now."""
+    """Run the commands in `text`, and return it with their current results."""
     story, paragraphs = Story(), []
     for paragraph in text.strip().split("\n\n"):
         if paragraph.startswith("#"):

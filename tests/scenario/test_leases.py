@@ -1,6 +1,6 @@
-"""Rules 11, 12 and 15: why a primary may answer alone, and when a successor may.
+"""Tests of leases (SAFETY 11, 12, 15): when a primary may serve, and when its successor may.
 
-With the default timing a lease is 600 ms, and with a margin of ten per cent a successor waits 660 ms.
+With the default settings a lease lasts 600 ms. A successor adds a margin of ten per cent and waits 660 ms.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zkv.core.protocol.addresses import MANAGER
 LEASE_MS = 600
 WAIT_MS = 660
 
-# --- rule 11: a primary serves while it holds grants of all ------------------------------------------------------
+# --- rule 11: a primary serves while it holds grants from all backups -------------------------------------------------
 
 
 def test_rule_11_primary_stops_serving_without_grant_of_one_replica() -> None:
@@ -35,7 +35,7 @@ def test_rule_11_lease_starts_when_request_is_sent() -> None:
     grants = bench.hold("B", "P", "GRANT")
     bench.advance(LEASE_MS + 200)
     assert not bench.serves("P", "s")
-    bench.release(grants, most=1)  # an answer to what was asked more than a lease ago
+    bench.release(grants, most=1)  # the reply to a request sent more than a lease ago
     assert not bench.serves("P", "s")
     assert bench.get("P", S).status == "NOT_READY"
     bench.heal(grants)
@@ -69,16 +69,15 @@ def test_rule_11_primary_refuses_requests_after_long_pause() -> None:
     assert bench.get("P", S).value == "one"
 
 
-# --- a cluster that rests -----------------------------------------------------------------------------------------
+# --- idle mode --------------------------------------------------------------------------------------------------------
 
 LONG_MS = 5500
-"""Longer than a node stays awake after a client's request, and shorter than the interval at which a resting node asks
-for leases."""
+"""Longer than a node stays awake after a client request, but shorter than the lease request interval in idle mode."""
 REST_MS = 100_000
 
 
 def resting(*, s: str = "PBC", t: str = "PBC") -> Bench:
-    """A cluster that has been at rest for so long that its leases have lapsed."""
+    """Return a cluster that has been in idle mode long enough for its leases to expire."""
     bench = Bench(s=s, t=t)
     bench.put("P", S, "one")
     bench.advance(LONG_MS)
@@ -93,14 +92,14 @@ def test_rule_11_first_request_in_idle_mode_waits_for_new_leases() -> None:
     bench = resting()
     bench.trace.clear()
     bench.advance(LEASE_MS)
-    assert bench.trace == [], "nobody says anything but for an answer to a beacon"
+    assert bench.trace == [], "idle nodes send nothing except replies to beacons"
     bench.beacon(rest_ms=REST_MS)
     told = [line for line in bench.trace if not line.startswith("M ")]
     assert sorted(told) == ["B -> M HEARTBEAT", "C -> M HEARTBEAT", "P -> M HEARTBEAT"]
     grants = bench.hold("B", "P", "GRANT")
     read = bench.get("P", S)
     assert read.status == "UNANSWERED"
-    assert "P -> M REST" in bench.trace, "P objects"
+    assert "P -> M REST" in bench.trace, "P ends idle mode"
     bench.heal(grants)
     assert read.value == "one"
     assert bench.put("P", S, "two").status == "OK"
@@ -138,7 +137,6 @@ def test_node_with_recent_request_declines_idle_mode() -> None:
 
 
 def test_idle_mode_ends_on_beacon_or_timeout() -> None:
-    """A rest ends with a beacon, or when its time is over."""
     bench = resting()
     bench.beacon()
     assert bench.serves("P", "s")
@@ -159,7 +157,7 @@ def test_rule_32_only_partitioned_peer_is_reported_in_idle_mode() -> None:
     bench.trace.clear()
     bench.beacon()
     bench.advance(700)
-    assert not any("ACCUSE" in line for line in bench.trace), "once awake all members have time to speak"
+    assert not any("ACCUSE" in line for line in bench.trace), "peers get a grace period after idle mode"
     bench.advance(200)
     assert "P -> M ACCUSE" in bench.trace
 
@@ -168,14 +166,14 @@ def test_rule_32_only_partitioned_peer_is_reported_in_idle_mode() -> None:
 
 
 def test_rule_12_grants_for_other_shard_do_not_lease_deposed_primary() -> None:
-    """P has lost s to B without hearing of it. B's grants, which P still gets for t, must not count for s."""
+    """P has lost s to B without learning of it. The grants that P still gets from B for t must not count for s."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one")
     bench.drop("*", "P", "MAP")
     bench.drop("*", "P", "FENCE")
     bench.decide(s="B")
     bench.tell("B")
-    bench.advance(WAIT_MS - 1)  # all the while P asks for grants, and is answered
+    bench.advance(WAIT_MS - 1)  # meanwhile P keeps requesting and receiving grants
     assert bench.active("s") == "P"
     bench.advance(2)
     assert not bench.serves("P", "s")
@@ -207,12 +205,12 @@ def test_rule_12_grant_under_newer_map_does_not_replace_valid_grant() -> None:
     bench.heal(maps)
     bench.drop("B", "P", "GRANT")
     bench.advance(LEASE_MS - 150)
-    assert bench.serves("P", "s"), "what B granted counts since P has caught up"
+    assert bench.serves("P", "s"), "B's grant counts now that P has the map"
     bench.advance(150)
     assert not bench.serves("P", "s")
 
 
-# --- rule 15: the wait -----------------------------------------------------------------------------------------------
+# --- rule 15: a successor waits for leases to expire ------------------------------------------------------------------
 
 
 def test_rule_15_successor_waits_for_lease_of_unresponsive_primary() -> None:
@@ -315,7 +313,7 @@ def test_rule_15_primary_that_never_activated_inherits_the_wait() -> None:
     bench.cut("P")
     bench.change(s="BC")
     bench.advance(100)
-    bench.change(s="B")  # before B was active: it still has P to wait for
+    bench.change(s="B")  # B was not yet active, so it must still wait for P
     assert "B" not in bench.active("s")
     bench.advance(WAIT_MS)
     assert bench.serves("B", "s")
@@ -339,13 +337,15 @@ def test_rule_15_activations_are_reported_again_to_new_manager() -> None:
     bench = Bench(s="PB", t="PB")
     bench.reported.clear()
     bench.manager_boot += 1
-    bench.advance(3000)  # without beacons the node asks to join again, and meets the new manager
+    bench.advance(3000)  # without beacons, the node sends another JOIN and reaches the new manager
     assert bench.reported == {0: 1, 1: 1}
 
 
 def test_rule_15_activation_ack_from_former_manager_is_ignored() -> None:
-    """It may wait in a socket while the manager is replaced. The new one would never learn that the shards are served,
-    and never count their learners. (Found by the simulator.)"""
+    """The acknowledgement may sit in a socket while the manager is replaced.
+
+    If it counted, the new manager would never learn that the shards are active, and would never promote their learners.
+    """
     bench = Bench(s="PB", t="PB")
     columns = [wire.pack_u64([0, 1]), wire.pack_u64([1, 1])]
     late = wire.encode(wire.ACTIVE_ACK, CLUSTER, bench.manager_boot, 0, 0, columns)
@@ -363,12 +363,12 @@ def test_rule_15_activation_ack_from_former_manager_is_ignored() -> None:
 def test_rule_29_margin_covers_maximum_clock_drift(slow: str, fast: str) -> None:
     bench = Bench(s="PBC", t="PBC", rates={slow: 1.0, fast: 1.1})
     bench.put("P", S, "one")
-    # P serves for as long as it can: it gets grants, but neither the map nor B's FENCE.
+    # P serves for as long as it can: it receives grants, but neither the map nor B's FENCE.
     bench.drop("*", "P", "MAP")
     bench.drop("B", "P", "FENCE")
     bench.decide(s="BC")
     bench.tell("B", "C")
-    for _ in range(140):  # at every step the bench checks that not both serve
+    for _ in range(140):  # the harness checks after every step that at most one node serves
         bench.advance(5)
         bench.get("P", S)
         bench.get("B", S)

@@ -1,4 +1,4 @@
-"""Keys and values longer than a cluster takes: refused one by one, however often they are tried."""
+"""Tests of the size limits: an oversized key or value fails only its own operation, and does so on every attempt."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_only_oversized_operations_of_request_are_refused() -> None:
     assert ask.statuses == ["OK", "TOO_LARGE", "TOO_LARGE", "TOO_LARGE"]
     assert ask.results == [None, LIMITS, LIMITS, LIMITS]
     assert bench.get("P", [S, S2, S3]).results == ["é" * 512, None, None]
-    assert bench.get("P", long_key).status == "OK", "there is no such key"
+    assert bench.get("P", long_key).status == "OK", "an oversized key reads as absent"
 
 
 @pytest.mark.parametrize("op", [operations.PUT_IF_ABSENT, operations.GETSET, operations.APPEND])

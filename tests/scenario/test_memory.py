@@ -1,4 +1,4 @@
-"""A node's memory limit: what a primary refuses, how evictions make room, and that backups never refuse."""
+"""Tests of a node's memory limit: a primary refuses writes or evicts keys, but a backup accepts every write."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def used(bench: Bench, pid: str = "P") -> int:
 
 
 def fill_up(bench: Bench, size: int = 500) -> list[str]:
-    """Put values of `size` until one is refused, then empty ones. Return the keys of the former."""
+    """Put values of `size` bytes until one is refused, then empty values. Return the keys of the former."""
     taken: list[str] = []
     for length in (size, 0):
         for key in keys_of(0, 1000, f"f{length} "):
@@ -68,8 +68,8 @@ def test_operations_that_need_no_memory_succeed_at_limit() -> None:
     taken = fill_up(bench)
     first, second, third = taken[:3]
     assert bench.get("P", taken).results == ["x" * 500] * len(taken)
-    assert bench.put("P", first, "y" * 500).status == "OK", "as long as before"
-    assert bench.put("P", [first, second], ["z" * 400, ""]).status == "OK", "shorter"
+    assert bench.put("P", first, "y" * 500).status == "OK", "a value of the same size is accepted"
+    assert bench.put("P", [first, second], ["z" * 400, ""]).status == "OK", "smaller values are accepted"
     assert bench.op(operations.GETSET, "P", [third], ["w" * 500]).value == "x" * 500
     assert bench.delete("P", taken[3]).status == "OK"
     assert bench.scan("P").status == "OK"
@@ -77,7 +77,7 @@ def test_operations_that_need_no_memory_succeed_at_limit() -> None:
         bench.op(operations.DELETE_IF_VERSION, "P", [first], None, operands=[bench.get("P", first).version]).status
         == "OK"
     )
-    assert bench.put("P", S, "x" * 500).status == "OK", "in the room that is left"
+    assert bench.put("P", S, "x" * 500).status == "OK", "the freed memory can be reused"
 
 
 @pytest.mark.parametrize(
@@ -96,10 +96,10 @@ def test_growing_write_at_limit_is_refused_without_effect(op: int, value: str) -
     assert bench.op(op, "P", [key], [value]).status == "NO_ROOM"
     assert bench.held_by("P", key) == entry
     assert bench.op(operations.PUT_IF_ABSENT, "P", [key], [value]).status == "UNMET", (
-        "what it is refused for comes first"
+        "the condition is checked before the memory limit"
     )
     touches = [bench.touch("P", other, 5000).status for other in others[:4]]
-    assert touches[-1] == "NO_ROOM", "an expiry takes some room, too"
+    assert touches[-1] == "NO_ROOM", "an expiry also needs memory"
     assert bench.op(operations.INCR, "P", [S], [1]).status == "NO_ROOM"
 
 
@@ -134,7 +134,7 @@ def test_retry_of_refused_write_is_refused_again() -> None:
     assert again.status == "NO_ROOM"
     assert again.value == [used(bench), LIMIT]
     assert bench.held_by("P", S) is None
-    assert bench.put("P", S, "x" * 500, client="y").status == "OK", "another write is another matter"
+    assert bench.put("P", S, "x" * 500, client="y").status == "OK", "a new write is evaluated independently"
 
 
 def test_tombstones_are_dropped_early_under_memory_pressure() -> None:
@@ -142,9 +142,9 @@ def test_tombstones_are_dropped_early_under_memory_pressure() -> None:
     keys = keys_of(0, 150, "k" * 360)
     bench.put("P", keys, [""] * 150)
     bench.delete("P", keys)
-    assert used(bench) > 0.7 * LIMIT, "only values were given back"
+    assert used(bench) > 0.7 * LIMIT, "only the values were freed"
     bench.advance(2 * REMOVED_MS)
-    assert len(bench.node("P").state.storage.store.tables[0]) == 150, "there is no need"
+    assert len(bench.node("P").state.storage.store.tables[0]) == 150, "tombstones stay without memory pressure"
     more = keys_of(0, 20, "m" * 300)
     bench.put("P", more, [""] * 20)
     bench.advance(2 * REMOVED_MS)
@@ -177,7 +177,7 @@ def test_backup_over_limit_accepts_replicated_writes() -> None:
         assert bench.put("P", [S, S2], ["x" * 500 * number, number], ttls=[0, 5000]).status == "OK"
     assert bench.held_by("B", S) == bench.held_by("P", S)
     assert used(bench, "B") == used(bench) > 1000
-    assert bench.put("B", T, "v").status == "NO_ROOM", "as a primary it refuses"
+    assert bench.put("B", T, "v").status == "NO_ROOM", "B refuses writes as a primary"
     assert bench.delete("P", S).status == "OK"
     bench.advance(1)
     load = bench.node("B").state.load()
@@ -209,12 +209,12 @@ def test_backfill_and_tail_adoption_ignore_limit() -> None:
 
 
 def settled(bench: Bench) -> None:
-    """Let enough time pass for tombstones of evicted entries to be dropped."""
+    """Advance time until the tombstones of evicted entries have been dropped."""
     bench.advance(3 * REMOVED_MS)
 
 
 def put_all(bench: Bench, keys: list[str], value: str, **how: Any) -> list[Ask]:
-    """Put the keys one by one, and try each again while the node is busy."""
+    """Put the keys one at a time, retrying each while the node replies BUSY."""
     asks = []
     for key in keys:
         ask = bench.put("P", key, value, **how)
@@ -236,7 +236,7 @@ def test_lru_eviction_admits_all_writes(size: int) -> None:
     local = bench.node("P").state
     assert local.stats.evicted > 0
     assert local.stats.refused == 0
-    assert 0.5 * LIMIT < used(bench) <= WRITE_THRESHOLD * LIMIT, "no more than was needed"
+    assert 0.5 * LIMIT < used(bench) <= WRITE_THRESHOLD * LIMIT, "eviction frees no more than is needed"
     assert used(bench, "B") == used(bench)
     assert bench.node("B").state.storage.store.tables == local.storage.store.tables
     assert all(value is not None for _, value, _ in local.storage.store.unpacked(0).values()), "the tombstones are gone"
@@ -244,7 +244,7 @@ def test_lru_eviction_admits_all_writes(size: int) -> None:
 
 
 def test_lru_keeps_recently_used_keys() -> None:
-    """Keys that operations keep naming are not evicted while there are others."""
+    """Keys that are accessed repeatedly are not evicted while other keys remain."""
     bench = bench_with_limit("lru")
     mine = keys_of(0, 20, "mine")
     put_all(bench, mine, "v")
@@ -278,7 +278,7 @@ def test_eviction_is_a_versioned_delete() -> None:
     first = next(ask for ask in puts if ask.keys == [gone[0]])
     read = bench.get("P", gone[0])
     assert (read.status, read.value) == ("OK", None)
-    assert bench.again(first, "P").version == first.version, "it was put, and has gone since"
+    assert bench.again(first, "P").version == first.version, "the retry is deduplicated after the eviction"
     assert bench.op(operations.PUT_IF_VERSION, "P", [gone[0]], ["x"], operands=[first.version]).status == "UNMET"
 
 
@@ -320,7 +320,9 @@ def test_operations_after_deferred_write_are_deferred() -> None:
 
 
 def test_stalled_backup_does_not_cause_excess_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tombstones of evicted entries stay until the backup has the evictions. P must not evict more because of them."""
+    """Evictions leave tombstones until the backup acknowledges them. P must not evict more keys to make up for
+    those.
+    """
     bench = bench_with_limit("lru")
     keys = keys_of(0, 400)
     put_all(bench, keys[:300], "x" * 40)
@@ -334,11 +336,11 @@ def test_stalled_backup_does_not_cause_excess_eviction(monkeypatch: pytest.Monke
     monkeypatch.setattr(streams, "WINDOW_BATCHES", 1)
     evicted = bench.node("P").state.stats.evicted
     bench.advance(2000)
-    assert bench.node("P").state.stats.evicted == evicted, "it is sent nothing while it is behind"
+    assert bench.node("P").state.stats.evicted == evicted, "P does not evict while the backup's window is full"
 
 
 def test_lru_tracking_of_missing_keys_is_bounded() -> None:
-    """The node notes which keys are read. Missing keys must not make these notes grow without bound."""
+    """The node tracks recently read keys. Reads of missing keys must not make that set grow without bound."""
     bench = bench_with_limit("lru")
     put_all(bench, keys_of(0, 300), "x" * 100)
     local = bench.node("P").state
@@ -385,10 +387,10 @@ def test_ttl_policy_evicts_earliest_expiry_first() -> None:
     put_all(bench, keys_of(0, 100), "x" * 120, ttls=[20_000_000])
     settled(bench)
     found = bench.get("P", lasting + later + soon).results
-    assert found[:100] == ["v"] * 100, "what does not expire is not evicted"
+    assert found[:100] == ["v"] * 100, "keys without an expiry are not evicted"
     gone = [value is None for value in found[100:]]
     assert bench.node("P").state.stats.evicted == sum(gone) > 20
-    assert sum(gone[80:]) in (80, sum(gone)), "none of the later ones before all of the sooner"
+    assert sum(gone[80:]) in (80, sum(gone)), "keys that expire sooner are evicted first"
 
 
 def test_ttl_policy_refuses_write_when_no_key_expires() -> None:
@@ -411,7 +413,7 @@ def test_eviction_removes_key_from_expiry_wheel() -> None:
     assert used(bench) == used(bench, "B") == 0
 
 
-# --- counting bytes --------------------------------------------------------------------------------------------------
+# --- memory accounting ------------------------------------------------------------------------------------------------
 
 
 def test_byte_count_matches_contents_on_all_replicas() -> None:

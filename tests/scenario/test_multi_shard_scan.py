@@ -1,4 +1,4 @@
-"""Surveys at the nodes: one answer with the contents of all shards that the node serves, as of one moment."""
+"""Tests of multi-shard scans: one reply holds a consistent snapshot of all requested shards that the node serves."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ BOTH = [0, 1]
 
 
 def survey(bench: Bench, at: str, shards: list[int] | None = None, mode: int = wire.SCAN_KEYS, **how: Any) -> Ask:
-    """Ask a node for what these shards hold together."""
+    """Send a node a multi-shard scan of the given shards, by default both."""
     asked = BOTH if shards is None else shards
     prefix = how.pop("prefix", "")
     return bench.op(operations.SURVEY, at, [prefix], [wire.pack_u16(asked)], operands=[mode], shards=asked[:1], **how)
 
 
 def left(ask: Ask) -> list[int]:
-    """The shards that the answer leaves out."""
+    """Return the shards that the reply omits."""
     return [] if ask.value[4] is None else wire.unpack_u16(ask.value[4])
 
 
@@ -74,7 +74,7 @@ def test_rule_08_multi_shard_scan_waits_for_commit(mode: int) -> None:
     bench.advance(1)
     later = survey(bench, "P", mode=mode)
     assert (ask.status, later.status) == ("UNANSWERED",) * 2
-    assert of_t.status == "OK", "shards with other copies do not wait for that"
+    assert of_t.status == "OK", "a shard with other replicas does not wait"
     bench.heal(slow)
     assert ask.status == later.status == "OK"
     assert ask.value[0] == (None if mode == wire.SCAN_COUNT else [S2])
@@ -120,7 +120,7 @@ def test_large_shard_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_reply_respects_size_limit(
     monkeypatch: pytest.MonkeyPatch, limit: int, told: set[str], lacking: list[int]
 ) -> None:
-    """If a shard does not fit into the reply, others that fit are still in it."""
+    """If one shard does not fit into the reply, the others that fit are still included."""
     monkeypatch.setattr(multi_shard_scan, "REPLY_BYTES", limit)
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2, T], ["v" * 1000, "w" * 1000, "x" * 1000])

@@ -1,5 +1,4 @@
-"""Conditional, modifying and mixed operations at the nodes, and stale reads: what is answered, when, and what a retry
-is told."""
+"""Tests of conditional, read-modify-write and mixed operations and of stale reads: results, timing and retries."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from zkv.core.node.serving import deduplication, scan, sessions
 
 
 def held(bench: Bench, pid: str, key: str) -> object:
-    """The value in a node's store."""
+    """Return the value of `key` in a node's store, or None."""
     entry = bench.held_by(pid, key)
     return None if entry is None else entry[1]
 
@@ -55,7 +54,7 @@ def test_rule_27_get_in_mixed_request_waits_for_commit(ack: str) -> None:
     bench.drop("P", "B", "BATCH")
     bench.put("P", S, "new", client="y")
     ask = bench.mixed("P", bytes((operations.GET, operations.PUT)), [S, S2], [None, "v"], client="x", ack=ack)
-    assert ask.status == "UNANSWERED", "what it shows is not committed"
+    assert ask.status == "UNANSWERED", "the value read is not committed"
     bench.heal()
     bench.advance(500)
     assert ask.results == ["new", None]
@@ -103,13 +102,13 @@ def test_retry_reports_overtaken_when_result_was_evicted(monkeypatch: pytest.Mon
     first = bench.op(operations.GETSET, "P", [S], ["y" * 900], client="x")
     bench.op(operations.GETSET, "P", [S], ["z"], client="y")
     retry = bench.again(first, "P")
-    assert retry.status == "OVERTAKEN", "it was done, and what it returned is not known any more"
+    assert retry.status == "OVERTAKEN", "the write was applied, but its result was discarded"
     assert bench.get("P", S).value == "z"
 
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_retry_returns_values_read_before_applied_write(*, dies: bool) -> None:
-    """Pipelines once failed while a node was drained, because these answers were lost with the first reply."""
+    """If the first reply is lost, as can happen during a drain, the retry must still return the earlier reads."""
     bench = Bench(s="PBC", t="CBP")
     bench.put("P", S, "old")
     lost = bench.drop("P", "x")
@@ -136,7 +135,7 @@ def test_retry_reports_overtaken_when_read_was_too_large_to_keep(monkeypatch: py
 
 
 def test_retry_reevaluates_condition_after_repeated_read() -> None:
-    """Otherwise the read shows a newer version than the condition that follows it. (Found by the simulator.)"""
+    """Otherwise the read would return a newer version than the condition that follows it."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "old")
     first = bench.mixed("P", bytes((operations.GET, operations.PUT_IF_ABSENT)), [S, S], [None, "new"], client="x")
@@ -164,7 +163,7 @@ def test_rule_27_early_reply_reveals_no_uncommitted_write(op: int) -> None:
     seen = bench.put("P", S, 2 if op == operations.INCR else "two", ack="primary")
     assert seen.status == "OK"
     ask = bench.op(op, "P", [S], [3 if op == operations.INCR else "three"], operands=[seen.version], ack="primary")
-    assert ask.status == "UNANSWERED", "it says something of a write that is not committed"
+    assert ask.status == "UNANSWERED", "the reply would reveal an uncommitted write"
     bench.heal(slow)
     assert ask.status == "OK"
 
@@ -195,13 +194,13 @@ def test_rule_8_page_of_keys_waits_for_commit(monkeypatch: pytest.MonkeyPatch) -
     assert sorted(seen) == sorted([S, S2, S3])
 
 
-# --- reads that may be stale -----------------------------------------------------------------------------------------
+# --- stale reads ------------------------------------------------------------------------------------------------------
 
 
 def test_stale_read_returns_committed_value_without_lease() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.put("P", S, "one")
-    bench.advance(500)  # a lease tells the backup that it is committed
+    bench.advance(500)  # a lease request tells the backup that the write is committed
     bench.drop("B", "P")
     bench.drop("P", "B")
     bench.advance(2000)
@@ -215,11 +214,13 @@ def test_stale_read_never_returns_uncommitted_value() -> None:
     bench.drop("C", "P", "ACK")
     bench.put("P", S, "two")
     for pid in "PBC":
-        assert bench.op(operations.GET_STALE, pid, [S], None).status == "MOVED", "the value before is gone from here"
+        assert bench.op(operations.GET_STALE, pid, [S], None).status == "MOVED", (
+            "the committed value has been overwritten here"
+        )
 
 
 def test_stale_read_at_fenced_primary_hides_refused_entry() -> None:
-    """The group's commit point passes entries that a member has refused (SAFETY 6). They are not committed by that."""
+    """The group's commit point advances past entries that a replica has refused (SAFETY 6) without committing them."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, T], ["one", "one"])
     for kind in ("MAP", "MAP_DELTA"):
@@ -271,7 +272,7 @@ def test_malformed_request_is_refused_as_a_whole(
 
 @pytest.fixture
 def getdel() -> Iterator[int]:
-    """A new operation, which takes one function and one call of `operations.add`."""
+    """Register a new operation, which needs only one function and one call of `operations.add`."""
 
     def take(version: int, value: Any, expires_ms: int, asked: operations.Arguments) -> operations.Outcome:
         return operations.UNMET if value is None else operations.DELETED._replace(result=value)
@@ -285,7 +286,7 @@ def getdel() -> Iterator[int]:
 
 
 def test_registered_operation_is_replicated_and_deduplicated(getdel: int) -> None:
-    """It is replicated, and a retry gets the first result, also after a takeover."""
+    """A retry returns the first result, even after a takeover."""
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "v")
     first = bench.op(getdel, "P", [S], None)

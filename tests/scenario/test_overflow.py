@@ -1,4 +1,4 @@
-"""Values that leave memory, and are read from the disk when somebody needs them."""
+"""Tests of overflow: values are spilled to disk, and read back when a request needs them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LONG = "x" * 1000
 
 
 class Disk:
-    """The disk of one node. It reads values only when told to."""
+    """A fake disk for one node. It performs reads only when the test calls `read`."""
 
     def __init__(self, bench: Bench, pid: str = "P") -> None:
         self.bench = bench
@@ -27,14 +27,14 @@ class Disk:
         self.number = 0
 
     def write(self) -> None:
-        """Write the notes of the last turns as a segment of their own."""
+        """Write the pending WAL records as a new segment."""
         if notes := self.node.wal.take_records():
             self.number += 1
             self.segments[self.number] = b"head" + notes
             self.node.wal.on_appended((self.number, 4))
 
     def clean(self, number: int) -> None:
-        """Write again what is still needed of a segment, and drop it."""
+        """Compact a segment: rewrite its live entries, then delete it."""
         for entries in entries_in([self.segments[number][4:]]):
             self.node.wal.compact(entries)
         self.write()
@@ -42,7 +42,7 @@ class Disk:
         self.node.state.storage.overflow.oldest_segment = number + 1
 
     def read(self) -> int:
-        """Read all that is wanted. Returns how many values that were."""
+        """Perform all pending reads, and return their number."""
         wanted = self.node.state.storage.overflow.take_reads()
         apply_event(self.node, ValuesRead([(name, self._at(place)) for name, place in wanted]))
         self.bench.advance(0.1)
@@ -54,7 +54,7 @@ class Disk:
 
     @property
     def away(self) -> int:
-        """Values that are not in memory."""
+        """Number of spilled values."""
         return self.node.state.storage.store.spilled_bytes // len(LONG)
 
 
@@ -65,7 +65,7 @@ def bench() -> Bench:
 
 @pytest.fixture
 def disk(bench: Bench) -> Disk:
-    """All long values leave as soon as they are written down."""
+    """Return a disk with four spilled values. Every large value is spilled as soon as it is in the WAL."""
     disk = Disk(bench)
     disk.node.state.storage.overflow.max_bytes = 1
     for number, key in enumerate((S, S2, S3, T)):
@@ -140,10 +140,10 @@ def test_recently_used_values_stay_in_memory(bench: Bench, disk: Disk) -> None:
 
 def test_scan_of_entries_reads_spilled_values(bench: Bench, disk: Disk) -> None:
     found = bench.scan("P", mode=wire.SCAN_ENTRIES)
-    assert (found.value[0], found.value[4]) == ([], 0), "it asks again while the disk reads"
+    assert (found.value[0], found.value[4]) == ([], 0), "the client must ask again after the disk read"
     assert disk.read() == 3
     assert sorted(bench.scan("P", mode=wire.SCAN_ENTRIES).value[2]) == [f"{number}{LONG}" for number in range(3)]
-    assert disk.away == 4, "nothing was displaced"
+    assert disk.away == 4, "the scan loads no value into the store"
     assert len(bench.scan("P", walk=2).value[0]) == 3
     assert disk.read() == 0, "keys need no values"
 
@@ -165,7 +165,7 @@ def test_frozen_scan_restarts_after_compaction_drops_its_values(bench: Bench, di
 
 
 def test_value_moved_by_compaction_during_read_is_read_again(bench: Bench, disk: Disk) -> None:
-    """The log is cleaned, and its oldest segment is gone when the disk comes to it."""
+    """Compaction deletes the oldest segment before the disk performs the read."""
     slow = bench.get("P", S)
     disk.clean(1)
     assert disk.read() == 1
@@ -218,7 +218,7 @@ def test_wal_recovery_restores_value_locations(disk: Disk) -> None:
 
 
 def test_tiny_memory_still_serves_requests_for_many_values(bench: Bench, disk: Disk) -> None:
-    """None of the values leaves before all that the request needs are there."""
+    """No value is spilled again until all values that the request needs have been read."""
     ask = bench.get("P", [S, S2, S3, T])
     wanted = disk.node.state.storage.overflow.take_reads()
     for name, place in wanted:

@@ -1,4 +1,4 @@
-"""Rules 13 and 14, and rule 15 where it waits for read leases: reads at a backup."""
+"""Tests of reads at a backup (SAFETY 13, 14), and of waiting for read leases in a takeover (SAFETY 15)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ WAIT_MS = 660
 
 
 EDGES = [{}, {"P": 1.1, "C": 1.1, "B": 1.0}, {"P": 1.0, "C": 1.1, "B": 1.0}, {"P": 1.1, "C": 1.0, "B": 1.0}]
-"""Clock rates up to the edge of the drift margin: the reader B has a slow clock, others a fast one."""
+"""Clock rates up to the limit of the drift margin. The reader B has a slow clock, and other nodes a fast one."""
 
 
 def bench_with_readers(s: str = "PBC", t: str = "CPB", at: str = "B", rates: dict[str, float] | None = None) -> Bench:
-    """S holds "old", and the backups in `at` have read it under a read lease."""
+    """Return a cluster in which S is "old", and the backups in `at` have read it under a read lease."""
     bench = Bench(s=s, t=t, rates=rates)
     bench.put("P", S, "old")
     for pid in at:
@@ -37,7 +37,7 @@ def test_rule_13_backup_without_read_lease_redirects_to_primary() -> None:
     for _ in range(3):
         assert bench.get_any("B", S).status == "MOVED"
         bench.advance(100)
-    assert bench.get_any("P", S).value == "one", "the primary answers as it always does"
+    assert bench.get_any("P", S).value == "one", "the primary needs no read lease"
 
 
 def test_rule_13_read_leases_are_requested_only_while_clients_read() -> None:
@@ -58,7 +58,7 @@ def test_rule_13_read_lease_expires_with_primary_lease() -> None:
     asked_late = bench.trace.count("P -> B READ_GRANT")
     assert bench.get_any("B", S).value == "old"
     bench.advance(200)
-    assert bench.trace.count("P -> B READ_GRANT") > asked_late, "it went on granting, ever less"
+    assert bench.trace.count("P -> B READ_GRANT") > asked_late, "P kept granting ever shorter read leases"
     assert not bench.serves("P", "s")
     assert bench.get_any("B", S).status == "MOVED"
 
@@ -94,7 +94,7 @@ def test_rule_13_a_newer_epoch_ends_a_read_lease() -> None:
     assert bench.get_any("B", [S, S2]).status == "MOVED"
 
 
-# --- rule 14: what a backup may show ---------------------------------------------------------------------------------
+# --- rule 14: a backup returns only committed values ------------------------------------------------------------------
 
 
 def test_rule_14_backup_returns_only_values_known_to_be_committed() -> None:
@@ -107,7 +107,7 @@ def test_rule_14_backup_returns_only_values_known_to_be_committed() -> None:
     assert bench.get_any("B", S).status == "MOVED"
     bench.heal(acks)
     assert write.status == "OK"
-    assert bench.get_any("B", S).status == "MOVED", "it has not heard yet"
+    assert bench.get_any("B", S).status == "MOVED", "B has not yet learned of the commit"
     bench.advance(200)
     read = bench.get_any("B", [S, S2])
     assert (read.results, read.versions) == (["new", None], [write.version, 0])
@@ -140,7 +140,7 @@ def test_rule_14_entries_of_earlier_epoch_are_readable_after_activation() -> Non
     assert bench.get_any("C", S).value == "old"
 
 
-# --- rule 15: read leases given are waited for -----------------------------------------------------------------------
+# --- rule 15: a takeover waits for outstanding read leases ------------------------------------------------------------
 
 
 def test_rule_15_primary_waits_for_read_lease_of_dropped_backup() -> None:
@@ -155,7 +155,7 @@ def test_rule_15_primary_waits_for_read_lease_of_dropped_backup() -> None:
 
 @pytest.mark.parametrize("rates", EDGES)
 def test_rule_15_dropped_backup_never_returns_overwritten_value(rates: dict[str, float]) -> None:
-    """B was dropped and does not hear of it. Once a write is acknowledged without B, B must answer no reads."""
+    """B is dropped without learning of it. Once a write is acknowledged without B, B must serve no reads."""
     bench = bench_with_readers(rates=rates)
     for pid in "PC":
         bench.drop("B", pid)
@@ -183,7 +183,7 @@ def test_rule_15_ack_or_proof_of_death_ends_wait_for_read_lease() -> None:
 
 @pytest.mark.parametrize("rates", EDGES)
 def test_rule_15_successor_waits_for_read_leases_of_former_primary(rates: dict[str, float]) -> None:
-    """P is dead, and B, cut off, may still read under a lease from P. C must not take writes before that has ended."""
+    """P has crashed, and the partitioned B still has a read lease from P. C must accept no write until it expires."""
     bench = bench_with_readers(rates=rates)
     bench.crash("P")
     bench.drop("B", "C")

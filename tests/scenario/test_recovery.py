@@ -1,4 +1,4 @@
-"""Managers whose state is an old copy, has lost its last change, or is gone; and managers of other clusters."""
+"""Tests of managers whose state is stale or missing, and of nodes that reach another cluster's manager."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _town(**settings: Any) -> tuple[Town, ClientProcess]:
 
 
 def _survives_a_death(town: Town, client: ClientProcess, name: str) -> None:
-    """The manager does its work again: somebody takes over, and new copies are made."""
+    """Crash a node, and assert that the manager fails over its shards and restores their replica count."""
     town.crash_node(name)
     assert town.until(lambda: town.served() and all(len(shard.replicas) == 2 for shard in town.durable.map.shards))
     assert town.get(client, list(KEYS)) == KEYS
@@ -38,7 +38,7 @@ def _survives_a_death(town: Town, client: ClientProcess, name: str) -> None:
 
 def test_restored_manager_recovers_after_all_nodes_were_replaced() -> None:
     town, client = _town()
-    copy = town.durable  # the backup
+    copy = town.durable  # a saved copy of the manager's state
     for name in ("server4", "server5", "server6"):
         town.start_node(name)
     town.advance(1000)
@@ -54,7 +54,7 @@ def test_restored_manager_recovers_after_all_nodes_were_replaced() -> None:
 
 @pytest.mark.parametrize("late_ms", [2500.0, 13_000.0])
 def test_restored_manager_recovers_when_current_nodes_respond_late(late_ms: float) -> None:
-    """All nodes that the backup names are proven dead, and those that have the data are silent at first."""
+    """All nodes in the restored state are proven dead, and the nodes that have the data do not respond at first."""
     town, client = _town()
     copy = town.durable
     for name in ("server4", "server5"):
@@ -85,7 +85,7 @@ def test_recovered_map_skips_past_known_versions_and_epochs() -> None:
     town, client = _town()
     copy = town.durable
     town.start_node("server4")
-    town.advance(5000)  # it is given its share of the shards, which changes the map several times
+    town.advance(5000)  # rebalancing onto the new node changes the map several times
     known = town.durable.map
     town.restore_manager(copy, down_ms=200.0)
     town.advance(1000)
@@ -98,10 +98,10 @@ def test_recovered_map_skips_past_known_versions_and_epochs() -> None:
 
 
 def test_manager_without_state_adopts_running_cluster() -> None:
-    """The volume with the state is not mounted."""
+    """This happens when the volume with the state is not mounted."""
     town, client = _town(nodes=4)
     cluster = town.durable.map.cluster
-    town.cluster += 1  # a new manager draws a new id
+    town.cluster += 1  # a new manager generates a new cluster id
     town.restore_manager(None)
     town.advance(3000)
     assert town.alive() == {"server1", "server2", "server3", "server4"}
@@ -111,8 +111,11 @@ def test_manager_without_state_adopts_running_cluster() -> None:
 
 
 def test_manager_without_state_learns_map_from_non_member() -> None:
-    """A node learns the map from a manager that dies before it admits the node. The next manager has no state, and at
-    first hears only this node. It can use the node's map because the node sends the cluster's settings, too."""
+    """A node receives the map from a manager that crashes before admitting it.
+
+    The next manager has no state, and at first hears only from this node. It can use the node's map because the node
+    also sends the cluster's settings.
+    """
     town, client = _town()
     members = list(town.nodes.values())
     town.crash_manager()
@@ -122,10 +125,10 @@ def test_manager_without_state_learns_map_from_non_member() -> None:
     assert town.until(lambda: newcomer.core.map.version > 0)
     for member in members[1:]:
         member.pause()
-    town.advance(20)  # what they have sent arrives at the present manager, not at the next one
+    town.advance(20)  # let their frames in flight reach the current manager, not the next one
     before = town.durable
     assert newcomer.boot not in before.map.members
-    town.cluster += 1  # a new manager draws a new id
+    town.cluster += 1  # a new manager generates a new cluster id
     town.restore_manager(None)
     assert town.until(lambda: town.manager.core.map.version > 0, 2000.0)
     assert (town.durable.cluster, town.durable.settings) == (before.cluster, before.settings)
@@ -160,7 +163,9 @@ def test_nodes_keep_serving_while_foreign_manager_has_the_port() -> None:
 
 
 def test_down_member_that_saw_lost_change_rejoins() -> None:
-    """Only this member knows the lost change, which just says that it is back. It must not be kept apart for that."""
+    """Only this member saw the lost change, which merely marked it as up again. That must not keep it from
+    rejoining.
+    """
     town, client = _town(nodes=2, replicas=1)
     silent, other = town.nodes["server1"], town.nodes["server2"]
     silent.pause()
@@ -180,7 +185,7 @@ def test_down_member_that_saw_lost_change_rejoins() -> None:
 
 
 def test_member_that_saw_lost_change_replicates_again() -> None:
-    """Its peers remember how far its streams had come, and it has to go on from there. (Found by the simulator.)"""
+    """Its peers remember the positions of its streams, so it must continue from those positions."""
     town, client = _town()
     silent = town.nodes["server1"]
     silent.pause()
@@ -201,11 +206,11 @@ def test_member_that_saw_lost_change_replicates_again() -> None:
         town.put(client, dict.fromkeys(KEYS, value))
         for number, shard in enumerate(town.durable.map.shards):
             one, other = (town.by_boot[boot].core.state.storage.store.unpacked(number) for boot in shard.replicas)
-            assert one == other, "what is acknowledged is on all copies"
+            assert one == other, "every replica has all acknowledged writes"
 
 
 def test_empty_node_returns_from_foreign_cluster() -> None:
-    """The node was started while another cluster's manager had the port, and has taken over that cluster's map."""
+    """The node started while another cluster's manager had the port, and adopted that cluster's map."""
     town, client = _town()
     own = town.durable
     other = Town(seed=2)
@@ -222,8 +227,11 @@ def test_empty_node_returns_from_foreign_cluster() -> None:
 
 @pytest.mark.parametrize("stays_ms", [5000, 20_000])
 def test_cluster_survives_foreign_manager_taking_empty_nodes(stays_ms: float) -> None:
-    """Another cluster's manager has the port for a while. Most nodes hold nothing. They wait; if it stays for long they
-    join its cluster, and the own manager does without them. (A stranger to the project found them lost for good.)"""
+    """Another cluster's manager has the port for a while, and most nodes hold no data.
+
+    These nodes wait at first. If the foreign manager stays long enough they join its cluster, and the original manager
+    must then recover without them.
+    """
     town, client = _town(nodes=5, replicas=2, shards=1)
     own = town.durable
     idle = {process.boot for process in town.nodes.values()} - set(own.map.shards[0].replicas)
@@ -270,8 +278,10 @@ def test_manager_without_state_forms_no_cluster_beside_live_data() -> None:
 
 
 def test_restarted_manager_without_state_forms_no_cluster_beside_live_data() -> None:
-    """The first start leaves a state without a map. The second must not form a new cluster from it, although all nodes
-    that have data are silent for a moment."""
+    """The first start leaves a state without a map.
+
+    The second start must not form a new cluster from it, even though all nodes with data are briefly unreachable.
+    """
     town, client = _town()
     town.crash_manager()
     town.manager_state, town.cluster = None, town.cluster + 1
@@ -292,18 +302,20 @@ def test_restarted_manager_without_state_forms_no_cluster_beside_live_data() -> 
 
 
 def test_lost_last_change_is_recovered_when_new_node_joins_first() -> None:
-    """The manager's machine loses power, and the state loses its last change (the disk had not written it, or a
-    snapshot is restored). A node on the same machine starts with the manager, and joins before the others have
-    reconnected."""
+    """The manager's machine loses power, and the state loses its last change.
+
+    Either the disk had not written the change, or a snapshot was restored. A node on the same machine starts together
+    with the manager, and joins before the other nodes have reconnected.
+    """
     town, client = _town(shards=1)
     first = town.durable.map.shards[0].replicas
     town.send_admin("drain", name=town.by_boot[first[1]].name, force=False)
-    assert town.until(lambda: first[1] not in town.durable.map.shards[0].replicas), "no copy moved"
+    assert town.until(lambda: first[1] not in town.durable.map.shards[0].replicas), "the drain did not move the replica"
     town.advance(15.0)  # the broadcast arrives
     known = town.durable.map
     town.crash_manager()
     town.manager_state = [disk for disk in town.state_history if disk.map.version == known.version - 1][-1]
-    for pid in [process.pid for process in town.nodes.values() if process.alive]:  # they connect after up to a second
+    for pid in [process.pid for process in town.nodes.values() if process.alive]:  # reconnecting takes up to 1 s
         town.network.partition((pid, MANAGER_PID), hold=True)
     town.advance(300.0)
     town.start_manager()
@@ -314,11 +326,11 @@ def test_lost_last_change_is_recovered_when_new_node_joins_first() -> None:
     assert town.get(client, list(KEYS)) == KEYS
     town.crash_node(town.by_boot[known.shards[0].primary].name)
     town.advance(3000.0)
-    assert town.get(client, list(KEYS)) == KEYS, "an in-sync copy lives, and nobody finds it"
+    assert town.get(client, list(KEYS)) == KEYS, "the surviving in-sync replica was not found"
 
 
 def test_queued_heartbeats_do_not_confirm_stale_map() -> None:
-    """Heartbeats from before the lost change are still held in the links. They show an older map."""
+    """Heartbeats from before the lost change are still queued in the links, and carry an older map version."""
     town, client = _town()
     before = town.durable
     for process in town.nodes.values():
@@ -359,10 +371,10 @@ def test_map_does_not_change_until_enough_members_respond() -> None:
 
 
 def test_node_wrongly_declared_dead_is_readmitted() -> None:
-    """It held the only copy of some shards, and nobody else can serve them."""
+    """The node has the only replica of some shards, so no other node can serve them."""
     town, client = _town(replicas=1, scatter_width=0)
     node = town.nodes["server2"]
-    town.manager.core.roster.mark_dead(node.boot, "somebody said so")
+    town.manager.core.roster.mark_dead(node.boot, "a false report")
     town.manager.wake_in(0.0)
     assert town.until(lambda: town.durable.map.members[node.boot].state == DEAD)
     assert town.until(lambda: town.durable.map.members[node.boot].state == UP)
@@ -371,7 +383,7 @@ def test_node_wrongly_declared_dead_is_readmitted() -> None:
 
 
 class _StrayManager(ManagerProcess):
-    """A second manager on a copy of the state, at another address. No node talks to it."""
+    """A second manager that runs on a copy of the state, at an address that no node uses."""
 
     def __init__(self, world: Town, copy: StoredState) -> None:
         former, world.manager_state = world.manager_state, copy
@@ -402,14 +414,14 @@ class _Towns(Town):
 
 
 def test_manager_on_copied_state_does_not_disturb_cluster() -> None:
-    """Somebody starts a manager on a copy of the state, to look at it, and asks it for one key."""
+    """An operator starts a manager on a copy of the state to inspect it, and reads one key through it."""
     town = _Towns()
     town.form()
     client = town.client()
     town.put(client, KEYS)
     stray = _StrayManager(town, town.durable)
     town.processes["stray"] = stray
-    town.advance(8000.0)  # it hears no heartbeats, and takes all members for down
+    town.advance(8000.0)  # the stray manager receives no heartbeats, so all members appear down
     assert stray.copy.map == town.durable.map
     curious = _StrayClient(town, "curious", subscribed=False)
     town.processes["curious"] = curious
@@ -420,9 +432,11 @@ def test_manager_on_copied_state_does_not_disturb_cluster() -> None:
 
 
 def test_node_forgets_cluster_time_when_it_leaves_cluster() -> None:
-    """A manager without its state, whose wall clock is wrong, admits a new node before it hears the members. The next
-    manager takes the latest cluster time that it hears. If the node had kept the wrong one, all keys with a time to
-    live would expire at once. (Found by the simulator.)"""
+    """A manager with no state and a wrong wall clock admits a new node before it hears from the members.
+
+    The next manager adopts the latest cluster time that any node reports. If the node had kept the wrong time, all keys
+    with a time to live would expire at once.
+    """
     town, _ = _town()
     own = town.durable
     town.cluster += 1
@@ -431,7 +445,7 @@ def test_node_forgets_cluster_time_when_it_leaves_cluster() -> None:
         town.network.partition((process.pid, MANAGER_PID), hold=False)
     town.start_node("server4")
     town.advance(CLAIM_MS + 1000.0)
-    assert town.nodes["server4"].core.state.cluster_ms, "nobody has let it in"
+    assert town.nodes["server4"].core.state.cluster_ms, "the node was not admitted"
     town.restore_manager(own)
     town.advance(2000.0)
     times = [process.core.state.clock.at(process.now_ms()) for process in town.nodes.values()]
@@ -439,16 +453,18 @@ def test_node_forgets_cluster_time_when_it_leaves_cluster() -> None:
 
 
 def test_node_returns_from_rival_manager_while_map_keeps_changing() -> None:
-    """For a while the manager's address led the node to a second manager, on a copy of the state. Changes that its own
-    manager publishes are no signs of life of the second one. (Found by the simulator.)"""
+    """For a while, the manager's address leads the node to a rival manager that runs on a copy of the state.
+
+    The node must not treat changes that the real manager publishes as evidence that the rival is alive.
+    """
     town, client = _town()
     node, own = town.nodes["server2"], town.manager.core
     town.start_rival(node)
     town.advance(1500.0)
-    assert node.core.manager_link.manager_boot != own.boot, "it has not met the other one"
+    assert node.core.manager_link.manager_boot != own.boot, "the node did not reach the rival manager"
     town.stop_rival()
     for _ in range(10):
-        for process in town.nodes.values():  # each asks for new epochs
+        for process in town.nodes.values():  # each node requests new epochs
             frame = wire.encode(wire.RENEW, town.cluster, process.boot, own.boot, own.map.version, [COUNTER_RENEW_AT])
             town.manager.receive(process.pid.encode(), frame)
         town.advance(500.0)
@@ -456,13 +472,14 @@ def test_node_returns_from_rival_manager_while_map_keeps_changing() -> None:
     assert node.core.map.version == town.durable.map.version
     subscription = node.core.manager_link.subscription
     town.advance(5000.0)
-    assert node.core.manager_link.subscription == subscription, "it hears its manager, and looks for it"
+    assert node.core.manager_link.subscription == subscription, (
+        "the node resubscribed although it hears from its manager"
+    )
     assert town.get(client, list(KEYS)) == KEYS
 
 
 def test_manager_without_state_reports_no_cluster_time() -> None:
-    """Otherwise a load of a dump that asks for the time at that moment would shift all expiries by thousands of
-    seconds, or drop entries as expired."""
+    """Otherwise, loading a dump at that moment would shift all expiries by hours, or drop entries as expired."""
     town, _ = _town()
     town.crash_manager()
     town.manager_state, town.cluster = None, town.cluster + 1
@@ -476,8 +493,11 @@ def test_manager_without_state_reports_no_cluster_time() -> None:
 
 
 def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
-    """The only holder counts as down there, and has come back since. A manager that made changes before it heard of
-    that never took the map by which that node serves. (Found by the simulator.)"""
+    """In the restored state the only replica is down, but it has since come back.
+
+    If the manager changed the map before hearing from that node, it would never adopt the map under which the node
+    serves.
+    """
     town, client = _town(nodes=1, replicas=1)
     holder = town.nodes["server1"]
     holder.pause()
@@ -488,7 +508,7 @@ def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
     newest = town.map.version
     holder.pause()
     town.restore_manager(old)
-    town.start_node("server2")  # it has to wait
+    town.start_node("server2")  # its JOIN must wait
     town.advance(300.0)
     assert town.map.version == newest
     holder.resume()
@@ -497,8 +517,10 @@ def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
 
 
 def test_wait_for_newer_map_is_extended_but_bounded() -> None:
-    """On a slow link it takes a while. A manager that went on meanwhile gave a shard to a node that had dropped it.
-    (Found by the simulator.)"""
+    """Fetching a map takes time on a slow link.
+
+    A manager that did not wait could assign a shard to a node that has already dropped it.
+    """
     member = Member(2**32 + 1, "a", "tcp://a:1", "", 1.0, UP)
     recovery = MapRecovery(ShardMap(1, 5, {member.boot: member}, (Shard(5, 5, (member.boot,)),)), adopted=False)
     recovery.record_known_map(member.boot)
@@ -509,10 +531,10 @@ def test_wait_for_newer_map_is_extended_but_bounded() -> None:
 
 
 def longest_ms(recovery: MapRecovery, member: Member) -> float:
-    """How long a process that never sends the map it claims to have can stop the manager."""
+    """Return how long the manager is blocked by a process that claims a newer map but never sends it."""
     awake_ms = 0.0
     while True:
-        recovery.record_newer_map(member.boot + int(awake_ms), awake_ms)  # each time by another name
+        recovery.record_newer_map(member.boot + int(awake_ms), awake_ms)  # a different boot id each time
         if recovery.try_finish({member.boot: member}, awake_ms):
             return awake_ms
         awake_ms += 100.0

@@ -1,6 +1,6 @@
-"""Rules 24 to 26 at the nodes: identity, watermarks, failed conditions, deadlines.
+"""Tests of retries at the nodes (SAFETY 24-26): deduplication, watermarks, failed conditions and deadlines.
 
-The client's half is in tests/unit/core/client/test_client.py.
+The client side is tested in tests/unit/core/client/test_client.py.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from zkv.core import operations
 from zkv.core.node.serving import sessions
 from zkv.core.protocol import wire
 
-# --- rule 24: identity -----------------------------------------------------------------------------------------------
+# --- rules 24 and 25: deduplication and definite refusals -------------------------------------------------------------
 
 
 def test_rule_24_a_retry_returns_the_first_result() -> None:
@@ -52,7 +52,7 @@ def test_rule_24_a_retry_of_an_adopted_entry_is_recognised() -> None:
     bench.faults.clear()
     bench.change(s="BC", t="CB", dead="P")
     bench.advance(50)
-    for pid, change in (("B", "CB"), ("C", "BC")):  # B, which adopted the entry, and C, which had it, remember
+    for pid, change in (("B", "CB"), ("C", "BC")):  # both B, which adopted the entry, and C deduplicate it
         retry = bench.again(first, pid)
         assert retry.status == "OK"
         assert [wire.epoch_of(version) for version in retry.versions] == [1, 1]
@@ -134,7 +134,7 @@ def test_rule_24_primary_remembers_result_after_replying_maybe() -> None:
     assert first.status == "MAYBE"
     bench.faults.clear()
     bench.advance(50)
-    bench.change(s="PBC")  # and back
+    bench.change(s="PBC")  # P becomes the primary again
     bench.advance(50)
     retry = bench.again(first, "P")
     assert retry.status == "OK"
@@ -151,17 +151,17 @@ def test_rule_25_duplicate_of_refused_attempt_has_no_effect() -> None:
     assert requests.held
     frame = requests.held[0]
     bench.heal(requests)
-    assert refused.status == "NOT_READY", "which the client may take for certain"
+    assert refused.status == "NOT_READY", "the client may treat this refusal as definite"
     bench.heal(grants)
     bench.advance(50)
     bench.replay(frame)
     bench.advance(50)
     assert bench.held_by("P", S) is None
-    assert bench.again(refused, "P").status == "OK", "the next try is another matter"
+    assert bench.again(refused, "P").status == "OK", "the next attempt is evaluated independently"
 
 
 def test_rule_25_attempt_refused_for_distant_deadline_stays_refused() -> None:
-    """(Found by the simulator.)"""
+    """By the time a duplicate of the refused attempt arrives, its deadline is within the limit."""
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")
     refused = bench.put("P", S, "one", timeout_ms=2 * bench.settings.timeout_limit_ms + 100)
@@ -176,7 +176,9 @@ def test_rule_25_attempt_refused_for_distant_deadline_stays_refused() -> None:
 
 
 def test_rule_25_duplicate_of_applied_attempt_gets_no_definite_refusal() -> None:
-    """The first still waits for its commit when the duplicate arrives, after the lease or the deadline has passed."""
+    """The original is still waiting for its commit when the duplicate arrives, after the lease or deadline has
+    passed.
+    """
     for later_ms in (700, 810):
         duplicate_denies_nothing(later_ms)
 
@@ -195,7 +197,7 @@ def duplicate_denies_nothing(later_ms: float) -> None:
     bench.advance(later_ms)
     bench.replay(frame)
     bench.advance(150)
-    assert write.status == "MAYBE", "the client takes this for the answer of the try"
+    assert write.status == "MAYBE", "the client treats this as the reply to its attempt"
     bench.heal(grants)
     bench.heal(batches)
     bench.advance(50)
@@ -266,14 +268,16 @@ def test_rule_25_unrecorded_refusal_is_not_definite(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(sessions, "RECORDS_LIMIT", 2)
     bench = Bench(s="PB", t="PB")
     assert [bench.put("P", key, "one").status for key in (S, S2)] == ["OK", "OK"]
-    assert bench.put("P", S3, "one").status == "MAYBE", "there may be room for its duplicate"
+    assert bench.put("P", S3, "one").status == "MAYBE", "a duplicate might still be applied"
     monkeypatch.setattr(sessions, "SESSIONS_LIMIT", 1)
     assert bench.put("P", S3, "one", client="y").status == "MAYBE"
 
 
 def test_unmet_condition_is_reevaluated_after_retry_at_other_primary() -> None:
-    """P remembers which conditions failed there, and B does not: a delete that found nothing at P finds something at B.
-    What P answers afterwards must fit one order of the operations. (Found by the simulator.)"""
+    """P remembers which conditions failed, but B does not, so a delete that found no key at P finds one at B.
+
+    P's later reply must still be consistent with a single order of the operations.
+    """
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "old", client="y")
     first = bench.mixed("P", bytes((operations.DELETE,) * 3), [S] * 3, [None] * 3, client="x")
@@ -298,7 +302,7 @@ def test_rule_25_attempt_refused_at_session_limit_is_never_applied(monkeypatch: 
     with monkeypatch.context() as patch:
         patch.setattr(sessions, "SESSIONS_LIMIT", 0)
         bench.replay(bench.lost[-1])
-    assert (asked.status, asked.version) == ("BUSY", 1000), "it says when to come back"
+    assert (asked.status, asked.version) == ("BUSY", 1000), "the reply carries a retry delay"
     assert bench.put("P", S2, "two", client="x").status == "OK"
     bench.replay(bench.lost[-1])
     assert bench.held_by("P", S) is None

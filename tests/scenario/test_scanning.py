@@ -1,4 +1,4 @@
-"""Scans at the nodes: a key that exists during the whole scan is returned exactly once, also if the primary changes."""
+"""Tests of scans: a key that exists throughout a scan is returned exactly once, even if the primary changes."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def page(bench: Bench, at: str, cursor: int, **how: Any) -> tuple[list[Any], int | None]:
-    """The keys of the next page, and the cursor of the page after it."""
+    """Return the keys of the next page and the cursor of the page after it."""
     for _ in range(50):
         bench.advance(1)
         ask = bench.scan(at, cursor=cursor, **how)
         if ask.status == "OK" and (ask.value[0] or ask.value[4] != cursor):
             return ask.value[0], ask.value[4]
-    raise AssertionError("there is no page")
+    raise AssertionError("the scan returned no page")
 
 
 def rest(bench: Bench, at: str, cursor: int | None, **how: Any) -> list[Any]:
@@ -121,7 +121,7 @@ def test_scan_of_several_shards_has_status_per_shard() -> None:
     assert ask.results[1] is None
 
 
-# --- what clients may send -------------------------------------------------------------------------------------------
+# --- invalid requests and pacing --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_any_cursor_and_scan_id_are_accepted() -> None:
 
 
 def test_request_with_client_id_zero_is_refused() -> None:
-    """Client id 0 stands for expiries and evictions, so a request must not use it."""
+    """Client id 0 is reserved for expiries and evictions."""
     bench = Bench(s="PB", t="BP")
     deadline_ms = bench.clock_ms("P") + 100
     for op, values in ((operations.PUT, ["v"]), (operations.GET, None)):
@@ -183,9 +183,9 @@ def test_scan_yields_to_other_clients() -> None:
     assert [ask.status for ask in asks] == ["UNANSWERED"] * 2
     bench.get("P", KEYS[0], client="y")
     bench.advance(deferred.SCAN_MS - 1)
-    assert [ask.status for ask in asks] == ["UNANSWERED"] * 2, "others have their turn first"
+    assert [ask.status for ask in asks] == ["UNANSWERED"] * 2, "other clients are served first"
     bench.advance(2)
-    assert [ask.status for ask in asks] == ["OK", "UNANSWERED"], "in the order in which they came, one at a time"
+    assert [ask.status for ask in asks] == ["OK", "UNANSWERED"], "scans run one at a time, in order of arrival"
     bench.advance(deferred.SCAN_MS + 1)
     assert {ask.status for ask in asks} == {"OK"}
     assert bench.node("P").state.counters["scans paced"] == 2
@@ -200,7 +200,9 @@ def test_a_scan_does_not_wait_for_its_own_client() -> None:
     bench.put("P", KEYS[0], "x")
     assert bench.scan("P").status == "UNANSWERED"
     bench.advance(deferred.BUSY_MS)
-    assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3, "the other one is gone"
+    assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3, (
+        "the other client is no longer active"
+    )
 
 
 def test_paced_scan_past_deadline_returns_late() -> None:
@@ -223,4 +225,4 @@ def test_scan_returns_keys_until_they_expire() -> None:
         left_ms = [began_ms + 100 + KEYS.index(key) - bench.now_ms for key in keys]
         assert min(left_ms, default=1) > 0
         shown += left_ms
-    assert min(shown) <= 2, "they are shown to the last"
+    assert min(shown) <= 2, "keys are returned until just before they expire"

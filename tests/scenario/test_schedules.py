@@ -1,4 +1,4 @@
-"""The schedules that random walks missed (docs/SAFETY.md, at its end)."""
+"""Scripted tests of the schedules that random exploration missed, as listed at the end of docs/SAFETY.md."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from zkv.core.protocol import wire
 
 
 def test_schedule_1_refusal_survives_lost_ack() -> None:
-    """Rule 6: B refuses s in batch 1, that ack is lost, batch 2 carries t and is acked cumulatively, P crashes."""
+    """Rule 6: B refuses s in batch 1, and that ACK is lost. Batch 2, for t, is acked cumulatively. Then P crashes."""
     bench = Bench(s="PBC", t="PB")
-    bench.drop("*", "P", "MAP")  # P learns of the change from acknowledgements alone
+    bench.drop("*", "P", "MAP")  # P can learn of the change only from acknowledgements
     bench.drop("B", "C")
     bench.decide(s="PB")
     bench.tell("B")
@@ -20,10 +20,10 @@ def test_schedule_1_refusal_survives_lost_ack() -> None:
     assert bench.lost[-1].kind == "ACK"
     bench.heal(acks)
     on_t = bench.put("P", T, "two")
-    assert on_t.status == "OK", "what is refused must not hold up the rest"
+    assert on_t.status == "OK", "a refused entry must not block later ones"
     stream = bench.node("P").state.peers.outgoing[bench.boot("B")]
     assert stream.acked == stream.last_seq
-    assert on_s.status == "UNANSWERED", "its batch is acknowledged by all, its entry is not"
+    assert on_s.status == "UNANSWERED", "the batch is acknowledged by all, but the entry is not"
     bench.crash("P")
     bench.crash("C")
     bench.faults.clear()
@@ -50,27 +50,30 @@ def test_schedule_1_both_writes_commit_after_primary_learns_map() -> None:
 
 
 def reads_at(bench: Bench, pid: str) -> bool:
-    """Whether a backup answers a read of S by itself."""
+    """Return whether a backup serves a read of S without redirecting it."""
     return bench.get_any(pid, S).status == "OK"
 
 
 def lease_reads(bench: Bench, pid: str) -> None:
-    """Have a backup ask for read leases, and get them."""
+    """Make a backup request and obtain a read lease."""
     reads_at(bench, pid)
     bench.advance(130)
     assert reads_at(bench, pid)
 
 
 def test_schedule_2_learner_waits_for_read_lease_granted_before_it_joined() -> None:
-    """Rule 15 (b): L's last grant to P is old. P gives B a read lease, then reports L filled. The set becomes {P, B,
-    L}, then {L}: P is proven dead, B is cut off. L must wait until B's read lease has ended."""
+    """Rule 15 (b): L must wait until B's read lease has expired, although L's last grant to P is older.
+
+    P grants B a read lease, then reports L as backfilled. The in-sync replicas become {P, B, L}, and then {L} when P is
+    proven dead and B is partitioned.
+    """
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S, "old")
     chunks = bench.drop("P", "L", "BATCH")
     bench.change(s="PB+L")
     bench.advance(100)
     no_more = bench.drop("P", "L", "LEASE")
-    bench.advance(400)  # L's last grant is old, and still covers the moment of the report
+    bench.advance(400)  # L's last grant is old, but still valid at the time of the report
     lease_reads(bench, "B")
     bench.heal(chunks)
     bench.advance(200)
@@ -99,9 +102,9 @@ def test_schedule_2_learner_waits_for_read_lease_granted_before_it_joined() -> N
 
 
 def test_schedule_3_wait_list_names_replica_that_learner_never_saw() -> None:
-    """Rule 1: B was dropped before L was filled. Only the wait list tells L that B may still hold a lease."""
+    """Rule 1: B was dropped before L was backfilled. Only the wait list tells L that B may still hold a lease."""
     bench = Bench(s="PB", t="BP", others="L")
-    bench.drop("P", "M", "ACTIVE")  # the manager never hears that the second epoch was active
+    bench.drop("P", "M", "ACTIVE")  # the manager never learns that the second epoch was activated
     bench.drop("*", "L", "MAP")
     bench.change(s="P")
     bench.advance(700)
@@ -116,7 +119,7 @@ def test_schedule_3_wait_list_names_replica_that_learner_never_saw() -> None:
     bench.decide(s="L", t="L", dead="P")
     bench.tell("L")
     waiting = bench.node("L").takeovers.running[0].wait
-    assert waiting == {bench.boot("B")}, "named by the entry, not by what L has seen"
+    assert waiting == {bench.boot("B")}, "B comes from the map's wait list"
     bench.advance(600)
     assert bench.active("s") == ""
     bench.advance(100)
@@ -124,8 +127,10 @@ def test_schedule_3_wait_list_names_replica_that_learner_never_saw() -> None:
 
 
 def test_schedule_5_only_active_primary_backfills_and_reports() -> None:
-    """Rule 22: P is not active yet, because B holds a read lease, and must not fill L. If it did and then died, L would
-    take over without waiting for B."""
+    """Rule 22: P is not yet active, because B holds a read lease, and must not backfill L.
+
+    If P did so and then crashed, L would take over without waiting for B.
+    """
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S, "old")
     lease_reads(bench, "B")
@@ -148,7 +153,7 @@ def test_schedule_5_only_active_primary_backfills_and_reports() -> None:
 
 
 def test_schedule_6_backfill_finishes_under_steady_load() -> None:
-    """Rule 22: L is filled when it has every batch up to the commit point, though newer ones are always under way."""
+    """Rule 22: L is backfilled once it has every batch up to the commit point, even with newer batches in flight."""
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S2, "one")
     behind = bench.hold("L", "P", "ACK")
@@ -160,12 +165,12 @@ def test_schedule_6_backfill_finishes_under_steady_load() -> None:
         bench.advance(1)
         if bench.filled:
             break
-    assert bench.filled == {"s": {"L"}}, "L is always three batches behind, and has to get in all the same"
+    assert bench.filled == {"s": {"L"}}, "L must complete although it is always three batches behind"
     assert number < 250
 
 
 def test_schedule_4_grants_to_dropped_replica_do_not_delay_takeover() -> None:
-    """Rule 15 (a): B has lost s, but is primary of t, so N goes on granting it leases. N must still activate s."""
+    """Rule 15 (a): B has lost s but is the primary of t, so N keeps granting it leases. N must still activate s."""
     bench = Bench(s="BNC", t="BN")
     bench.put("B", S, "one")
     bench.drop("*", "B", "MAP")
@@ -177,13 +182,13 @@ def test_schedule_4_grants_to_dropped_replica_do_not_delay_takeover() -> None:
     assert bench.trace.count("N -> B GRANT") > asked + 5
     assert bench.active("s") == "B"
     bench.advance(2)
-    assert bench.serves("N", "s"), "grants by a map that knows of the change hold up nobody"
+    assert bench.serves("N", "s"), "grants under the newer map do not delay the takeover"
     assert not bench.serves("B", "s")
     assert bench.get("N", S).value == "one"
 
 
 def test_schedule_7_first_attempt_delayed_past_two_takeovers_is_refused() -> None:
-    """Rule 19: the first try is held up, the retry succeeds at N, the session is forgotten, P is primary again."""
+    """Rule 19: attempt 1 is delayed, the retry succeeds at N, the session expires, and P becomes the primary again."""
     bench = Bench(s="PN", t="NP")
     cut_off = bench.hold("x", "P", "REQUEST")
     first = bench.put("P", S, "one", client="x")
@@ -203,8 +208,10 @@ def test_schedule_7_first_attempt_delayed_past_two_takeovers_is_refused() -> Non
 
 
 def test_schedule_8_old_tail_does_not_resurrect_deleted_key() -> None:
-    """Rules 16, 17: B adopts entries of P; one is deleted, and its tombstone dropped. The tail of the next takeover
-    must not contain it."""
+    """Rules 16, 17: B adopts entries of P. One of them is deleted, and its tombstone is dropped.
+
+    The tail in the next takeover must not contain that entry.
+    """
     bench = Bench(s="PBCD", t="DCBP", tombstone_ms=1000)
     bench.drop("P", "B", "BATCH")
     bench.drop("P", "C", "BATCH")
@@ -228,7 +235,7 @@ def test_schedule_8_old_tail_does_not_resurrect_deleted_key() -> None:
     bench.change(s="CD", t="DC", dead="B")
     assert tails.held
     ((_, _, _, rows),) = wire.decode_body(tails.held[0].data)
-    assert [row[1:3] for row in rows] == [[S2, "half way"]], "a tail is what lies above the commit position"
+    assert [row[1:3] for row in rows] == [[S2, "half way"]], "a tail holds only entries above the commit position"
     bench.heal(tails)
     bench.advance(50)
     assert bench.active("s") == "C"
@@ -237,7 +244,7 @@ def test_schedule_8_old_tail_does_not_resurrect_deleted_key() -> None:
 
 
 def test_schedule_8_tail_combines_batches_of_two_crashed_primaries() -> None:
-    """Rule 17: a tail covers the streams of all senders. B adopts an entry of P and dies; D must adopt it, too."""
+    """Rule 17: a tail covers the streams of all senders. B adopts an entry of P and crashes; D must adopt it too."""
     bench = Bench(s="PBCD", t="DCBP")
     bench.drop("P", "B", "BATCH")
     bench.drop("P", "D", "BATCH")
@@ -245,7 +252,7 @@ def test_schedule_8_tail_combines_batches_of_two_crashed_primaries() -> None:
     bench.crash("P")
     written = bench.held_by("C", S)
     bench.faults.clear()
-    bench.drop("B", "D", "BATCH")  # B adopts it, and dies before D has it
+    bench.drop("B", "D", "BATCH")  # B adopts the entry, and crashes before D has it
     bench.change(s="BCD", t="DCB", dead="P")
     bench.advance(50)
     assert bench.held_by("B", S) == written
@@ -275,8 +282,7 @@ def test_schedule_8_demoted_primary_supplies_longest_tail() -> None:
 
 @pytest.mark.parametrize(("fast", "slow"), [("PN", ""), ("N", "P"), ("P", "N")])
 def test_schedule_8_leases_do_not_overlap_at_maximum_clock_drift(fast: str, slow: str) -> None:
-    """Rules 15, 29: P does not hear of the change and serves for as long as its clock allows. N begins as soon as its
-    own clock allows."""
+    """Rules 15, 29: P misses the change and serves as long as its clock allows. N starts as early as its own allows."""
     bench = Bench(s="PN", t="NP", rates=dict.fromkeys(fast, 1.1) | dict.fromkeys(slow, 1.0))
     bench.put("P", S, "old")
     bench.put("N", T2, "two")
@@ -284,11 +290,11 @@ def test_schedule_8_leases_do_not_overlap_at_maximum_clock_drift(fast: str, slow
     bench.drop("N", "P")
     asked_last = bench.now_ms
     bench.decide(s="N", t="N")
-    bench.advance(2)  # P's last question arrives, the answer does not
+    bench.advance(2)  # P can still reach N, but gets no reply
     bench.tell("N")
     served_until = served_from = 0.0
     for _ in range(1000):
-        bench.advance(1)  # at every turn the bench checks that not both serve
+        bench.advance(1)  # the harness checks after every step that at most one node serves
         if bench.get("P", S).status == "OK":
             served_until = bench.now_ms
         if bench.get("N", S).status == "OK":

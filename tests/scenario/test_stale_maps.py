@@ -1,9 +1,8 @@
-"""Random schedules in which nodes learn of changes of the map at different times, and read several frames in one turn.
+"""Random schedules in which nodes learn of map changes at different times, and read several frames in one step.
 
-The simulator meets these cases only by chance: one member knows a new epoch and refuses the entries of a primary that
-does not; its refusal, clients' requests and the map arrive together; learners join in between. Every change is legal,
-and at the end each key's history must be linearizable. A schedule takes a tenth of a second. If it fails the error
-lists its steps.
+The simulator reaches these cases only by chance: a replica knows a new epoch and refuses the entries of a primary that
+does not; the refusal, client requests and the map arrive together; learners join in between. Every map change is legal,
+and at the end the history of each key must be linearizable. If a schedule fails, the error lists its actions.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ KINDS: Final = (
     "READ_RECALL",
     "READ_RETURN",
 )
-PATIENCE_MS: Final = 5000.0
+TIMEOUT_MS: Final = 5000.0
 
 
 class Schedule:
@@ -50,11 +49,11 @@ class Schedule:
         self.history = History()
         self.open: list[tuple[Ask, list[Operation]]] = []
         self.untold: set[str] = set()
-        """Nodes that have not been told of the last change."""
+        """Nodes that have not been sent the latest map."""
         self.now = self.values = 0
-        """The step; and how many values were written."""
+        """The number of the current action, and the number of values written so far."""
         self.story: list[str] = []
-        # Each seed prefers other steps, because all of them at once would get in each other's way.
+        # Each seed favours different actions, because with equal weights they would mask each other's effects.
         steps: dict[Callable[[], None], float] = {
             self.write: 24,
             self.read: 12,
@@ -87,7 +86,9 @@ class Schedule:
             raise
 
     def end(self) -> None:
-        """End all faults and tell all nodes the map. Then every shard must be served, and the history linearizable."""
+        """Heal all faults and send all nodes the map. Assert that every shard is served and the history
+        linearizable.
+        """
         bench = self.bench
         for pid in self.living():
             if bench.processes[pid].paused:
@@ -99,14 +100,14 @@ class Schedule:
         self.now += 1
         for key in KEYS:
             primary = bench.active("st"[shard_of(key, 2)])
-            assert primary, f"nobody serves the shard of {key}, and everybody is well"
+            assert primary, f"no node serves the shard of {key} after all faults were healed"
             last = bench.get(primary, key)
             self.ask(last, "get")
             assert last.status == "OK"
         self.take_answers()
         self.history.check()
 
-    # --- who is who ------------------------------------------------------------------------------------------------
+    # --- roles of the nodes -------------------------------------------------------------------------------------------
 
     def living(self) -> list[str]:
         return [pid for pid in NODES if self.bench.processes[pid].alive]
@@ -115,7 +116,7 @@ class Schedule:
         return [self.bench.boots[boot] for boot in boots if self.bench.processes[self.bench.boots[boot]].alive]
 
     def holders(self, name: str) -> list[str]:
-        """Living nodes that have all of a shard, as far as the manager knows: members, then filled learners."""
+        """Return the live nodes known to have a complete copy of a shard: replicas first, then backfilled learners."""
         entry = self.bench.map.shards[SHARDS[name]]
         filled = self.bench.filled.get(name, ())
         return self.names(entry.replicas) + [pid for pid in self.names(entry.learners) if pid in filled]
@@ -124,7 +125,7 @@ class Schedule:
         return self.bench.map.shards[self.rng.choice((0, 0, 1))]
 
     def believed_primary(self, key: str) -> str:
-        """The primary of a key by the map of a random node."""
+        """Return the primary of a key according to the map of a random node."""
         teller = self.bench.node(self.rng.choice(self.living()))
         led_by = self.names(teller.map.shards[shard_of(key, 2)].replicas[:1])
         return (led_by or self.living())[0]
@@ -143,22 +144,22 @@ class Schedule:
         how = {"client": rng.choice("xyz"), "ack": "primary" if rng.random() < self.early else "all"}
         primary = self.believed_primary(keys[0])
         if rng.random() < 0.2:
-            self.ask(bench.delete(primary, keys, timeout_ms=PATIENCE_MS, **how), "delete")
+            self.ask(bench.delete(primary, keys, timeout_ms=TIMEOUT_MS, **how), "delete")
         else:
             self.values += 1
             values = [f"v{self.values}.{place}" for place in range(len(keys))]
-            self.ask(bench.put(primary, keys, values, timeout_ms=PATIENCE_MS, **how), "put")
+            self.ask(bench.put(primary, keys, values, timeout_ms=TIMEOUT_MS, **how), "put")
 
     def read(self) -> None:
         keys = self.rng.sample(KEYS, self.rng.choice((1, 2)))
         if self.rng.random() < 0.6:
             members = self.names(self.bench.map.shards[shard_of(keys[0], 2)].replicas)
-            self.ask(self.bench.get_any(self.rng.choice(members), keys, timeout_ms=PATIENCE_MS), "get")
+            self.ask(self.bench.get_any(self.rng.choice(members), keys, timeout_ms=TIMEOUT_MS), "get")
         else:
-            self.ask(self.bench.get(self.believed_primary(keys[0]), keys, timeout_ms=PATIENCE_MS), "get")
+            self.ask(self.bench.get(self.believed_primary(keys[0]), keys, timeout_ms=TIMEOUT_MS), "get")
 
     def repeat(self) -> None:
-        """A client tries again what was not answered."""
+        """Retry a write that has had no reply."""
         waiting = [one for one in self.open if one[0].batch and one[0].status == "UNANSWERED"]
         if waiting:
             ask, operations = one = self.rng.choice(waiting)
@@ -167,7 +168,7 @@ class Schedule:
             self.story.append(f"{self.now} again {ask.keys}: {self.open[-1][0].statuses}")
 
     def take_answers(self) -> None:
-        """Add the answers of this step to the history."""
+        """Add newly received replies to the history."""
         answered = [one for one in self.open if one[0].status != "UNANSWERED"]
         for one in answered:
             self.open.remove(one)
@@ -191,7 +192,7 @@ class Schedule:
     # --- the manager -----------------------------------------------------------------------------------------------
 
     def decide(self, dead: str = "") -> None:
-        """Make a legal change: members may leave or lead, others may become learners, and filled learners may join."""
+        """Make a legal map change: drop or reorder replicas, add learners, or promote backfilled learners."""
         rng, sets = self.rng, {}
         for name, number in SHARDS.items():
             entry, left = self.bench.map.shards[number], self.holders(name)
@@ -210,14 +211,14 @@ class Schedule:
             self.tell()
 
     def tell(self) -> None:
-        """Some nodes learn of the last change now."""
+        """Send the latest map to some of the nodes that have not been sent it."""
         told = [pid for pid in self.living() if pid in self.untold and self.rng.random() < 0.5]
         self.untold.difference_update(told)
         self.bench.tell(*told)
         self.story.append(f"{self.now} tell {told}")
 
     def leave_in_the_dark(self) -> None:
-        """Hold back all maps from one primary, and make a change."""
+        """Hold all maps addressed to one primary, then change the map."""
         for pid in self.names(self.some_shard().replicas[:1]):
             if len(self.bench.faults) < 6:
                 self.story.append(f"{self.now} hold maps to {pid}")
@@ -228,7 +229,7 @@ class Schedule:
     # --- faults ----------------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """A node dies, unless it is the last that holds some shard."""
+        """Crash a random node, unless it has the last complete copy of a shard or only three nodes are left."""
         pid = self.rng.choice(self.living())
         if len(self.living()) > 3 and all(set(self.holders(name)) - {pid} for name in SHARDS):
             self.story.append(f"{self.now} crash {pid}")
@@ -247,7 +248,7 @@ class Schedule:
             self.bench.resume(paused[0])
 
     def crowd(self) -> None:
-        """Several things wait in the inbox of a primary, and are read in one turn."""
+        """Queue several frames in the inbox of a primary, so that it reads them in one step."""
         for pid in self.names(self.some_shard().replicas[:1]):
             self.story.append(f"{self.now} pause {pid} ...")
             self.bench.pause(pid)
@@ -257,7 +258,7 @@ class Schedule:
             self.bench.resume(pid)
 
     def disturb(self) -> None:
-        """A link, mostly between two members of one shard, holds or loses frames of some kind."""
+        """Hold or drop one kind of frame on a link, usually between two replicas of a shard."""
         rng = self.rng
         pids = self.names(self.some_shard().replicas)
         one, other = rng.sample([*pids, "*"] if rng.random() < 0.6 else self.living(), 2)

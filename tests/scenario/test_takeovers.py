@@ -1,4 +1,4 @@
-"""Rules 16 to 19: reconciling, tails, demotion, old routes."""
+"""Tests of takeovers (SAFETY 16-19): reconciliation, tails, demotion and requests routed by an old map."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from zkv.core.protocol import wire
 
 
 def bench_with_a_tail(reached: str) -> Bench:
-    """P, the primary of s, has written S and crashed. Only the members in `reached` have the write."""
+    """Return a cluster in which the primary P wrote S and crashed. Only the replicas in `reached` have the write."""
     bench = Bench(s="PBC", t="CBP")
     bench.put("P", S2, "before")
     for pid in set("BC") - set(reached):
@@ -109,7 +109,7 @@ def test_rule_16_primary_that_stays_resends_pending_entries() -> None:
     assert first.status == "UNANSWERED"
     bench.advance(200)
     assert first.status == "OK"
-    assert bench.held_by("B", S) == version, "under its original version"
+    assert bench.held_by("B", S) == version, "the entry keeps its original version"
 
 
 def test_rule_16_acks_of_earlier_epoch_commit_nothing_before_activation() -> None:
@@ -118,7 +118,7 @@ def test_rule_16_acks_of_earlier_epoch_commit_nothing_before_activation() -> Non
     write = bench.put("P", S, "one")
     tails = bench.hold("B", "P", "TAILS")
     bench.change(s="PB")
-    bench.heal(acks)  # now every member of the new set has acknowledged it, under the old epoch
+    bench.heal(acks)  # now all new replicas have acknowledged the write, but under the old epoch
     bench.advance(50)
     read = bench.get("P", S)
     assert (write.status, read.status) == ("UNANSWERED", "UNANSWERED")
@@ -178,7 +178,7 @@ def test_rule_17_partly_refused_entry_stays_in_tail() -> None:
     bench.put("P", S, "on C alone")  # B refuses it, C applies it
     assert bench.held_by("C", S) is not None
     bench.put("P", T, "one")
-    bench.advance(100)  # lease requests bring C the commit point of P's stream
+    bench.advance(100)  # lease requests carry the commit point of P's stream to C
     bench.tell("C")
     bench.advance(800)
     bench.heal()
@@ -195,8 +195,8 @@ def test_rule_17_stream_commit_point_does_not_cover_lost_shards() -> None:
     bench.put("P", S, "on C alone")
     maps = bench.hold("*", "C", "MAP")
     bench.decide(s="BC")
-    bench.tell("P")  # P drops the batch, because it waits for no acknowledgement any more
-    bench.advance(200)  # P's lease requests say so to C, which has not heard of the change
+    bench.tell("P")  # P discards the batch, because it no longer waits for any acknowledgement
+    bench.advance(200)  # P's lease requests pass the new commit point to C, which has the old map
     bench.heal(maps)
     bench.tell("B")
     bench.advance(50)
@@ -209,12 +209,12 @@ def test_rule_17_batch_keeps_map_version_it_was_created_under() -> None:
     bench.pause("P")
     bench.put("P", S, "made under version 1")
     bench.change(s="BC")
-    bench.resume("P")  # one turn: the request, then the map
-    assert bench.held_by("B", S) is None, "the header vouches for the epochs of its entries"
+    bench.resume("P")  # one step reads the request and then the map
+    assert bench.held_by("B", S) is None, "the header's map version determines the entries' epochs"
     assert bench.held_by("C", S) is None
 
 
-# --- rule 18: demotion answers ---------------------------------------------------------------------------------------
+# --- rule 18: replies on demotion -------------------------------------------------------------------------------------
 
 
 def test_rule_18_held_replies_of_lost_shard_return_maybe() -> None:
@@ -227,7 +227,7 @@ def test_rule_18_held_replies_of_lost_shard_return_maybe() -> None:
     bench.change(s="BCP")
     assert write.status == read.status == "MAYBE"
     assert read.value is None
-    assert both.status == "UNANSWERED", "t is still ours"
+    assert both.status == "UNANSWERED", "P is still the primary of t"
     bench.heal(acks)
     assert both.status == "MAYBE/OK"
     bench.advance(50)
@@ -285,17 +285,17 @@ def test_request_waits_for_takeover() -> None:
     bench.change(s="PB")
     asked = [bench.put("P", S, "one"), bench.get("P", S), bench.put("P", S, "late", timeout_ms=20)]
     on_t = bench.get("P", T)
-    assert on_t.status == "OK", "others do not wait with it"
+    assert on_t.status == "OK", "other shards do not wait"
     bench.advance(50)
     assert [ask.status for ask in asked] == ["UNANSWERED"] * 3
     bench.heal(tails)
     bench.advance(1)
     assert [ask.status for ask in asked] == ["OK", "OK", "LATE"]
-    assert asked[1].value == "one", "in the order in which they came"
+    assert asked[1].value == "one", "requests run in order of arrival"
 
 
 def test_request_is_refused_when_takeover_takes_too_long() -> None:
-    """A request that waits for a takeover is refused after `MAX_WAIT_MS`."""
+    """The request waits for at most `MAX_WAIT_MS`."""
     bench = Bench(s="PBC", t="PBC")
     bench.hold("B", "P", "TAILS")
     bench.change(s="PB")

@@ -1,5 +1,7 @@
-"""Under any load a node's turns are short: heartbeats, leases and acknowledgements leave in time, and small requests do
-not wait for large ones."""
+"""Tests that a node's steps stay short under any load.
+
+Heartbeats, leases and acknowledgements must be sent in time, and small requests must not wait behind large ones.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,11 @@ from zkv.sim.cpu_model import BufferedNetwork, CpuScheduler, TimedNode
 from zkv.sim.processes import ClientProcess, Process
 
 SLOWNESS = 64
-"""Operations take this many times longer than in reality, and batches have this many times fewer: the same load, with
-less to simulate."""
+"""Factor by which operations are slowed and batches are shrunk. This gives the same load with less to simulate."""
 
 
 class BusyTown(Town):
-    """Nodes and manager share two processors; clients have their own."""
+    """A cluster whose nodes and manager share two processors. Each client has its own."""
 
     node_class = TimedNode
 
@@ -42,7 +43,7 @@ class BusyTown(Town):
 
 @pytest.mark.parametrize("clients", [24, *(pytest.param(more, marks=pytest.mark.slow) for more in (64, 200))])
 def test_large_batches_delay_neither_heartbeats_nor_small_gets(clients: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """16,000 keys a call, all nodes busy: nobody is suspected, no call fails, no small get waits for long."""
+    """With 16,000 keys per call and all nodes busy, no node is suspected, no call fails and small gets stay fast."""
     monkeypatch.setattr(routing, "BATCH_OPS", routing.BATCH_OPS // SLOWNESS)
     monkeypatch.setattr(wire, "SMALL_BYTES", 200)
     town = BusyTown(nodes=3, replicas=2, shards=16)
@@ -66,7 +67,7 @@ def test_large_batches_delay_neither_heartbeats_nor_small_gets(clients: int, mon
 
 
 def test_saturated_network_drops_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More is written than the nodes' network cards (10 Mbit/s) can pass on. Leases must not queue behind batches."""
+    """Clients write more than the 10 Mbit/s links of the nodes can replicate. Leases must not queue behind batches."""
     monkeypatch.setattr(ThrottledNetwork, "bytes_per_ms", 1250.0)
     town = Town(nodes=5, replicas=3, shards=16, scatter_width=4)
     monkeypatch.setattr(town, "record", lambda *_: None)

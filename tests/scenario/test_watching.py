@@ -1,5 +1,8 @@
-"""Watches at the nodes: events are told at their commit, in order, without gaps or duplicates, also after the primary
-has changed. If the history does not go back far enough the answer is GONE."""
+"""Tests of watches at the nodes.
+
+Events are delivered at their commit, in order and without gaps or duplicates, even across a change of primary. If the
+history does not go back far enough, the reply is GONE.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ PAST_MS = watch.WAIT_MS + 10
 
 
 def events(ask: Ask, place: int = 0) -> list[tuple[str, str, Any]]:
-    """(kind, key, value) of each event in an answer."""
+    """Return the (kind, key, value) of each event in a reply."""
     assert ask.statuses[place] == "OK", ask.status
     if not ask.results or ask.results[place] is None:
         return []
@@ -29,7 +32,7 @@ def events(ask: Ask, place: int = 0) -> list[tuple[str, str, Any]]:
 
 
 class Watcher:
-    """A client that watches one shard, each time from the token of the last answer on."""
+    """A client that watches one shard, resuming each poll from the token of the previous reply."""
 
     def __init__(self, bench: Bench, at: str, shard: str = "s", prefix: str = "") -> None:
         self.bench, self.shard, self.prefix = bench, shard, prefix
@@ -42,7 +45,7 @@ class Watcher:
         return self.bench.watch(at, {self.shard: self.token}, prefix=self.prefix)
 
     def take(self, ask: Ask) -> list[tuple[str, str, Any]]:
-        """The events of an answer. The next question asks for those after them."""
+        """Return the events of a reply, and advance the token past them."""
         assert ask.version >= self.token
         self.token = ask.version
         found = events(ask)
@@ -50,7 +53,7 @@ class Watcher:
         return found
 
     def read(self, at: str) -> list[tuple[str, str, Any]]:
-        """All events up to now."""
+        """Poll until no events are left, and return all that were received."""
         found: list[tuple[str, str, Any]] = []
         while True:
             ask = self.ask(at)
@@ -61,7 +64,7 @@ class Watcher:
             found += self.take(ask)
 
 
-# --- what is told ----------------------------------------------------------------------------------------------------
+# --- delivery of events -----------------------------------------------------------------------------------------------
 
 
 def test_watch_delivers_events_immediately() -> None:
@@ -107,7 +110,7 @@ def test_prefix_filters_events_and_token_still_advances() -> None:
     assert watcher.read("P") == [("put", S2, "it")]
     bytes_too = bench.watch("P", {"s": before}, prefix=b"")  # type: ignore[arg-type]
     bench.advance(PAST_MS)
-    assert events(bytes_too) == [], "str and bytes keys are watched apart"
+    assert events(bytes_too) == [], "a bytes prefix does not match str keys"
 
 
 def test_poll_of_several_shards_returns_on_first_event() -> None:
@@ -134,7 +137,7 @@ def test_many_events_are_split_across_replies(monkeypatch: pytest.MonkeyPatch) -
     assert [len(watcher.take(watcher.ask("P"))) for _ in range(2)] == [2, 1]
 
 
-# --- nothing before its commit ---------------------------------------------------------------------------------------
+# --- no delivery before the commit ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("ack", ["all", "primary"])
@@ -165,7 +168,7 @@ def test_expiry_event_is_delivered_at_commit() -> None:
 
 
 def test_new_watch_starts_after_pending_writes() -> None:
-    """All writes up to the token are committed when the answer comes, so a client that then reads misses none."""
+    """All writes up to the token are committed when the reply arrives, so a subsequent read misses none of them."""
     bench = Bench(s="PB", t="BP")
     slow = bench.hold("P", "B", "BATCH")
     bench.put("P", S, "before")
@@ -179,7 +182,7 @@ def test_new_watch_starts_after_pending_writes() -> None:
 
 
 def test_deposed_primary_does_not_deliver_refused_write() -> None:
-    """P has lost s to B without hearing of it, and B refuses its write. P must not tell watches of that write."""
+    """P has lost s to B without learning of it, and B refuses P's write. P must not deliver that write to watches."""
     bench = Bench(s="PB", t="PB")
     watcher = Watcher(bench, "P")
     for kind in ("MAP", "MAP_DELTA"):
@@ -196,11 +199,11 @@ def test_deposed_primary_does_not_deliver_refused_write() -> None:
     bench.tell("P")
     bench.advance(1000)
     assert bench.active("s") == "B"
-    assert watcher.read("B") == [("put", S, "refused")], "the takeover brought it through"
+    assert watcher.read("B") == [("put", S, "refused")], "the takeover committed the write"
     assert bench.get("B", S).value == "refused"
 
 
-# --- going on at another node ----------------------------------------------------------------------------------------
+# --- resuming at another node -----------------------------------------------------------------------------------------
 
 
 def test_watch_resumes_after_crash_without_gap_or_duplicate() -> None:
@@ -212,7 +215,7 @@ def test_watch_resumes_after_crash_without_gap_or_duplicate() -> None:
     bench.drop("P", "B", "BATCH")
     bench.put("P", S, 3)
     ask = watcher.ask("P")
-    assert watcher.take(ask) == [("put", S, 2), ("put", S2, 2)], "the third reached C alone"
+    assert watcher.take(ask) == [("put", S, 2), ("put", S2, 2)], "the third write reached only C"
     bench.crash("P")
     bench.faults.clear()
     bench.change(s="BC", t="CB", dead="P")
@@ -223,7 +226,7 @@ def test_watch_resumes_after_crash_without_gap_or_duplicate() -> None:
     bench.change(s="CB")
     bench.advance(50)
     bench.put("C", S2, 5)
-    assert watcher.read("C") == [("put", S2, 4), ("put", S2, 5)], "C was sent the tail, or had it"
+    assert watcher.read("C") == [("put", S2, 4), ("put", S2, 5)], "C has the complete history"
 
 
 def test_resent_tail_is_delivered_once() -> None:
@@ -252,7 +255,7 @@ def test_tail_is_not_delivered_before_takeover_completes() -> None:
     bench.advance(50)
     ask = watcher.ask("B")
     bench.advance(150)
-    assert ask.status == "NOT_READY", "it waited for a moment"
+    assert ask.status == "NOT_READY", "the poll waited briefly for the takeover"
     bench.heal(acks)
     bench.advance(50)
     assert watcher.read("B") == [("put", S, "v")]
@@ -275,12 +278,14 @@ def test_promoted_learner_has_complete_history() -> None:
     bench.advance(100)
     bench.put("L", S2, 7)
     assert [value for _, _, value in watcher.read("L")] == [2, 3, 4, 5, 6, 7]
-    assert [value for _, _, value in early.read("L")] == [1, 2, 3, 4, 5, 6, 7], "it inherited what came before"
+    assert [value for _, _, value in early.read("L")] == [1, 2, 3, 4, 5, 6, 7], "L inherited the earlier history"
 
 
 def test_history_is_not_sent_before_learner_subscribes() -> None:
-    """History that arrives before the learner subscribes would be lost. Here the epoch of s changes in the middle of a
-    fill, which t keeps going. (Found by the simulator.)"""
+    """History that arrived before the learner subscribed would be lost.
+
+    Here the epoch of s changes in the middle of a backfill, which t keeps running.
+    """
     bench = Bench(s="PB", t="PB", others="L", fill_bytes_per_s=65_536)
     early = Watcher(bench, "P", prefix=S)
     for number in range(8):
@@ -310,7 +315,7 @@ def test_learner_inherits_only_retained_history() -> None:
     bench.change(s="L")
     bench.advance(1000)
     assert late.read("L") == [("put", S, "last")]
-    assert early.ask("L").status == "GONE", "nor did P know it any more"
+    assert early.ask("L").status == "GONE", "P had already discarded those events"
 
 
 def test_latest_token_stays_valid_on_promoted_learner() -> None:
@@ -336,7 +341,7 @@ def test_demoted_primary_replies_to_waiting_polls_immediately() -> None:
 
 
 def test_starting_watch_returns_maybe_when_shard_is_lost() -> None:
-    """A new watch waits for the commit of earlier writes. If P loses the shard meanwhile it answers MAYBE."""
+    """A new watch waits for the commit of earlier writes. If P loses the shard meanwhile, it replies MAYBE."""
     bench = Bench(s="PBC", t="CPB")
     slow = bench.hold("P", "B", "BATCH")
     bench.put("P", S, "v")
@@ -357,7 +362,7 @@ def test_watch_of_shard_served_elsewhere_returns_moved() -> None:
     assert begun.versions[0] == 5, "nothing is skipped"
 
 
-# --- history that is gone --------------------------------------------------------------------------------------------
+# --- discarded history ------------------------------------------------------------------------------------------------
 
 
 def test_token_before_retained_history_returns_gone() -> None:
@@ -373,14 +378,14 @@ def test_token_before_retained_history_returns_gone() -> None:
             bench.advance(50)
         assert watcher.ask(pid).status == "GONE"
         assert bench.watch(pid, {"s": first.version}).status == "GONE"
-        assert quiet.read(pid) == [], "of this one nothing was lost"
+        assert quiet.read(pid) == [], "shard t has lost no events"
     fresh = Watcher(bench, "B")
     bench.put("B", S, "new")
     assert fresh.read("B") == [("put", S, "new")]
 
 
 def test_waiting_poll_misses_nothing_when_history_is_trimmed() -> None:
-    """A client that waits is told of each event when it happens."""
+    """A waiting poll receives each event as soon as it is committed."""
     bench = Bench(s="PB", t="PB", history_bytes=1)
     watcher = Watcher(bench, "P")
     for number in range(30):
@@ -398,7 +403,7 @@ def test_token_from_before_shard_reset_returns_gone(fresh: bool) -> None:
     bench.crash("P")
     bench.crash("B")
     if fresh:
-        bench.decide(s="B", t="B", dead="P")  # nobody hears of this
+        bench.decide(s="B", t="B", dead="P")  # no node receives this map
         bench.start("C")
     bench.decide(s="C", t="C", dead="PB")
     bench.reborn("s")
@@ -432,7 +437,9 @@ def test_poll_returns_before_its_deadline() -> None:
     ask = bench.watch("P", {"s": watcher.token}, timeout_ms=100)
     bench.advance(60)
     assert ask.status == "OK"
-    assert bench.watch("P", {"s": watcher.token}, timeout_ms=20).status == "OK", "at once, if there is no time"
+    assert bench.watch("P", {"s": watcher.token}, timeout_ms=20).status == "OK", (
+        "a poll with a short timeout returns immediately"
+    )
 
 
 def test_unwatched_shards_stop_being_tracked() -> None:
@@ -458,7 +465,7 @@ def test_two_watches_of_one_shard_receive_same_events() -> None:
     assert two.take(late) == [("put", S, 2)]
 
 
-# --- what clients may send -------------------------------------------------------------------------------------------
+# --- invalid requests and poll modes ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("operands", "shards"), [(None, [0]), ([1, 2], [0]), ([1], [7])])

@@ -1,4 +1,4 @@
-"""Rules 2 to 10: boot ids, fencing, learning the map, commit, refusals, streams, replies, deletes."""
+"""Tests of the write path (SAFETY 2-10): boot ids, fencing, map updates, commit, streams, replies and deletes."""
 
 from __future__ import annotations
 
@@ -64,19 +64,19 @@ def test_rule_03_one_replica_is_enough_to_fence_primary() -> None:
     assert both.status == "UNANSWERED"
     assert other.status == "OK"
     assert bench.held_by("B", S) is None
-    assert bench.held_by("B", T) == bench.held_by("C", T) == bench.held_by("P", T), "the rest of the batch was taken"
+    assert bench.held_by("B", T) == bench.held_by("C", T) == bench.held_by("P", T), "the rest of the batch was applied"
 
 
-# --- rule 4: a refusal teaches the map -----------------------------------------------------------------------------
+# --- rule 4: a refusal makes the sender fetch the map -----------------------------------------------------------------
 
 
 def test_rule_04_primary_pulls_map_from_refusing_replica() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.decide(s="PB")
-    bench.tell("B")  # and there the manager dies, in mid-broadcast
+    bench.tell("B")  # as if the manager crashed in the middle of a broadcast
     ask = bench.put("P", S, "one")
     assert bench.node("P").map.version == 2
-    bench.advance(50)  # for a grant under the new map
+    bench.advance(50)  # wait for a grant under the new map
     assert ask.status == "OK"
     assert bench.held_by("B", S) == (ask.version, "one", 0)
 
@@ -96,10 +96,10 @@ def test_rule_04_replica_pulls_map_before_acting_on_new_epoch() -> None:
 
 
 def test_rule_04_node_never_takes_map_from_client() -> None:
-    """A client could bring any map, so a node asks only the manager, and members at their own addresses."""
+    """A client could send any map, so a node asks only the manager, or other members at their known addresses."""
     bench = Bench(s="PB", t="PB", others="C")
     bench.client("x")
-    bench.drop("B", "P")  # P hears of nothing but its client
+    bench.drop("B", "P")  # P now receives frames only from its client
     bench.decide(s="BP")
     bench.tell("x")
     bench.put("P", T, "by x", client="x", routed_by=2)
@@ -160,7 +160,7 @@ def test_rule_05_acknowledgements_of_the_former_epoch_do_not_count() -> None:
     bench.release(acks)
     assert ask.status == "UNANSWERED"
     bench.heal(tails, acks)
-    bench.advance(50)  # for a grant under the new map
+    bench.advance(50)  # wait for a grant under the new map
     assert ask.status == "OK"
 
 
@@ -201,12 +201,12 @@ def test_rule_06_refused_entry_does_not_block_rest_of_batch() -> None:
 
 
 def _refused_in_the_turn_of_a_write(bench: Bench) -> tuple[Ask, Ask]:
-    """B knows the new epoch of s, P does not: B's refusal reaches P in the very turn in which P takes a write."""
+    """Make B refuse a write, and deliver the refusal in the step in which P accepts a second write. Return both."""
     acks = bench.hold("B", "P", "ACK")
     first = bench.put("P", S, "one")
     bench.pause("P")
-    second = bench.put("P", S2, "two")  # waits in P's inbox, before ...
-    bench.heal(acks)  # ... B's refusal of the first
+    second = bench.put("P", S2, "two")  # queued first in P's inbox
+    bench.heal(acks)  # B's refusal of the first write is queued behind it
     bench.resume("P")
     return first, second
 
@@ -237,7 +237,7 @@ def test_rule_06_write_and_refusal_in_one_step_return_maybe_if_demoted() -> None
     bench.advance(500)
     assert bench.active("s") == "B"
     assert (first.status, second.status) == ("MAYBE", "MAYBE")
-    assert bench.get("B", S2).value == "two", "C had taken it, and vouches for it"
+    assert bench.get("B", S2).value == "two", "C applied the write, so the takeover adopts it"
 
 
 # --- rule 7: streams -------------------------------------------------------------------------------------------------
@@ -250,7 +250,7 @@ def test_rule_07_batch_after_gap_is_refused_and_resent() -> None:
     bench.heal(lost)
     resent = bench.hold("P", "B", "BATCH")
     second = bench.put("P", S, "two")
-    bench.release(resent, most=1)  # the second batch, behind the gap
+    bench.release(resent, most=1)  # the second batch, which follows the gap
     assert bench.held_by("B", S) is None
     bench.heal(resent)
     assert (first.status, second.status) == ("OK", "OK")
@@ -279,8 +279,11 @@ def test_rule_07_duplicate_batch_is_applied_once() -> None:
 
 
 def test_rule_07_streams_continue_after_return_from_foreign_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """N holds nothing when another cluster's manager has the port for a moment. B remembers how far N's stream had
-    come, and would take new batches with old numbers for known ones, and acknowledge them."""
+    """N holds no data when another cluster's manager briefly has the port.
+
+    B remembers the position of N's stream. If N restarted its sequence numbers, B would acknowledge new batches as
+    duplicates without applying them.
+    """
     monkeypatch.setattr(manager_link, "FOREIGN_MANAGER_WAIT_MS", 0.0)
     bench = Bench(s="NB", t="NB", others="P")
     for value in range(3):
@@ -324,7 +327,7 @@ def test_rule_08_reply_waits_for_commit_of_what_it_reveals(kind: str) -> None:
             bench.delete("P", S, client="z")
             ask = bench.delete("P", S, client="y")
     assert ask.status == "UNANSWERED"
-    assert bench.get("P", S2).status == "OK", "what is committed is shown at once"
+    assert bench.get("P", S2).status == "OK", "a committed value is returned immediately"
     bench.heal(acks)
     assert ask.status == ("UNMET" if kind.startswith("delete") else "OK")
 
@@ -342,7 +345,7 @@ def test_rule_08_commit_point_is_kept_per_replica_group() -> None:
     acks = bench.hold("B", "P", "ACK")
     first = bench.put("P", S, "one")
     second = bench.put("P", T, "two")
-    assert second.status == "OK", "a slow member holds up its own groups only"
+    assert second.status == "OK", "a slow replica delays only its own groups"
     read = bench.get("P", S)
     assert (first.status, read.status) == ("UNANSWERED", "UNANSWERED")
     bench.heal(acks)
@@ -366,7 +369,7 @@ def test_rule_09_replicas_apply_outcome_not_condition() -> None:
     bench.put("P", S, "one")
     held = bench.hold("P", "B", "BATCH")
     bench.delete("P", S)
-    bench.delete("P", S)  # finds nothing, so there is no outcome to send
+    bench.delete("P", S)  # the key is absent, so there is no outcome to replicate
     assert held.held is not None
     assert len(held.held) == 1
     bench.heal(held)
@@ -381,7 +384,7 @@ def test_multi_key_delete_reports_whether_each_key_existed() -> None:
     assert [bench.held_by("B", key) for key in (S, T)] == [(version, None, 0) for version in all_there.versions]
     assert bench.delete("P", [S, S2]).statuses == ["UNMET", "OK"]
     bench.put("P", S, "again")
-    assert bench.delete("P", [S, S]).statuses == ["OK", "UNMET"], "the second meets nothing"
+    assert bench.delete("P", [S, S]).statuses == ["OK", "UNMET"], "the second delete finds no key"
 
 
 def test_rule_10_tombstone_is_kept_until_all_replicas_have_it() -> None:
@@ -390,7 +393,7 @@ def test_rule_10_tombstone_is_kept_until_all_replicas_have_it() -> None:
     acks = bench.hold("C", "P", "ACK")
     delete = bench.delete("P", S)
     bench.advance(3000)
-    assert bench.held_by("P", S) is not None, "C has not passed it"
+    assert bench.held_by("P", S) is not None, "C has not acknowledged the delete"
     bench.heal(acks)
     assert delete.status == "OK"
     read = bench.get("P", S)
@@ -411,7 +414,7 @@ def test_rule_10_rewritten_key_survives_tombstone_collection() -> None:
 
 
 def test_backup_distrusts_primary_that_commits_unsent_version() -> None:
-    """Its primary says that a version is committed which it has never sent. No correct primary does that."""
+    """A faulty primary claims that a version is committed although it never sent that version."""
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "one")
     primary, shard = bench.node("P").state, shard_of(S, 2)
@@ -421,4 +424,4 @@ def test_backup_distrusts_primary_that_commits_unsent_version() -> None:
     bench.advance(1000)
     assert bench.node("B").backup.distrusted == {bench.boot("P")}
     assert bench.held_by("B", S) is not None
-    assert bench.put("P", S, "two").status != "OK", "the manager has to part them first"
+    assert bench.put("P", S, "two").status != "OK", "writes stall until the manager separates P and B"

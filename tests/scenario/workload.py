@@ -1,4 +1,4 @@
-"""A steady load on a simulated cluster (town.py), with the results and durations of its calls."""
+"""A steady load on a simulated cluster (managed_cluster.py) that records the outcome and latency of each call."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ class Workload:
         self.end_ms = town.clock.now_ms + duration_ms
         self.timeout_ms = timeout_ms
         self.counts: Counter[str] = Counter()
-        """How many calls are "done" and how many "failed"."""
+        """Number of completed calls by outcome, "done" or "failed"."""
         self.took_ms: list[float] = []
         self.under_way = 0
 
     def put(self, client: ClientProcess, keys: list[str], value: bytes) -> None:
-        """Put these again and again."""
+        """Put the keys in a closed loop: each call starts when the previous one completes."""
         self._begin(client, operations.PUT, keys, [value] * len(keys), lambda: self.put(client, keys, value))
 
     def get(self, client: ClientProcess, key: str, every_ms: float) -> None:
-        """Get a key at a steady pace, whether the calls before have ended or not."""
+        """Get a key in an open loop: a call starts every `every_ms`, whether or not earlier calls have completed."""
         if self._begin(client, operations.GET, [key], None, lambda: None):
             self.town.clock.after(every_ms, lambda: self.get(client, key, every_ms))
 
@@ -54,6 +54,6 @@ class Workload:
         return True
 
     def finish(self) -> None:
-        """Let time pass until the last call has ended."""
+        """Advance time until the last call has completed."""
         limit_ms = self.end_ms + 2 * self.timeout_ms - self.town.clock.now_ms
-        assert self.town.until(lambda: not self.under_way, limit_ms), "calls that never end"
+        assert self.town.until(lambda: not self.under_way, limit_ms), "some calls never completed"
