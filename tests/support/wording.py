@@ -78,6 +78,7 @@ def _current_test():
     """Return the golden file of the running test's subject, and the name of the test in it."""
     file, name = os.environ["PYTEST_CURRENT_TEST"].rpartition(" (")[0].split("::", 1)
     file = file.rpartition("tests/")[2]
+    name = re.sub(r"^(\w+)\+[\w-]+", r"\1", name)  # a mutated scenario shares the entry of the original
     folders = [part for part in Path(file).parent.parts if part not in ("unit", "process", "core")]
     return GOLDEN / f"{folders[0] if folders else 'core'}.txt", f"{file}::{masked(name)[:200]}"
 
