@@ -1,6 +1,6 @@
 """Calls of the client API, the batches that they are sent in, and the attempts that carry a batch.
 
-A `Call` holds operations that are submitted together. A `Batch` holds operations for one node under one identity: a
+A `Call` holds operations that are submitted together. A `Batch` holds operations that go to one node together: a
 large call gets batches of its own, while small calls share them (see `batches`). An `Attempt` is one request for a
 batch. Calls and batches refer to each other, because a batch delivers results to its calls, and a call collects the
 result columns of its batches.
@@ -33,6 +33,7 @@ class Failure(NamedTuple):
     endpoint: str = ""
     """Endpoint of the shard's primary."""
     tries: int = 0
+    """Number of attempts of the operation's batch; 0 if it was not in a batch yet."""
 
 
 UNREACHABLE: Final = "manager unreachable"
@@ -215,7 +216,7 @@ class BatchKind(NamedTuple):
 
 
 class Batch:
-    """Operations for one primary (or for a replica that may serve them instead), under one identity.
+    """Operations for one primary (or for a replica that may serve them instead), which are sent together.
 
     A batch either belongs to one call or is shared by several. It delivers each result to the operation's call.
     """
@@ -267,12 +268,13 @@ class Batch:
         self.op = op
         self.ack = ack
         self.number = number
-        """Identity of a batch of writes; 0 for reads."""
+        """Number of a batch that contains writes, by which nodes recognize its retries; 0 for reads."""
         self.positions = positions
         """Position of each operation in its call."""
         self.shards = shards
         self.keys = keys
         self.wire_values = wire_values
+        """The values to send. `values` holds the values that the replies return."""
         self.operands = operands
         self.ttls = ttls
         self.any_replica = any_replica
@@ -375,8 +377,8 @@ class Batch:
                 continue
             status = statuses[position]
             latest = self.is_latest(index, attempt.number)
-            # A failed condition is final only for the latest attempt, which could still succeed after an older one
-            # failed.
+            # A failed condition is final only if the latest attempt reports it. After an older attempt has failed, the
+            # latest one could still succeed.
             if status == wire.OK or (status in wire.FAILED and latest):
                 value = None if values is None else values[position]
                 self._complete(index, OpResult(status, versions[position], value, sender), finished)
@@ -445,6 +447,7 @@ class Attempt:
         self.indices = indices
         """Indices of the operations in the batch. A `range` means the whole batch."""
         self.number = attempt
+        """Number of this attempt among those of its batch, starting at 1."""
         self.kind = kind
         """Set if the operations come from small calls."""
         self.hedged = False

@@ -65,6 +65,7 @@ class ClientCore:
     sender_class = Sender
 
     def __init__(self, client: int, rng: random.Random, *, hedging: bool = False, sticky: bool = False) -> None:
+        """`client` is the client id. `rng` is used to choose replicas and to jitter retries."""
         self.state = ClientState(client)
         self.liveness = Liveness(self.state)
         self.router = self.router_class(self.state, rng, sticky=sticky)

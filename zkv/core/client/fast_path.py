@@ -1,7 +1,7 @@
 """The fast path for a single operation while nothing else is in flight.
 
 Many programs issue one `get` or `put` at a time. For these, the general path's queues, batches, attempts and timers
-cost more than the work itself. The fast path encodes and sends the call immediately and records only its numbers. A
+cost more than the work itself. The fast path encodes and sends the call immediately and records only a `SentCall`. A
 plain successful reply completes it.
 
 On any other event (another frame, another call, a timeout), `hand_over` registers the call as the first attempt of a
@@ -38,7 +38,9 @@ class SentCall(NamedTuple):
     link: Link
     shard: int
     request: int
+    """The request number."""
     batch: int
+    """The batch number of a write; 0 for a read."""
     sent_ms: float
 
 

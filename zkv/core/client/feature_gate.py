@@ -15,7 +15,9 @@ class FeatureGate:
 
     def __init__(self) -> None:
         self.closed_ops = frozenset(operations.FEATURE_OF)
+        """The operations whose feature is not known to be enabled."""
         self._learned_ms = float("-inf")
+        """When `learn` was last called."""
 
     def learn(self, enabled: frozenset[str], now_ms: float) -> None:
         """Record the enabled features from the WELCOME of a cluster that has formed."""

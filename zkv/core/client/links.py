@@ -62,6 +62,7 @@ class Link:
         self.passed_over = 0
         """Number of reads sent to other replicas since the latency was last measured."""
         self.queue: list[Attempt] = []
+        """Attempts that have not been sent yet, oldest first."""
         self.small_ops: dict[BatchKind, OpQueue] = {}
         """Operations of small calls that wait for the next request."""
         self.in_flight: dict[int, Attempt] = {}

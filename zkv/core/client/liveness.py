@@ -17,6 +17,7 @@ from zkv.core.protocol.messages import Accuse, Hello, MapPull
 from zkv.core.shardmap import UP
 
 HELLO_MS: Final = 100.0
+"""Interval between pings to a node that has not replied."""
 REPORT_AFTER_MS: Final = 300.0
 """A node that does not reply to a ping within this time plus a round trip is reported to the manager."""
 REPORT_INTERVAL_MS: Final = 150.0
@@ -24,6 +25,7 @@ REPORT_INTERVAL_MS: Final = 150.0
 CONTACT_MAX_MS: Final = 5000.0
 """Cap on the estimates of a first contact and of a round trip. A reply that took longer was queued somewhere."""
 PULL_MS: Final = 50.0
+"""Minimum interval between map requests to the same peer."""
 MANAGER_MS: Final = 200.0
 MANAGER_MAX_MS: Final = 1000.0
 """Maximum interval between pings to the manager; `MANAGER_MS` is the minimum."""
@@ -47,6 +49,7 @@ class Liveness:
         """How long the manager's first reply took, including the connection setup. A node's may take as long."""
         self._last_hello_ms = float("-inf")
         self._searched_ms = float("-inf")
+        """When `cluster_gone_reason` last pinged its sample of nodes."""
         self._reported_ms = float("-inf")
 
     # --- the manager -----------------------------------------------------------------------------------------------

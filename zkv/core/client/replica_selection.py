@@ -26,6 +26,7 @@ HEDGE_MIN_MS: Final = 0.5
 HEDGE_BURST: Final = 20.0
 """Capacity of the token bucket for hedges."""
 MEDIAN_STEP: Final = 0.05
+"""Fraction by which each sample raises or lowers the estimate of the median latency."""
 UNKNOWN_MS: Final = 0.0
 """Latency assumed for a node that has served no read yet, so that it is chosen first."""
 

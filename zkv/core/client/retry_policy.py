@@ -18,7 +18,9 @@ HINT_MAX_MS: Final = 500.0
 RETRY_SHARE: Final = 0.2
 """Tokens that a first attempt earns."""
 RETRIES_PER_S: Final = 50.0
+"""Tokens that are added each second, regardless of traffic."""
 RETRY_BURST: Final = 100.0
+"""Capacity of the token bucket."""
 
 
 def backoff_ms(attempt: int, rng: random.Random, hint_ms: float = 0) -> float:

@@ -1,4 +1,4 @@
-"""Assign each new or retried operation to a node, a batch and an identity.
+"""Assign each new or retried operation to a node and a batch.
 
 A large call is split into *batches* by primary. Operations of small calls are queued by node and kind, and the next
 request takes a whole queue as one batch. A batch of writes has a number, and (client id, batch, index) identifies an
@@ -162,7 +162,7 @@ class Router:
         return self._new_attempt(batch, kind.op, range(len(queued.calls)), kind)
 
     def register(self, batch: Batch) -> None:
-        """Give a batch its identity, and add it to its calls."""
+        """Number a batch if it contains writes, and add it to its calls."""
         op = batch.op
         if op in operations.WRITES if isinstance(op, int) else not operations.WRITES.isdisjoint(op):
             batch.number = batch.number or self.new_number()

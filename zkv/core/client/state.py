@@ -33,6 +33,7 @@ class ClientState:
         self.due_ms = float("-inf")
         """The time at which the next periodic task is due."""
         self.out: list[tuple[Address, bytes]] = []
+        """The (destination, frame) pairs that the current step will return."""
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:
         """Queue one message (`zkv.core.protocol.messages`)."""

@@ -19,6 +19,7 @@ from zkv.core.protocol.messages import Leader, LeaderPull, encode, read
 SILENT_MS: Final = 600.0
 """Silence after which the search starts. It exceeds the beacon interval of a cluster in idle mode."""
 POLL_MS: Final = 80.0
+"""Interval at which all known managers are asked during a search."""
 PREFERENCE_MS: Final = 150.0
 """How long a process without a cluster waits for the managers that come earlier in its list."""
 MAX_MANAGERS: Final = 9
@@ -28,6 +29,7 @@ class LeaderDiscovery:
     """The manager endpoints that a process knows, and the one that it currently uses."""
 
     def __init__(self, given: Sequence[str]) -> None:
+        """`given` lists the configured manager endpoints, in order of preference."""
         self._given = given
         self.known = list(given)
         self.current = given[0]

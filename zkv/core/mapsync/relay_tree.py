@@ -23,16 +23,20 @@ from zkv.core.shardmap import UP, Delta, Member, ShardMap, is_large
 FAN_OUT: Final = 16
 """Number of children of the manager and of each relay."""
 SHORT_BYTES: Final = 1024
+"""Largest delta that the manager of a large cluster broadcasts itself."""
 URGENT_BYTES: Final = 64 * 1024
+"""Replaces `SHORT_BYTES` for a delta that reports a failed member."""
 RELAY_TIMEOUT_MS: Final = 400.0
 """How long a node waits for its relay before it asks the manager."""
 WAITING_LIMIT: Final = 1024
+"""Maximum number of deferred map requests. Beyond it, the oldest is dropped without a reply."""
 
 
 def is_published(delta: Delta, size: int, map: ShardMap) -> bool:
     """Return whether the manager broadcasts a delta of `size` bytes itself.
 
-    A delta that reports failures may be larger, because clients are waiting for it and the tree has gaps.
+    The limit is higher for a delta that reports failures, because clients are waiting for it and the failed nodes may
+    be relays.
     """
     is_urgent = any(member.state != UP for member in delta.members)
     return size <= (URGENT_BYTES if is_urgent else SHORT_BYTES) or not is_large(len(map.members), len(map.shards))

@@ -29,6 +29,7 @@ class Copies:
         self.scatter_width = scatter_width
         ideals = [part * len(current) for part in shares(nodes, replicas)]
         self.ideals = [float(ideal) for ideal in ideals]
+        """By node, its unrounded share of all copies. `low` and `high` are that share rounded down and up."""
         self.low = [math.floor(ideal) for ideal in ideals]
         self.high = [math.ceil(ideal) for ideal in ideals]
         scale = len(current) / sum((Fraction(node.weight) for node in nodes), Fraction())
@@ -38,12 +39,14 @@ class Copies:
         numbers = {zone: number for number, zone in enumerate(found.zones)}
         self.zone = [numbers[node.zone] for node in nodes]
         self.limits = zone_limits(found.sizes, replicas)
+        """By zone, the minimum and maximum number of copies of one shard."""
         total = sum(found.sizes)
         self.zoned = any(  # if false, the limits of nodes and hosts imply those of zones
             high < min(size, replicas) or low > max(0, replicas - total + size)
             for size, (low, high) in zip(found.sizes, self.limits, strict=True)
         )
         self.host = {node: host[0] for hosts in found.zones.values() for host in hosts for node in host}
+        """By node, its host, identified by the first node on that host."""
         self.host_limit = found.host_limit
         self.hosted = total < len(nodes)  # if false, "one copy per node" implies the host limit
 
@@ -56,13 +59,17 @@ class Copies:
         self.members = self.origin.copy()
         """By shard, the nodes that will hold a copy."""
         self.leaderless = {shard for shard, boots in enumerate(current) if not led[boots]}
+        """The shards for which a new primary must be chosen."""
         self.changed = {shard for shard, boots in enumerate(current) if len(known[boots]) != len(boots)}
+        """The shards whose replicas may differ from those in `current`."""
         self.primaries = [0] * len(nodes)
+        """By node, the number of shards of which it is the primary."""
         for boots, times in Counter(current).items():
             if led[boots]:
                 self.primaries[known[boots][0]] += times
         # Dictionaries serve as ordered sets.
         self.held: list[dict[int, None]] = [{} for _ in nodes]
+        """By node, the shards of which it will hold a copy."""
         for shard, members in enumerate(self.members):
             for member in members:
                 self.held[member][shard] = None

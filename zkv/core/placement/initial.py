@@ -103,7 +103,8 @@ def initial_placement(
     nodes = sorted(nodes, key=lambda node: natural_order(node.name))
     equal = len({node.weight for node in nodes}) == 1
     parts = shares(nodes, replicas)
-    # If equal segments divide the line's stride evenly, each node has the same peers in all its shards.
+    # `span` is the number of peers that a node gets in one layer. If the weights are equal and `replicas` divides the
+    # number of nodes, each node has the same peers in all its shards.
     span = replicas - 1 if equal and len(nodes) % replicas == 0 else 2 * (replicas - 1)
     layers = 1
     if equal and span and len(nodes) > replicas:
@@ -253,8 +254,8 @@ def _lay_out(
     order: Sequence[int], shares: Sequence[Fraction], replicas: int, first: int, length: int
 ) -> Iterator[_Run]:
     """Yield the runs for `length` shards starting at `first`, with the nodes on the line in `order`."""
-    # Round the ends of the segments, not their lengths, so that ends that are one stride apart stay so and no segment
-    # grows beyond a stride.
+    # Round the ends of the segments, not their lengths, so that ends that are `length` apart stay so and no segment
+    # becomes longer than `length`.
     ends: list[int] = []
     reach = Fraction()
     for index in order:

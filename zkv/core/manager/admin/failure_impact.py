@@ -32,7 +32,11 @@ def failure_impact(
 def _impact_by_domain(
     domains: Mapping[int, str], sets: Counter[tuple[int, ...]], shard_keys: float
 ) -> list[dict[str, Any]]:
-    """Count, for each failure domain, the shards that have all their copies in it ("lost") or only some ("short")."""
+    """Count, for each failure domain, the shards that have all their copies in it ("lost") or only some ("short").
+
+    `domains` gives the host or zone of each node that is up, by boot id. `sets` counts the shards that have each tuple
+    of replicas. `shard_keys` is the average number of keys in a shard.
+    """
     lost: Counter[str] = Counter()
     short: Counter[str] = Counter()
     for replicas, count in sets.items():

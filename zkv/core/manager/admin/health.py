@@ -30,6 +30,7 @@ class HealthReport(NamedTuple):
     lost: int = 0
     """Shards that should have replicas but have none that is up."""
     withheld: int = 0
+    """Shards that the placement file assigns to no node."""
     short: int = 0
     """Shards with too few in-sync replicas that are up."""
     moving: int = 0
@@ -45,6 +46,8 @@ def assess_health(
     can_repair: RepairCheck,
 ) -> HealthReport:
     """Return the health of the cluster.
+
+    `active` gives, by shard, the newest epoch that its primary has reported as active.
 
     `graceful` holds the shards that have just moved for balance with all their copies, and may therefore be inactive
     briefly. `wanted(shard)` is the number of copies that a shard should have.

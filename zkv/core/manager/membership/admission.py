@@ -19,7 +19,9 @@ from zkv.errors import SettingError
 
 MEMBER_LIMIT: Final = 8192
 ZONE_LIMIT: Final = 256
+"""Maximum length of a zone name or a host name, in characters."""
 FORMERS_LIMIT: Final = 1024
+"""Maximum number of *formers* in a JOIN: the boot ids of the earlier processes whose data the node holds."""
 
 
 class Refusal(Exception):

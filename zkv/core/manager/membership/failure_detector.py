@@ -48,8 +48,11 @@ class FailureDetector:
         self._oldest_ms = -inf
         """Lower bound on when each node passed to `mark` was last heard."""
         self._heard_ms: dict[int, float] = {}
+        """By watched node, when it was last heard, or else when watching began."""
         self._allowance_ms: dict[int, float] = {}
+        """By node that has sent no heartbeat yet, the extra silence that it is allowed (see `watch`)."""
         self._last_frame_ms: dict[int, float] = {}
+        """Like `_heard_ms`, but only for nodes from which a frame has actually arrived."""
 
     def tick(self, now_ms: float) -> None:
         """Advance the awake clock. A gap longer than a beacon interval plus a heartbeat interval is a pause of the

@@ -23,7 +23,9 @@ CLAIM_MS: Final = 5000.0
 heard. They look for a manager after a second of silence, and may be busy or idle. `--founding` skips the wait.
 """
 CLAIMS_LIMIT: Final = 16
+"""Maximum number of claimed clusters that are recorded; further ones are ignored."""
 TRACKED_LIMIT: Final = 1024
+"""Maximum number of nodes in each table of `ForeignNodes`."""
 ADOPTION_TIMEOUT_MS: Final = 1000.0
 """Time allowed for a member whose map has diverged from the manager's to adopt the manager's map."""
 WAITING_TIMEOUT_MS: Final = 5000.0

@@ -37,6 +37,7 @@ class Claim(NamedTuple):
     """The data that a node says it has from its earlier processes."""
 
     formers: frozenset[int]
+    """The boot ids of those earlier processes."""
     positions: Mapping[int, int]
     """By shard, the version of the newest write."""
     is_incomplete: bool
@@ -91,6 +92,8 @@ class DiskRejoin:
     ) -> dict[int, Shard]:
         """Return new entries, for map `version`, for those `lost` shards that can resume on nodes that returned with
         their data.
+
+        `fresh`, `backfilled` and `active` have the same meaning as in `reconfigure`.
         """
         for boot in [boot for boot in self._claims if boot not in members or members[boot].state == DEAD]:
             del self._claims[boot]

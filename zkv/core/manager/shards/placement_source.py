@@ -32,13 +32,16 @@ class PlacementSource:
         self._log = log
         self._text = stored
         self._offered: str | None = None
+        """A text that has not been accepted yet, or None."""
         self._refused: str | None = None
+        """Why the offered text was rejected, or None."""
         self._accepted_ms = 0
         self.read_error = ""
         """Why the file currently cannot be read. The runtime sets this."""
         self._known: frozenset[str] = frozenset()
         """The names of the members when the offered text was last checked."""
         self._new = False
+        """Whether the offered text has not been checked yet."""
         if file is not None and stored:
             self.layout = parse(stored)
 

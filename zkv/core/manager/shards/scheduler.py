@@ -77,12 +77,16 @@ class Scheduler:
         self._base_target: list[tuple[int, ...]] = []
         """The target before excluded members are moved out of the primary position."""
         self._inputs: object = None
+        """The nodes, placement file and separated pairs for which the latest computation was started."""
         self._slices: Iterator[Arrangement | None] = iter(())
+        """The remaining slices of that computation."""
         self.is_planning = False
+        """Whether that computation has not produced its final result yet."""
         self._is_outdated = False
         """Whether the target was computed for inputs that have since changed."""
         self._excluded: AbstractSet[int] = frozenset()
         self._pending: set[int] = set()
+        """The shards that may differ from their target, which `next_changes` examines."""
         self._ticks = 0
 
     def wanted(self, shard: int) -> int:

@@ -44,6 +44,7 @@ class Head(NamedTuple):
     """The page that every swap replaces."""
 
     leader: Number = 0
+    """The boot id of the leader; 0 if there has been none."""
     serial: Number = 0
     """Incremented with each swap by a leader."""
     changed: Number = 0
@@ -116,6 +117,7 @@ class Election:
         without a gap since, which rules out a restore from a backup.
         """
         self._seen_ms = -inf
+        """Send time of the last read made as a standby. An error of the state store resets it."""
         self.writes = self.durable = 0
         """Number of calls of `write`, and how many of them are durable."""
         self._version: int | None = None
@@ -123,15 +125,18 @@ class Election:
         self._in_flight: Read | Swap | None = None
         self._due_ms = -inf
         self._waiting: dict[str, bytes] = {}
+        """The pages that are queued for the next swap."""
         self._writing: _Write | None = None
+        """The swap that has been started and is not yet known to have succeeded."""
         self._confirmed_ms = -inf
         """When the last successful swap was first sent."""
         self._same_head_ms = self._same_leader_ms = inf
-        """Since when all reads have returned this head, and this leader."""
+        """Since when all reads have returned the current head, and since when they have named the current leader."""
         self._requested_ms = self._whole_ms = -inf
         self._is_whole = False
         """Whether `pages` belongs to `_version`."""
         self._has_registered = False
+        """Whether a swap of this manager has succeeded, and has thus listed its endpoint in `Head.managers`."""
 
     @property
     def next_wake_ms(self) -> float:

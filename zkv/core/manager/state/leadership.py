@@ -35,6 +35,7 @@ TAKEOVER_FACTOR: Final = 1.25
 ANNOUNCE_MS: Final = 1000.0
 """Interval at which the leader publishes the endpoints of all managers."""
 _PULL: Final = bytes((wire.LEADER_PULL,))
+"""The kind byte of a LEADER_PULL, which `step` compares with byte 3 of a frame to avoid decoding its header."""
 
 
 class Leadership:
