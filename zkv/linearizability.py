@@ -75,13 +75,14 @@ class Operation:
     """The value that was written or read. None if a read found no entry."""
     end_ms: float = float("inf")
     outcome: str = UNKNOWN
+    """`OK` if the operation was executed, `NOT_DONE` if it certainly had no effect, and otherwise `UNKNOWN`."""
     version: int | None = None
     existed: bool = True
     """Whether a write changed the entry. False for a failed condition and for a delete of a missing key."""
     stale: bool = False
     """Whether this read is allowed to return an old value."""
     saw: Any = NOT_REPORTED
-    """The value (None for a missing key) or the version that a write reports to have replaced."""
+    """The value (None for a missing key) or version that a write reports to have replaced, or `NOT_REPORTED`."""
     result: Any = None
     """The result of an incr or an append."""
     ttl_ms: float = 0.0
@@ -337,7 +338,10 @@ class _KeyCheck:
                 self._fail("lost-write", "the version decreased, and the newer one was never seen again", *concerned)
 
     def _effective_version(self, operation: Operation, shown: int) -> int:
-        """Return the version that an operation observed, or for a missing key that of a possible delete."""
+        """Return the version that an operation observed, or for a missing key that of a possible delete.
+
+        Return -1, which fails the check, if the key is missing although no delete can explain it.
+        """
         assert operation.version is not None
         missing = operation.value is None if operation.kind == "get" else not operation.existed
         if operation.kind in ("put", "touch") and missing and not operation.version:

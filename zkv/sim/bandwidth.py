@@ -28,6 +28,7 @@ REPLY_KINDS = frozenset(
 behind the sender's own requests.
 """
 QUANTUM_BYTES = 16_000
+"""The most bytes that one connection sends before the next one has its turn."""
 
 
 class ThrottledNetwork(Network):

@@ -39,7 +39,9 @@ from zkv.violations import Violation
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
 PROBE_MS: Final = (0.5, 5.0)
+"""Range of the time that a port probe takes, and that a client needs to notice a broken connection."""
 RIVAL_PID: Final = "rival"
+"""The name of the *rival*: a second manager that runs on a copy of the state."""
 OUTBOX_FRAMES: Final = 256
 """How many frames a link queues while it is not connected."""
 

@@ -38,6 +38,7 @@ from zkv.violations import Violation
 
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
+"""The wall clock at the start of a run, in milliseconds since 1970."""
 MAX_EPOCHS: Final = 1000
 """An upper bound of the number of epochs in a run."""
 MAX_LOST_APPENDS: Final = 30
@@ -78,6 +79,7 @@ class Process:
         self.pid = pid
         slowest, fastest = sim.clock_rates
         self.rate = sim.rng.choice((slowest, fastest, sim.rng.uniform(slowest, fastest)))
+        """The speed of this process's clock relative to true time, which is the simulator's virtual time."""
         self.offset_ms = sim.rng.uniform(0.0, 1e6)
         self.born_ms = sim.clock.now_ms
         self.inbox: list[tuple[Any, bytes]] = []
@@ -87,6 +89,7 @@ class Process:
         self.paused = False
         self._step_at_ms = float("inf")
         self._wakeups = 0
+        """The number of the latest scheduled step. Steps that were scheduled before it are skipped."""
 
     def now_ms(self) -> float:
         """Return the time on this process's clock."""
@@ -162,6 +165,7 @@ class SimDisk(list[bytes]):
         self.takes_mark = True
         """Whether a failing disk can still be marked as incomplete."""
         self.is_marked = False
+        """Whether the WAL is marked as incomplete, because appends have failed or it is being rewritten."""
 
     def lose(self, first: int) -> None:
         """Discard the appends from index `first` on."""
@@ -399,6 +403,7 @@ class ManagerProcess(Process):
             newest = max((shard.epoch for shard in sim.map.shards), default=0) + MAX_EPOCHS
             self.wall_ms = max(self.wall_ms, ORIGIN_MS + newest * MINUTE_MS)
         self.probes: list[tuple[int, bool]] = []
+        """(boot id, True) for each node whose port has refused a probe since the last step."""
         self.knows_time = False
         """Whether the manager knew cluster time at the last check."""
         self.crash_in_effects = False
@@ -471,6 +476,7 @@ class ClientProcess(Process):
     def __init__(self, sim: ClientEnvironment, pid: str, *, subscribed: bool) -> None:
         super().__init__(sim, pid)
         self.subscribed = subscribed
+        """Whether the client receives the manager's broadcasts."""
         self.fast_path_rng = random.Random(f"{sim.seed} {pid}")
         self.core = self._new_core()
         self.stepped_core = self.core

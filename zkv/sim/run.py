@@ -34,6 +34,7 @@ from zkv.sim.workload import READS, WRITES, Workload
 from zkv.violations import Violation
 
 FORM_MS: Final = 3000.0
+"""Time limit for the manager to create the first shard map."""
 MAX_SETTLING_CHANGES: Final = 20
 """How many map changes for rebalancing are accepted once every shard has all its replicas."""
 HEAL_MS: Final = 60_000.0
@@ -260,6 +261,7 @@ class SimRun:
             self._read(client, keys)
 
     def _read_special(self, client: ClientProcess, keys: list[str]) -> None:
+        """Read counters and logs, or `keys` if the run has none."""
         special = [*self.workload.counter_keys, *self.workload.log_keys] or keys
         self._submit(client, self.rng.choice(READS), self.rng.sample(special, self.rng.choice((1, len(special)))))
 

@@ -15,8 +15,10 @@ from zkv.violations import Violation
 
 PAGE_MS: Final = 2000.0
 POLL_MS: Final = 1200.0
+"""Timeouts of a scan's request for pages and of a watch's long poll."""
 RETRY_MS: Final = 20.0
 REPOLL_MS: Final = 5.0
+"""Delays before a watch's next poll, after a failed poll and after a successful one."""
 
 
 class Scanner:
@@ -40,8 +42,9 @@ class Scanner:
         self.on_done = on_done
         self.scan = Scan(sim.clock.now_ms)
         self.cursors: dict[int, int] = dict.fromkeys(range(sim.settings.shards), 0)
+        """Each shard that is not finished -> the cursor of its next page."""
         self.positions: dict[int, int] = {}
-        """Shard -> the position of a frozen scan's snapshot."""
+        """Shard -> the position of its snapshot in a *frozen* scan, which reads each shard as of one instant."""
 
     def begin(self) -> None:
         """Start the scan. Every second scan starts with a multi-shard scan of each node, unless it is frozen."""
@@ -143,7 +146,9 @@ class Watcher:
         self.sim = sim
         self.client = client
         self.tokens: dict[int, int] = {}
+        """Shard -> the token from which the next poll continues."""
         self.open: dict[int, WatchSpan] = {}
+        """Shard -> the span in the history to which its events are added."""
         self.stopped = False
         shards = list(range(sim.settings.shards))
         some = sim.rng.choice((1, 1, 2, len(shards)))

@@ -1,7 +1,8 @@
 """A chaos test worker that writes thousands of keys in one call and reads them back.
 
 No other client writes its keys, so it can check its reads without a history. A key must have the value that was last
-acknowledged or read, or a later one whose outcome is unknown. It must never have a value that was refused.
+acknowledged or read, or a later one whose outcome is unknown. It must never have a value that was refused. Each *round*
+writes its own number as the value of all keys.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ class BulkLoader(Worker):
         self.newest: dict[str, int] = dict.fromkeys(names, 0)
         """Key -> the newest round whose value it is known to have had."""
         self.refused: dict[str, set[int]] = {name: set() for name in names}
+        """Key -> the rounds in which its write was definitely refused."""
         written = 0
         with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv:
             while not self.stopped.wait(INTERVAL_S):

@@ -84,6 +84,7 @@ class GlobalRecords:
     """Group -> when all its keys had been deleted."""
     violations: list[Violation] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
+    """Observations for the report that are not violations."""
 
 
 @dataclass

@@ -14,6 +14,7 @@ from zkv.bench.chaos.recorder import Row
 from zkv.linearizability import OK
 
 UNMET: Final = "unmet"
+"""The outcome of a write that changed nothing: its condition failed, or it deleted a missing key."""
 
 
 def write_history(site: ClusterRecords, write: Callable[[bytes], object], show: Callable[[int, int], object]) -> int:

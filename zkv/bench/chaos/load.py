@@ -26,6 +26,7 @@ COROUTINES: Final = 6
 EARLY_ACK_SHARE: Final = 0.02
 """The fraction of single writes that request an early acknowledgement from the primary."""
 CLUSTER_KINDS: Final = (*("plain",) * 9, *("ttl",) * 6, "raw", "raw", "count", "count", "log", "log")
+"""The kinds of keys used on the main cluster. Repeated kinds are chosen more often."""
 CACHE_KINDS: Final = ("plain", "plain", "ttl")
 
 
@@ -154,6 +155,7 @@ class Loader(Worker):
 
     options: ClassVar[dict[str, Any]] = {}
     at_once = 1
+    """The number of threads that share the client."""
 
     def run(self) -> None:
         """Work until `stopped` is set."""

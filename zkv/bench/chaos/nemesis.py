@@ -47,7 +47,11 @@ class Nemesis:
         other: LocalCluster | None = None,
         kills_only: bool = False,
     ) -> None:
-        """Prepare the faults. The manager state of the cluster `other` may briefly replace that of `cluster`."""
+        """Prepare the faults.
+
+        The manager state of the cluster `other` may briefly replace that of `cluster`. With `kills_only`, the only
+        fault is to kill one node, at longer intervals.
+        """
         self.cluster = cluster
         self.other = other
         self._state = cluster.run_dir / "state"
@@ -66,6 +70,7 @@ class Nemesis:
         self._due: list[tuple[float, Callable[[], None]]] = []
         """(time, function that undoes it) for each fault in progress."""
         self._disrupted: set[str] = set()
+        """The processes that are paused or partitioned. The manager also stays in this set for `HEALING_S`."""
         self._next_s = time.monotonic() + 1.0
         kill = self._kill_one
         self._actions: tuple[Callable[[], None], ...] = (
@@ -243,6 +248,7 @@ class Nemesis:
         self._later(seconds, back)
 
     def _let_heal(self) -> None:
+        """Inject no fault into the manager for `HEALING_S`."""
         self._disrupt_for([MANAGER], HEALING_S, lambda: None)
 
     def _add(self) -> None:

@@ -7,6 +7,8 @@ after.
 
 Clients also wait without any fault when they share a machine with the nodes. As a baseline, the same figures are
 computed for the calls that started and finished in the quiet second before a fault.
+
+A *small call* is a call of the workers in `zkv.bench.chaos.load` on one key or a few. Scans and bulk calls are not.
 """
 
 from __future__ import annotations

@@ -41,9 +41,10 @@ class Job:
     directory: Path
     """The directory for the records of its cluster."""
     began_ns: int
+    """The start of the test, as `time.monotonic_ns()`."""
     seed: int
     generation_s: float
-    """Time between two generations of keys. Each generation is used for twice this time."""
+    """Time after which the workers move on to a new set of keys, a *generation*. Each is used for twice this time."""
     kinds: dict[str, int]
     """Kind of key -> number of such keys in a generation."""
     per_s: float = 0.0
@@ -150,7 +151,7 @@ class Worker:
     def _guarded(self, target: Callable[[], None]) -> None:
         try:
             target()
-        except Exception:  # noqa: BLE001 - whatever it is, the report tells
+        except Exception:  # noqa: BLE001 - the traceback goes into the report
             self.report.failure = self.report.failure or traceback.format_exc()
             self.stopped.set()
 
@@ -231,7 +232,7 @@ def _main(end: Connection, kind: type[Worker], job: Job) -> None:
     threading.Thread(target=listen, daemon=True).start()
     try:
         worker.run()
-    except Exception:  # noqa: BLE001 - whatever it is, the report tells
+    except Exception:  # noqa: BLE001 - the traceback goes into the report
         worker.report.failure = traceback.format_exc()
     worker.recorder.close()
     worker.report.counts.update(worker.recorder.counts)

@@ -42,7 +42,9 @@ KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
 FLUSH_BYTES: Final = 32 * 1024
 """A group's buffered rows are written to its file when they reach this size."""
 KNOWN_LIMIT: Final = 20_000
+"""`Recorder.known` is cleared when it has more keys than this."""
 PADS: Final = (0, 8, 60, 900)
+"""The possible lengths of the padding of a value that is not large."""
 BIG: Final = "big"
 """Prefix of the names of large values."""
 BIG_BYTES: Final = 3000
@@ -90,7 +92,7 @@ class EventRow(NamedTuple):
     """The record of a watch event."""
 
     stretch: str
-    """The name of the watch stretch that delivered it."""
+    """The name of the watch stretch that delivered it. `zkv.bench.chaos.watch` defines the term."""
     key: str
     version: int
     kind: int
@@ -173,7 +175,7 @@ class Recorder:
         self.note("violation", kind=kind, text=text, at_ms=self.now_ms())
 
     def event(self, row: EventRow) -> None:
-        """Record a watch event."""
+        """Record a watch event, unless its key is in no group."""
         if group := group_of(row.key):
             self._write(group, row)
 
@@ -291,7 +293,7 @@ class Recorder:
 
     def _take_pages(self, call: Call, start_ms: float, end_ms: float) -> None:
         """Record the entries of a scan as reads. Those of a dump are recorded from its file instead."""
-        (mode, *_) = call.operands if call.op == operations.SURVEY else call.values  # type: ignore[misc]  # they have them
+        (mode, *_) = call.operands if call.op == operations.SURVEY else call.values  # type: ignore[misc]  # not None
         mode &= (1 << wire.SCAN_MODE_BITS) - 1
         if mode != wire.SCAN_ENTRIES or call.failures:
             return

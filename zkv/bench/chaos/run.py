@@ -82,7 +82,10 @@ class ChaosTest:
         """The merged `Report.waits` of the main cluster's workers."""
 
     def run(self, show: Any, ended: Callable[[], bool] = bool) -> None:
-        """Run the workers and the faults for the given time, or until `ended()` is true. `figures` runs the checks."""
+        """Run the workers and the faults for the given time, or until `ended()` is true.
+
+        `show(elapsed, total)` reports progress in seconds. This method runs no checks; `figures` does.
+        """
         with ExitStack() as stack:
             main, other, cache = self._clusters(stack)
             self.began_ns = time.monotonic_ns()
@@ -216,7 +219,10 @@ class ChaosTest:
     # --- Checks and results -------------------------------------------------------------------------------------------
 
     def figures(self, bar: Callable[[str, str], Any]) -> dict[str, Any]:
-        """Run all checks, and return the report as a dict for JSON."""
+        """Run all checks, and return the report as a dict for JSON.
+
+        `bar(title, unit)` returns a context manager that yields a progress function, `show(done, total)`.
+        """
         violations = list(self.run_violations)
         remarks: list[str] = []
         checked = {}

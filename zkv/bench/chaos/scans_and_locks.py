@@ -27,6 +27,7 @@ class ScanWorker(Worker):
     """Scans, counts and flushes in one thread, while other threads acquire locks and wait for keys."""
 
     cleared = 0
+    """The number of generations that have been flushed."""
 
     def run(self) -> None:
         """Work until `stopped` is set."""

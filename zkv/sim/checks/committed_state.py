@@ -39,6 +39,7 @@ class AppliedWrite(NamedTuple):
     client: int
     batch: int
     place: int
+    """The index of the write in its client's batch."""
     result: Any
 
 

@@ -44,6 +44,7 @@ FAST_PATH_COUNTERS: Final = {
     wire.BATCH: "batches that went alone",
     wire.ACK: "acknowledgements that went alone",
 }
+"""Kind of frame -> the counter of those that took the fast path."""
 
 
 class RandomFastPath(FastPath):

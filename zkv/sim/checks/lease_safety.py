@@ -4,6 +4,8 @@ Two nodes that serve one shard cause visible harm only if clients use both at th
 therefore checks the worst case instead. It records the true time of each grant that a node sends, and computes how long
 the holder could consider the lease valid if the frame arrived at once and the holder had the slowest possible clock. A
 successor that starts earlier is a violation, whatever its effect in this run.
+
+*True time* is the simulator's virtual time, as opposed to the drifting clock of a process.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ class Activation:
         self.entry = entry
         self.group = group
         self.members = group.members
+        """The group's members at the last check. `group.members` grows when a learner joins."""
         self.earlier_lease_ms = NEVER
         """When the lease ends that the primary could have held before a learner joined its group. The primary may have
         granted read leases until then (schedule 2 in docs/SAFETY.md).
@@ -232,7 +235,7 @@ class LeaseChecker:
             self._activations[shard] = Activation(process, entry, group)
 
     def _former_lease_end_ms(self, activation: Activation, ended: int) -> float:
-        """Return the latest possible end of the lease of a primary whose epoch map version `ended` ended."""
+        """Return the latest possible end of a former primary's lease. Its epoch ended with map version `ended`."""
         boot, members = activation.primary.boot, activation.group.members
         until_ms = self._lease_end_ms(boot, members, activation.entry.changed, ended)
         # A dead primary neither uses grants nor grants read leases.

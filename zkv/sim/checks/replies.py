@@ -27,7 +27,9 @@ class SeenRequest(NamedTuple):
     batch: int
     """0 if the request only reads."""
     places: Sequence[int]
+    """The index of each operation in the client's batch."""
     shards: Sequence[int]
+    """The shard of each operation; empty for operations that read whole shards."""
     cluster_ms: int
     """Cluster time at which the request arrived."""
     is_multi_shard_scan: bool

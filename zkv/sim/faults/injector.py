@@ -457,12 +457,14 @@ class FaultInjector:
         sim.counters["backups dismissed"] += 1
 
     def _reset(self) -> None:
+        """Break three random connections."""
         self.sim.counters["connections broken"] += 3
         for _ in range(3):
             one, other = self.rng.sample(self._pids(), 2)
             self.sim.reset(one, other)
 
     def _slow(self) -> None:
+        """Add latency to a random link for a while."""
         self.sim.counters["slow links"] += 1
         one, other = self.rng.sample(self._pids(), 2)
         self.sim.network.slow[one, other] = self.rng.choice((0.05, 0.2, 0.6)) * self.sim.settings.lease_ms

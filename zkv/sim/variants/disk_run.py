@@ -29,6 +29,7 @@ CLONE_SHARE: Final = 0.3
 """The fraction of full stops after which a machine is cloned."""
 CLONE: Final = "twin"
 CLONE_MS: Final = 40.0
+"""How long a clone runs."""
 PADDING: Final = "." * 300
 FULL_STOP_INTERVAL_MS: Final = (500.0, 3500.0)
 """Range of the time between two full stops."""

@@ -287,6 +287,7 @@ class Load(Command):
         self._time: OffsetClock | None = None
         self.puts: list[LoadedPut] = []
         self.expired = self.kept = 0
+        """Entries skipped because they had expired, and existing keys that `if_absent` left unchanged."""
         super().__init__(sim, pid, on_done)
 
     def _begin(self, cluster_ms: int) -> None:

@@ -1,8 +1,8 @@
 """A simulation run with two or three managers that share an unreliable state store.
 
-The store is slow, times out, and may apply a swap long after the timeout. Managers are crashed, partitioned from the
-store or from everything else, and paused at any point: before a request is sent, before its reply is read, and between
-any two effects. The usual faults continue.
+The store is slow, times out, and may apply a swap (a compare-and-swap) long after the timeout. Managers are crashed,
+partitioned from the store or from everything else, and paused at any point: before a request is sent, before its reply
+is read, and between any two effects. The usual faults continue.
 
 The run also checks that each change that the store accepts follows from the previous one, whichever manager made it;
 that the stored pages match the leader's decisions; and that no manager announces a map that is not stored (SAFETY 39,
@@ -47,9 +47,11 @@ class StandbyProcess(ManagerProcess):
         self.leadership = Leadership(self.core.boot, pid, sim.settings, self._create_manager)
         self.store_reply: StoreReply | None = None
         self._decided: list[Persist] = []
+        """The changes that the leader has made but not yet sent to the state store."""
         self._sent: dict[int, list[Persist]] = {}
         """Serial number of a swap -> the changes that it contains."""
         self._pending: deque[Effect | Read | Swap] = deque()
+        """The effects of the last step that have not been carried out. A pause may interrupt them."""
 
     def _create_manager(self, pages: StatePages, now_ms: float) -> Manager:
         sim, write = self.sim, pages.write
@@ -124,6 +126,7 @@ class StandbyCluster(SimCluster):
         )
         self.pages: dict[str, bytes] = {}
         self.version = 0
+        """The version of the state store, which each successful swap increments."""
         self.timeout_rate = self.pause_rate = 0.0
         """Probabilities that a store request times out, and that a manager pauses before an effect."""
         super().__init__(seed, settings, **options)
