@@ -15,7 +15,7 @@ from zkv.dump.format import End, Entries, Foot, Head, Reader, Source
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
-"""A batch is closed after the block that brings it to this size."""
+"""A batch is closed after the block that brings it to this size, or to `BATCH_KEYS` keys."""
 
 OnProgress = Callable[[int, int], object]
 """A progress callback, called with (done, total)."""
@@ -95,6 +95,7 @@ class Batches:
         self._max_keys = max_keys
         self._max_bytes = max_bytes
         self.left_out = 0
+        """Number of valid entries so far whose keys do not start with the prefix."""
 
     def __iter__(self) -> Iterator[Batch]:
         batch, size = Batch([], [], []), 0

@@ -51,7 +51,9 @@ class PageRequest(NamedTuple):
     prefixes: list[str]
     """All empty. In a frozen scan, the empty prefix selects both str and bytes keys."""
     values: list[int]
+    """For each shard, the scan id combined with the mode `wire.SCAN_FROZEN`."""
     operands: list[int]
+    """For each shard, the cursor of the page; 0 for the first page."""
 
 
 class _Shard:

@@ -3,6 +3,8 @@
 The child reads its spec from the first line of its standard input. It replies with one line of JSON on its standard
 output, once every shard is served or the start has failed. A launcher that is bound to its parent exits when its
 standard input is closed or the parent exits.
+
+For a remote cluster, progress messages precede the reply, each as a line of JSON with the field "says".
 """
 
 from __future__ import annotations

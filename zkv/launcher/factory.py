@@ -12,7 +12,7 @@ from zkv.launcher.supervisor import Supervisor
 def create_supervisor(
     spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
 ) -> Supervisor:
-    """Return a local or remote supervisor for `spec`. See `Supervisor` for the callbacks."""
+    """Return a local or remote supervisor for `spec`. See `Supervisor` for the callbacks; `say` is its `announce`."""
     if spec.remote is None:
         from zkv.launcher.local_supervisor import LocalSupervisor
 

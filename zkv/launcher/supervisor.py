@@ -80,6 +80,7 @@ class Supervisor(ABC):
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
         self._dashboard: Dashboard | None = None
         self._changed = False
+        """Whether `cluster.json` must be written again."""
         self._unrecorded = False
         """Whether the last write of `cluster.json` failed."""
         self._has_run = False

@@ -25,6 +25,7 @@ from zkv.runtime.files.atomic import write_atomically
 
 T = TypeVar("T")
 Row = dict[str, Any]
+"""A JSON object from the launcher or the manager: a status, or the entry of one process in it."""
 
 PROGRESS_FILE: Final = "upgrading"
 """Holds the name and boot id of the node being restarted, so that the next run can finish an interrupted restart."""

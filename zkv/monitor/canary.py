@@ -19,6 +19,7 @@ PREFIX: Final = "zkv:canary:"
 PAUSE_S: Final = 0.01
 KEYS_PER_NODE: Final = 2
 CANDIDATE_KEYS: Final = 2048
+"""Number of key names that are tried in order to find `KEYS_PER_NODE` keys on each node."""
 INITIAL_VALUE: Final = 10**9
 """Counters start high, so that a missing key, which restarts at 0, can be told from one that has lost writes."""
 
@@ -32,6 +33,7 @@ class Canary:
 
     def __init__(self, kv: Client, max_s: float) -> None:
         self.written = self.errors = self.lost = self.doubled = 0
+        """Numbers of increments that succeeded, failed, were lost after their acknowledgement, or applied twice."""
         self.vanished = 0
         """Number of keys that were flushed, evicted, or lost with all replicas."""
         self.longest_ms = 0.0

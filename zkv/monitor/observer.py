@@ -1,7 +1,7 @@
 """Poll a cluster's manager and nodes once per second, and keep a few minutes of history.
 
-One observer serves all visitors, so the load on the cluster does not depend on their number. Each poll publishes a new
-immutable `View`, which any thread may read.
+One observer serves all visitors of the web page, so the load on the cluster does not depend on their number. Each poll
+publishes a new immutable `View`, which any thread may read.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ FAST_POLL_S: Final = 0.25
 NODE_TIMEOUT_S: Final = 0.25
 """How long a poll waits for the nodes' reports."""
 SAMPLES: Final = 180
+"""Number of samples kept as history."""
 ALL: Final = "all"
 
 

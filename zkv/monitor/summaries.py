@@ -98,7 +98,7 @@ class Summarizer:
         self.timeline.append(one)
 
     def _record_takeover(self, time_ms: int, decided_ms: float) -> str:
-        """Record how long writes were interrupted on the failures that a takeover resolved, and return that text."""
+        """Add the duration of the write outage to each failure that a takeover resolved, and return that text."""
         causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < CAUSE_WINDOW_MS}
         about = "about" if causes and all(one.kind != "isolated" for one in causes) else "at least"
         writes = f"writes interrupted for {about} {format_duration(time_ms - min([decided_ms, *causes.values()]))}"

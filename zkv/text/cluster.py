@@ -156,7 +156,10 @@ def _lost_shard_advice(status: Mapping[str, Any]) -> list[str]:
 
 
 def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Describe the worst-case impact of losing one host or zone. Return nothing if there is only one."""
+    """Describe the worst-case impact of losing one host or zone. Return nothing if there is only one.
+
+    `kind` is "host" or "zone". `stakes` has the impact of losing each one, with the worst first.
+    """
     if len(stakes) < 2:
         return []
     worst, fatal = stakes[0], sum(one["lost_shards"] > 0 for one in stakes)

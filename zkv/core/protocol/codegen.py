@@ -26,6 +26,7 @@ class Codec(NamedTuple):
     test: str = ""
     """An inline alternative to `read`: a Python expression over `{0}` that must be true."""
     is_column: bool = False
+    """Whether the field has one item for each row, and must therefore be as long as the other columns."""
 
 
 def number_up_to(maximum: int) -> Codec:

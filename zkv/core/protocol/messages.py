@@ -235,12 +235,15 @@ class Request(NamedTuple):
     batch: _Id
     watermark: _Id
     deadline_ms: Annotated[float, Codec(test="type({0}) in (int, float) and {0} == {0}")]
+    """The deadline, on the clock of the receiving node."""
     op: int | bytes
+    """The operation code for all keys, or one byte for each key if the operations differ."""
     indices: U16s | None
     shards: U16s
     keys: Keys
     values: Items | None
     ack: Annotated[int, number_up_to(wire.WATCH_IDLE_POLL)]
+    """When a write is acknowledged, or how long a WATCH waits: see `wire.ACK_DEFAULT` and the values after it."""
     operands: U64s | None
     ttls: U64s | None
 
@@ -253,6 +256,7 @@ class Reply(NamedTuple):
     attempt: Number
     node_ms: Real
     statuses: U8s | None
+    """The status of each operation, or None if all are OK."""
     versions: U64s
     """The version for each operation; for the status BUSY, the retry delay in milliseconds."""
     values: Items | None
@@ -770,6 +774,7 @@ class Ack(NamedTuple):
 
     received: Number
     gap: Flag
+    """Whether a batch has arrived out of order, which means that an earlier one is missing."""
     refusals: Annotated[Sequence[Refusal], array_of(Refusal)]
 
 

@@ -314,7 +314,7 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         if len(frame) <= _UNCHECKED_BYTES:
             return _unpackb(frame[offset:], strict_map_key=False)
         body, size = memoryview(frame)[offset:], len(frame) - offset
-        if frame[3] == REPLY:  # from a node that we called; a copy would add a fifth to a large get
+        if frame[3] == REPLY:  # trusted, as it comes from a node; a copy would slow a large get by a fifth
             return _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
         reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
         reader.feed(body)
@@ -377,7 +377,7 @@ def text(item: object) -> str:
 
 def real(item: object, maximum: float = 2.0**63) -> float:
     """Return `item` as a float if it is a number from 0 to `maximum`. Raises `Malformed` otherwise."""
-    if type(item) in (int, float) and 0 <= item <= maximum:  # type: ignore[operator]  # and so no NaN
+    if type(item) in (int, float) and 0 <= item <= maximum:  # type: ignore[operator]  # also rejects NaN
         return float(item)  # type: ignore[arg-type]
     raise Malformed(f"expected a number from 0 to {maximum}")
 

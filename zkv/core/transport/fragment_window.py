@@ -34,6 +34,7 @@ FAST_RTT_MS: Final = 10.0
 SLOW_RTT_MS: Final = 100.0
 """A link is slow if every fragment takes longer than this."""
 FAST_LINK_TTL_MS: Final = 10_000.0
+"""How long a link counts as fast after a transfer has shown that it is."""
 LINKS_LIMIT: Final = 4096
 """Maximum number of links remembered as fast, and as slow. The oldest are forgotten."""
 

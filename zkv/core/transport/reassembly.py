@@ -49,7 +49,8 @@ class Reassembler:
     ) -> tuple[FragmentAck, bytes | None] | None:
         """Add a fragment. Return its acknowledgement, with the whole frame if it is now complete.
 
-        Return None if the fragment is out of sequence. Raises `Malformed`.
+        Return None if the fragment is out of sequence. Raises `Malformed`. If the incomplete frames exceed
+        `REASSEMBLY_BYTES`, the longest stalled ones are silently dropped, those from a `ClientRoute` first.
         """
         number, index, count, chunk = fragment
         if not index < count <= FRAGMENTS_LIMIT or count < 2 or len(chunk) > FRAGMENT_BYTES:

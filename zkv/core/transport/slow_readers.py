@@ -41,7 +41,7 @@ class SlowReaders:
         self._total_bytes = 0
 
     def on_sent(self, route: bytes, size: int, now_ms: float) -> None:
-        """Count `size` more bytes as sent and unconfirmed."""
+        """Count `size` more bytes as sent and unconfirmed. Block the connection if it reaches twice its limit."""
         reader = self._readers.pop(route, None) or _Reader()
         self._readers[route] = reader
         reader.bytes += size
@@ -49,7 +49,7 @@ class SlowReaders:
         if reader.bytes >= 2 * self._limit_bytes():
             self.on_stalled(route, now_ms)
         if len(self._readers) > UNREAD_PEERS:
-            self.on_ack(next(iter(self._readers)))
+            self.on_ack(next(iter(self._readers)))  # forget the least recently used connection
 
     def _limit_bytes(self) -> int:
         """Return how many bytes a connection can be sent before it must show that it reads."""

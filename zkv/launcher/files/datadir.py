@@ -120,7 +120,7 @@ def security_of(previous: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
-    """Return fields for a spec: each one as given, or if that is None from the `previous` cluster, or by default."""
+    """Return fields for a spec. A field that is missing or None in `given` gets its `previous` value or its default."""
     defaults = ClusterSettings()
     inherited = {name: value for name, value in (previous or {}).items() if name in (*STORED_FIELDS, "nodes")}
     fields = {"nodes": defaults.nodes} | inherited | {name: value for name, value in given.items() if value is not None}

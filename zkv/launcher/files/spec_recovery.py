@@ -15,7 +15,7 @@ from zkv.runtime.wal.segments import SUFFIXES, all_segment_files, read_segment, 
 
 
 def is_migrated(node: Path) -> bool:
-    """Return whether a node directory has only segments that release 0.1 does not see."""
+    """Return whether a node directory has WAL segments, all with a file suffix that release 0.1 ignores."""
     return {file.suffix for file in all_segment_files(node)} == {SUFFIXES[3]}
 
 

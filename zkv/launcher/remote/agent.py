@@ -202,6 +202,7 @@ class Agent:
             self._processes[name].signal(number)
 
     def on_end(self) -> None:
+        """Terminate all processes, and kill those that remain after `EXIT_TIMEOUT_S`. The agent then exits."""
         self._is_stopping = True
         for process in self._processes.values():
             process.terminate()
@@ -273,6 +274,7 @@ class Agent:
             self._pipes.send("request", number=self._store_request_id, request=msgpack.unpackb(stream.read()))
 
     def on_answer(self, number: int, answer: list[Any]) -> None:
+        """Forward the state store's reply to the manager. Drop it if the manager has sent a newer request."""
         if number == self._store_request_id and self._store_client is not None:
             with suppress(OSError), self._store_client:
                 self._store_client.sendall(msgpack.packb(answer))

@@ -125,6 +125,7 @@ class AgentLink:
             self.pipes.close()
 
     def on_here(self, address: str, host: str, job: str, running: list[str], stack: int) -> None:
+        """Handle the agent's report that its machine is ready. `job` is the Slurm job and step, or empty."""
         self.address, self.job, self.running, self.stack, self.missed_pings = address, job, running, stack, 0
         self.host = self.host._replace(name=self.host.name or host)
         self._launcher.on_agent_ready(self)
@@ -139,6 +140,7 @@ class AgentLink:
             self._launcher.on_child_ready(process)
 
     def on_ended(self, name: str, status: int | None, last: bool) -> None:
+        """Handle the exit of a process. `status` is None if unknown. `last` means the agent is stopping or lost."""
         self.is_closing |= last
         if (process := self.processes.pop(name, None)) is not None:
             process.up, process.exit_status = False, status
@@ -151,6 +153,7 @@ class AgentLink:
                 log.write(text)
 
     def on_request(self, number: int, request: dict[str, Any]) -> None:
+        """Execute a manager's request on the launcher's state store, and send the reply under the same `number`."""
         answer = self._launcher.serve_store_request(Read(**request) if "whole" in request else Swap(**request))
         self.pipes.send("answer", number=number, answer=answer)
 

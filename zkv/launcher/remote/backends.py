@@ -73,7 +73,7 @@ class Backend(ABC):
         self._failed_s.pop(host, None)
 
     def check(self, previous: Collection[str], copies: int) -> None:  # noqa: B027
-        """Raise SettingError unless a cluster that ran on the `previous` hosts can resume."""
+        """Raise SettingError unless a cluster with `copies` replicas that ran on the `previous` hosts can resume."""
 
     def close(self) -> None:  # noqa: B027
         """Release the machines."""

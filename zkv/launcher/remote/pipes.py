@@ -72,7 +72,7 @@ class Pipes:
                 verb, fields = msgpack.unpackb(b64decode(line.partition(MARK)[2]))
                 handle: Callable[..., None] = getattr(self._listener, f"on_{verb}")
             except (ValueError, TypeError, AttributeError):
-                continue
+                continue  # not a known message; for example, the output of a login script
             if self.is_open:
                 handle(**fields)
         if not data or len(self._received) > BUFFER_LIMIT_BYTES:

@@ -64,10 +64,12 @@ class RemoteSupervisor(Supervisor):
         self._ports: dict[str, int] = {}
         """Host -> the port of its last manager, which is reused because clients look for the next manager there."""
         self._failed_s: dict[str, float] = {}
+        """Manager name -> the time at which it last failed to start."""
         self._unreached: set[str] = set()
         """Nodes that may still be running, although their machine is unreachable."""
         self._secret = ""
         self._arrived_s = time.monotonic()
+        """The time at which the last machine became ready, from which the start timeout is measured."""
         self._unconfirmed_deaths: dict[tuple[int, int], RemoteProcess] = {}
         """(network stack, port) -> a node that was lost with its agent, and whose death is not proven yet."""
         self._abandoned_hosts: set[str] = set()
@@ -385,6 +387,7 @@ class RemoteSupervisor(Supervisor):
         return str(self._data_dir / "client.secret")
 
     def _reconcile(self) -> None:
+        """Start the managers and nodes that are missing on the machines that are ready."""
         ready = sorted((one for one in self._machines if one.is_ready), key=lambda one: natural_order(one.name))
         connecting = [one for one in self._machines if not one.address and one.name not in self._unreached]
         if self.phase == "stopping" or (self.phase == "starting" and connecting):
