@@ -58,6 +58,7 @@ _PROBE_S: Final = 0.1
 _STANDBYS_S: Final = 1.0
 """How long standby managers have to report their versions. The list of managers may include some that have exited."""
 _PLANNING_S: Final = 120
+"""How long `plan` and `rebalance` wait for the manager to compute a placement."""
 _RESEND_S: Final = 0.5
 """Time after which a request is resent. It doubles with each attempt, because the manager may only be slow."""
 GRACE_S: Final = 30.0
@@ -280,6 +281,7 @@ class AdminLink:
         return self._wait_for_placement(lambda: self._request_change("rebalance", lambda: None))
 
     def _wait_for_placement(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Repeat `ask` while the manager replies that it is still planning, and return the final reply."""
         deadline = now_s() + _PLANNING_S
         while "planning" in (answer := ask()):
             if now_s() > deadline:

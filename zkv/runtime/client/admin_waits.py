@@ -48,6 +48,7 @@ def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[st
     states = {node["boot"]: node["state"] for node in status["nodes"]}
     for one in processes:
         state, heard = states.get(one["boot"]), one.get("heard") if one["up"] else False
+        # If `heard` is unknown, the manager need only list the node, in any state.
         if state is None if heard is None else (state == "up") is not heard:
             return False
     return True

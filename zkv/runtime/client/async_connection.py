@@ -59,6 +59,7 @@ class AsyncConnection(BaseConnection):
         self._timer_ms = 0.0
         """When the timer fires."""
         self._closed = False
+        """Whether the connection was closed, or left to the parent process after a fork."""
 
     async def perform(self, call: Call, user: ConnectionUser) -> None:
         """Run a call until each of its operations has a result or a failure.

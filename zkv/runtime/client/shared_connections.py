@@ -73,7 +73,11 @@ class ConnectionUser:
 
 
 class BaseConnection:
-    """A client core and its sockets. The connection lasts while it has users and the core's cluster exists."""
+    """A client core and its sockets. The connection lasts while it has users and the core's cluster exists.
+
+    `hedging` and `sticky` are passed to `ClientCore`. `secret` is the path of the secret file, or empty if there is
+    none, and `role` is the role in which to authenticate (see `Keyring`).
+    """
 
     def __init__(
         self, manager: str, *, subscribe: bool, hedging: bool, sticky: bool, secret: str = "", role: str = CLIENT
@@ -96,6 +100,7 @@ class BaseConnection:
         self.retiring = False
         """Whether the connection accepts no new users."""
         self._subscribe = subscribe
+        """Whether to subscribe to the manager's map broadcasts. Otherwise the core only pulls the map."""
         self._listening_to = ""
         self.map = self.core.map
         """The shard map from which the sockets were opened."""

@@ -106,7 +106,7 @@ class _Waiter(PendingCall):
 
 
 class _Watcher(_Waiter):
-    """A thread that waits for any of several pending calls, or for a deadline. It need not belong to a key watch."""
+    """A thread that waits in `wait_any` for one of several pending calls, which may be of any kind."""
 
     __slots__ = ("pending",)
 

@@ -28,7 +28,9 @@ class PlacementFile:
         self._path = Path(path)
         self._checked_ms = float("-inf")
         self._seen: tuple[int, int, int] | None = None
+        """The inode, size and modification time of the file when it was last read."""
         self._first: str | None = None
+        """The text of the file when this object was created, or None if it was unreadable then."""
         self.trouble = ""
         """Why the last check could not read the file; empty if it could."""
         try:

@@ -35,8 +35,11 @@ class StepInput(NamedTuple):
     frames: Sequence[tuple[bytes, bytes]]
     now_ms: float
     probes: Sequence[tuple[int, bool]]
+    """(boot id, whether its exit is proven) for each probe that has finished."""
     wall_ms: int
+    """Milliseconds since the Unix epoch."""
     layout: str | None
+    """The text of the placement file if it is new or has changed, and None otherwise."""
 
 
 class StateUnwritable(ZkvError):
@@ -49,6 +52,7 @@ class SoleOwnership:
     """
 
     fd = None
+    """The descriptor that the event loop polls for store replies. There is none, because writes are synchronous."""
 
     def __init__(self, directory: str | None) -> None:
         self._store = Sqlite.sound(directory)
@@ -89,6 +93,7 @@ class ElectedOwnership:
     """State ownership by election among several managers. Others reach this one at `endpoint`. Raises SettingError."""
 
     ports = (0, 0)
+    """The heartbeat and map ports to bind. 0 selects any free port."""
 
     def __init__(self, url: str, endpoint: str, settings: ClusterSettings) -> None:
         from zkv.runtime.manager.stores.worker_thread import StoreWorker

@@ -17,6 +17,7 @@ INTERVAL_MS: Final = 1000.0
 IDLE_INTERVAL_MS: Final = 5000.0
 """The interval while the process is idle, when measuring would be a large part of its work."""
 IDLE: Final = 0.01
+"""The utilization below which the process counts as idle."""
 
 
 class LoadMeter:

@@ -46,6 +46,7 @@ class PartitionFilter:
         self._others = False
         """Whether all other peers, which count as clients, are blocked."""
         self._routes: dict[bytes, int] = {}
+        """The id of the sender on each ROUTER route, learned while a partition is active."""
         self._apply(PartitionTable.read(file))
 
     @classmethod

@@ -65,6 +65,7 @@ class Reclaimer:
         self._base_bytes = resident()
         """The size of the process without data. It is 0 if the system does not report it, which disables passes."""
         self._pass: Iterator[None] | None = None
+        """The pass in progress, or None."""
         self._spent_ms = self._check_ms = self._retry_ms = 0.0
         self._left_bytes = 0
         """The lowest waste measured since the last pass finished. Growth is measured from here, because the waste

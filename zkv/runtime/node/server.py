@@ -205,6 +205,7 @@ class NodeServer:
             if now_ms() - reported_ms >= REPLAY_REPORT_MS:
                 reported_ms = now_ms()
                 hello = self.core.manager_link.join_template._replace(reading=min(1.0, done / total))
+                # Flush the queued frames. Incoming frames are discarded, because the core is not stepped during replay.
                 self.links.drain(self.links.poller.poll(0), [])
                 self.links.send(MANAGER, encode(hello, 0, self.core.boot, 0, 0))
 

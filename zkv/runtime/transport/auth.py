@@ -33,6 +33,7 @@ from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, Keyring
 logger = logging.getLogger("zkv.gate")
 
 CHECK_MS: Final = 100.0
+"""Interval at which descriptors and memory are checked, and rejected traffic is counted."""
 RELOAD_MS: Final = 1000.0
 """Interval at which the secret file is reloaded."""
 LOG_INTERVAL_MS: Final = 10_000.0
@@ -47,10 +48,12 @@ _EVENTS: Final = zmq.EVENT_LISTENING | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq
 class _Listener(NamedTuple):
     socket: Socket
     domain: bytes
+    """The ZAP domain, which says whether all roles or only members may connect."""
     endpoint: str
     descriptor: int
     """A duplicate of the listening descriptor, which keeps the port open while the socket is rebound."""
     events: Socket
+    """The monitor socket that reports the listener's failed handshakes."""
 
 
 class Listeners:
@@ -74,7 +77,10 @@ class Listeners:
         self._trouble: str | None = None
 
     def bind(self, socket: Socket, endpoint: str, listen_fd: int | None = None, *, for_clients: bool = True) -> str:
-        """Bind as `sockets.bind` does. Also raises SettingError if other machines could connect without a secret."""
+        """Bind as `sockets.bind` does. Also raises SettingError if other machines could connect without a secret.
+
+        If there is a secret and `for_clients` is false, only peers with the member role may connect.
+        """
         domain = _EVERYBODY if for_clients else _MEMBERS
         if self._secret is not None:
             sockets.secure(socket, self._secret.listener_keys(), domain)

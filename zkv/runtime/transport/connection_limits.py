@@ -31,6 +31,7 @@ from zkv.core.limits import (
 from zkv.runtime.system import rss_bytes, tcp_info
 
 GROWN_BYTES: Final = 16 * MIB
+"""Growth of the resident memory that starts a sweep."""
 SWEEP_BATCH: Final = 256
 """Number of descriptors inspected per step, which takes about two milliseconds."""
 ALERT_MS: Final = 60_000.0
@@ -77,6 +78,7 @@ class ReadAccount:
         self.read_bytes = taken
         """Bytes read, counting everything that had arrived before the account was opened."""
         self.route = b""
+        """The connection's ROUTER route, or empty until a frame has been recorded in this account."""
 
 
 class ConnectionLimits:
@@ -91,6 +93,7 @@ class ConnectionLimits:
         self.has_caught_up = True
         """Whether the last read left no frames waiting."""
         self._caught_up_rss = 0
+        """The resident memory at the last check at which no frames were waiting."""
         self._handshake_bytes = GREETING_BYTES + WELCOME_BYTES * encrypted
         self._sent: dict[int, tuple[object, int]] = {}
         """For each descriptor, its peer and the bytes that the peer had sent at the last sweep."""
@@ -150,10 +153,12 @@ class ConnectionLimits:
         return routes
 
     def _violation(self, connection: socket.socket) -> str | None:
+        """Return why a connection must be closed ("connection", "handshake" or "flood"), or None."""
         descriptor = connection.fileno()
         if descriptor >= self._max_descriptor:
             return "connection"
         info = tcp_info(connection, _INFO.size)
+        # `acked` counts the bytes that this process has delivered, and `sent` those that the peer has sent.
         silent_ms, acked, sent = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
         if acked <= self._handshake_bytes and (
             sent > UNAUTHENTICATED_BYTES or (self.is_full and silent_ms > SILENT_MS)

@@ -106,6 +106,7 @@ class Links:
         this.
         """
         self._candidates: dict[str, int] = {}
+        """The negative address of each candidate link, by endpoint."""
         self._candidates_until_ms = 0.0
         self._detect_breaks = detect_breaks
         self.poller = Poller()
@@ -351,7 +352,10 @@ class Links:
             self._subscriber = None
 
     def send(self, address: int, frame: bytes) -> None:
-        """Send a frame, or queue it until the link is connected. If the outbox is full, the frame is dropped."""
+        """Send a frame, or queue it until the link is connected.
+
+        The frame is silently dropped if there is no link to `address` or its outbox is full.
+        """
         if address == MANAGER:
             self.find_leader(frame)
         link = self._links.get(address)
@@ -364,6 +368,7 @@ class Links:
                 return
             except zmq.Again:
                 self.poller.modify(link.socket, READABLE | WRITABLE)
+        # Byte 3 of a frame's header is its kind.
         if frame[3] in COALESCED_KINDS:
             self._drop_older(link, frame[3])
         if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:

@@ -20,6 +20,7 @@ from zkv.runtime.system import is_listened_on
 from zkv.runtime.transport.addresses import is_local, stack_id
 
 TIMEOUT_MS: Final = 1000.0
+"""A probe that is still connecting after this time is dropped without a result."""
 
 
 class Probes:
@@ -27,6 +28,7 @@ class Probes:
 
     def __init__(self) -> None:
         self._running: dict[int, tuple[socket.socket, int, float]] = {}
+        """(socket, port, deadline) of each probe in progress, by boot id."""
         self._done: list[tuple[int, bool]] = []
         self._stack = stack_id()
 

@@ -28,7 +28,10 @@ from zkv.runtime.transport.sockets import NOW
 BANNED_LIMIT: Final = 4096
 """Number of banned routes at which the list is cleared."""
 BEHIND_STEPS: Final = 8
+"""With a secret, the receiver checks for a flooding client after this many consecutive steps have left frames unread.
+"""
 FLOOD_CHECK_FRAMES: Final = 16 * CLIENT_BACKLOG_FRAMES
+"""Maximum number of frames that this check reads."""
 _FRAGMENT_KINDS: Final = (bytes((FRAGMENT,)), bytes((FRAGMENT_ACK,)))
 _ROUTES: Final[dict[object, type[bytes]]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
 _SUBSCRIBES: Final = b"\1"

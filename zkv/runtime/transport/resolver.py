@@ -27,6 +27,7 @@ ERROR_MS: Final = 2000.0
 ADDRESSES_LIMIT: Final = 8
 """Maximum number of addresses of each family that are kept for a name."""
 NAMES_LIMIT: Final = 16_384
+"""Maximum number of cached names. When it is reached, the older half is dropped."""
 _POLL_S: Final = 0.002
 _LOCALHOST: Final = ("127.0.0.1", "::1")
 

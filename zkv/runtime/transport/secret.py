@@ -94,7 +94,7 @@ def _pair(private: bytes) -> KeyPair:
 
 
 def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
-    """Return the one or two secrets in a file. Raises SettingError."""
+    """Return the one or two secrets in a file. With `of_member`, they must be member secrets. Raises SettingError."""
     if re.search("[0-9a-f]{64}", os.path.basename(path)) and not os.path.exists(path):
         raise SettingError("expected the path of a secret file, not the secret itself")
     if not zmq.has("curve"):
@@ -160,7 +160,7 @@ def write_secrets(path: str, secrets: Sequence[Secret], *, replace: bool) -> Non
 class Keyring:
     """The secrets of a running process, which connects in `role` if they allow that role. Thread-safe.
 
-    Raises SettingError.
+    `listens` says that the process accepts connections, which requires member secrets. Raises SettingError.
     """
 
     def __init__(self, path: str, role: str, *, listens: bool = False) -> None:

@@ -23,6 +23,7 @@ from zkv.runtime.wal.writer import WalWriter
 SIZE_RATIO: Final = 1.4
 """Compaction starts when the WAL exceeds this multiple of the live data, plus half a segment."""
 PACE: Final = 4
+"""Bytes to compact for each byte of new writes while compaction is in progress."""
 STEP_S: Final = 0.002
 """Time budget per step. No new work starts after it is used up."""
 BATCH_BYTES: Final = 32 * 1024

@@ -125,6 +125,7 @@ class Maintenance:
         self._pause_ms = min(2 * self._pause_ms, RETRY_MAX_MS)
 
     def _rewrite(self, first: int) -> Iterator[None]:
+        """Append all entries again, yielding between batches. `first` is the segment with which the rewrite begins."""
         wal, node = self._wal, self._node
         for _ in node.rewrite():
             if records := node.take_records():

@@ -50,6 +50,7 @@ class ReplayedData(NamedTuple):
 
     map: ShardMap
     former_boots: frozenset[int]
+    """The boot ids of the node's earlier runs, under which the shard map may list this data."""
     positions: Mapping[int, int]
     keys: Mapping[int, int]
     """`positions` and `keys` (the number of live keys) are indexed by shard."""

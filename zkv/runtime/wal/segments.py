@@ -283,6 +283,7 @@ class WalReader:
                 self.foreign.append(self.files.pop(number))
 
     def _select(self, trusts_extent: bool) -> None:
+        """Set `sizes`, `gap` and `created_ns`. `trusts_extent` says whether `extent` describes these very segments."""
         extent = self.extent
         sizes = {number: file.stat().st_size for number, file in self.files.items()}
         if self.is_incomplete:

@@ -112,6 +112,7 @@ class WalWriter:
         """The size at which the active segment is finished. It allows for the header, which may be long."""
         self._created_ns = self._existing.created_ns or time.time_ns()
         self._extent = Extent()
+        """The extent that this run last wrote to the file `extent`."""
         self._synced = 0, 0
         """(segment, bytes) up to which the WAL is on disk."""
         self._unsynced: list[int] = []

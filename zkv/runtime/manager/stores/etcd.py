@@ -111,6 +111,7 @@ class Etcd:
             logger.warning(text, size, REQUEST_BYTES, 3 * size)
 
     def _check_history(self, revision: int) -> None:
+        """Warn if etcd can still read the revision of the previous check (see `HISTORY_SWAPS`)."""
         old, self._old_revision = self._old_revision, revision
         if old:
             with suppress(StoreUnavailable):

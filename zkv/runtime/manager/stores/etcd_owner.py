@@ -42,6 +42,7 @@ class _Observation(NamedTuple):
     too.
     """
     since_s: float
+    """When this revision was first seen with this failure count."""
 
 
 def key_of(name: str, page: str) -> str:
@@ -58,7 +59,9 @@ class Ownership:
         """The owner key and its revision, if it held this store's name when it was last read."""
         self._observation: _Observation | None = None
         self._observed_s = 0.0
+        """When the owner's head page was last read."""
         self._is_denied = False
+        """Whether etcd has denied access to the owner key, which disables the check (see `disable`)."""
 
     def swap_conditions(self, cluster: Identity | None) -> tuple[dict[str, int], dict[str, bytes]]:
         """Return the additional revisions that a swap must compare, and the additional values that it must write.
