@@ -24,10 +24,12 @@ SLOWEST: Final = 10
 MINUTES: Final = 5
 """The `SLOWEST` slowest requests are kept for each of the last `MINUTES` minutes."""
 KEY_CHARS: Final = 100
+"""A slow request is reported with at most this many characters of its first key."""
 MAX_ARRIVALS: Final = 10_000
 REQUEST_ID_BYTES: Final = wire.HEADER.size + 10
 """Length of the prefix of a REQUEST frame that holds the client id and the request number."""
 MIXED: Final = 0
+"""The operation code under which a request with several kinds of operations is counted."""
 REFUSALS: Final = {
     getattr(wire, name): name.lower()
     for name in ("MOVED", "NOT_READY", "OLD_ROUTE", "BUSY", "LATE", "MAYBE", "THIN", "TOO_LARGE", "NO_ROOM", "FAR")
@@ -55,8 +57,9 @@ class LatencyStats:
         self._refusals: Counter[str] = Counter()
         self._requests: defaultdict[int, list[float]] = defaultdict(histogram)
         self._waits, self._commits = histogram(), histogram()
+        """Histograms of the time from arrival to execution and, for writes, from execution to the reply."""
         self._slowest: dict[int, list[tuple[float, float, float, int, int, str]]] = {}
-        """Minute -> min-heap of its slowest requests."""
+        """Minute -> min-heap of its slowest requests: (duration, wait, reply time, operation, count, first key)."""
 
     def record_arrival(self, frame: bytes, now_ms: float) -> None:
         if len(self.arrivals) >= MAX_ARRIVALS:

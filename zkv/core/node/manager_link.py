@@ -92,8 +92,9 @@ class ManagerLink:
         self._since_ms: dict[int, float] = {}
         """Peer -> when it began to share shards with this node."""
         self._replied_ms: dict[int, float] = {}
+        """Peer -> when it last replied with a grant or an acknowledgement."""
         self._peer_active_ms: dict[int, float] = {}
-        """Peer -> when it last replied (`_replied_ms`), and when it last sent a batch or a lease request."""
+        """Peer -> when it last sent a batch or a lease request."""
 
     def tick(self, state: NodeState) -> float:
         """Send the joins, heartbeats and reports that are due. Return the time of the next tick."""

@@ -49,7 +49,7 @@ class MapSync:
         self.pull_limiter = TokenBuckets(burst=16, every_ms=PULL_MS / 2)
         """Limits each source's requests for the map or the status, which cost more to answer than to send."""
         self._closed_line: int | None = None
-        """The line of map versions created by the previous manager; see `close_line`."""
+        """The timeline of the previous manager; see `close_line`."""
         self._stash: deque[tuple[float, Address, bytes]] = deque()
         """Frames that wait for a newer map: (arrival time, source, frame)."""
         self._stash_bytes = 0
@@ -145,6 +145,7 @@ class MapSync:
         stash, now_ms = self._stash, self.state.now_ms
         while stash and stash[0][0] <= now_ms - STASH_MS:
             self._stash_bytes -= len(stash.popleft()[2])
+        # Byte 3 of the header is the message kind. A frame that does not fit is dropped, and its sender retries.
         part = 0.75 if frame[3] == wire.REQUEST else 1.0  # reserve the remainder for peers
         if len(stash) < part * STASH_LIMIT and self._stash_bytes + len(frame) <= part * STASH_BYTES:
             stash.append((now_ms, source, frame))

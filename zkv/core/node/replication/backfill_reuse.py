@@ -59,7 +59,10 @@ class ReusableValues:
             self._values[shard], self._bytes[shard] = values, sum(map(size_of, values.values()))
 
     def on_shard_changed(self, shard: int, entry: Shard, boot: int, now_ms: float) -> Offer | None:
-        """Handle a shard's new map entry, which names no former boot. Return the offer to send its primary, if any."""
+        """Return the offer to send to the primary of a shard whose map entry has changed, or None.
+
+        `boot` is this node's boot id. Call this only once the map no longer assigns the shard to an earlier boot.
+        """
         if shard not in self._values:
             return None
         if boot in entry.learners:

@@ -48,8 +48,8 @@ class Backup:
         self._acks_due: dict[int, Address] = {}
         """Sender -> route, for the acknowledgements to send at the end of this step."""
         self.distrusted: set[int] = set()
-        """Primaries that have sent an impossible commit position. This node stops replying to them, so that the manager
-        separates the two.
+        """Primaries that have sent an impossible commit position. This node stops replying to them, so that they
+        report it as silent and the manager changes the replicas of the shards that they share.
         """
 
     # --- streams ---------------------------------------------------------------------------------------------------
@@ -262,9 +262,7 @@ class Backup:
         self._acks_due.clear()
 
     def refusals(self, stream: InStream) -> list[Refusal]:
-        """Return a stream's refusals. Every acknowledgement repeats them until the sender has the new map (SAFETY
-        6).
-        """
+        """Return the refusals that every acknowledgement repeats until the sender has the new map (SAFETY 6)."""
         return [Refusal(shard, first, epoch) for shard, (first, epoch) in stream.refused.items()]
 
     # --- requests from a new primary ----------------------------------------------------------------------------------

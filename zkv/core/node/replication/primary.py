@@ -7,6 +7,8 @@ sends the reply.
 
 A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
 active shards.
+
+Several methods take `waits`, which maps each group to the counter that it must commit before a reply may be sent.
 """
 
 from __future__ import annotations
@@ -49,14 +51,17 @@ class Primary:
         self.bases: list[int] = [0] * shards
         """For each active shard, `epoch << COUNTER_BITS`. A version is this base combined with a counter."""
         self.counter = 0
+        """The counter of the newest version that this primary has allocated. All of its shards share it."""
         self.term_start: dict[int, int] = {}
         """Shard -> the map version since which this node has been its primary without interruption (SAFETY 19)."""
         self.newest_term_start = 0
+        """The greatest `term_start` of the active shards. A route at least this new is valid for all of them."""
         self.covered_until_ms = float("-inf")
         """The time until which leases cover all groups. It reduces the lease check to one comparison in most cases."""
         self.changed_with: dict[int, int] = {}
         """Peer -> the map version that its grant must have in order to cover all of its groups."""
         self.waiting: dict[Reply, None] = {}
+        """Replies that wait for a commit or an activation. The dict serves as an ordered set."""
         self.unleased: dict[Reply, None] = {}
         """Replies that are committed but wait for a lease or for enough in-sync replicas."""
         self._under_replicated: set[int] = set()
@@ -66,9 +71,11 @@ class Primary:
         self._uncommitted_groups = 0
         """Number of groups with uncommitted batches."""
         self._dirty: dict[Group, None] = {}
+        """The groups that have parts for the next `flush`."""
         self._deferred: list[tuple[int, int]] = []
         """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
         self._sources = 0
+        """The `Group.source` of the newest group. It counts down from 0."""
 
     # --- replies ---------------------------------------------------------------------------------------------------
 
@@ -217,6 +224,7 @@ class Primary:
         return all(stream.acked >= seq for stream, seq in zip(streams, seqs, strict=True))
 
     def _resolve(self, reply: Reply) -> None:
+        """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
         reply.pending -= 1
         if not reply.pending and not reply.blocked:
             self._send_reply(reply)
@@ -294,9 +302,7 @@ class Primary:
     # --- map changes --------------------------------------------------------------------------------------------------
 
     def fence(self, shard: int) -> None:
-        """Stop serving `shard`. A replica with a newer epoch has refused its entries, so they cannot commit (SAFETY
-        6).
-        """
+        """Stop serving `shard`, because a replica with a newer epoch has refused its entries (SAFETY 6)."""
         if shard not in self.active:
             return
         # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.

@@ -28,6 +28,7 @@ from zkv.core.protocol.messages import ReadGrant, ReadLease, ReadRecall, ReadRet
 RENEW_AFTER_READ_MS: Final = 2000.0
 """How long a backup keeps renewing its leases after the last read."""
 TOKENS_LIMIT: Final = 64
+"""Maximum number of pending lease requests. Beyond it the oldest are forgotten, and their grants are ignored."""
 EARLY_ACK_PAUSE_MS: Final = 1000.0
 """How long a primary grants no read leases after a request for an early acknowledgement. The next such write would
 otherwise have to wait for a recall.

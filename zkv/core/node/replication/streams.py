@@ -61,6 +61,7 @@ class OutStream:
         """The sequence number of the last end-of-backfill batch that the peer has synced to its WAL."""
         self.unacked: deque[tuple[int, bytes]] = deque()
         self.bytes = 0
+        """The total size of the frames in `unacked`."""
         self.window = SendWindow()
         self.waiting: deque[bytes] = deque()
         """The newest frames of `unacked`, which are not sent yet because of the window or a retransmission."""

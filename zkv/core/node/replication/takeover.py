@@ -74,6 +74,7 @@ class Takeover:
         self.wait = wait
         """Members that may still hold a lease on this shard."""
         self.wait_until_ms = wait_until_ms
+        """The time by which those leases have expired, even if the members never reply."""
 
 
 class Takeovers:

@@ -178,6 +178,7 @@ class Admission:
         if reply.writes:
             session, admission = self.deduplicator.open_session(request, reply)
         record = session.records.get(request.batch) if session is not None else None
+        # In the common case every operation may be executed, so that they need not be checked one by one.
         whole = (
             state.now_ms < self.primary.covered_until_ms
             and request.routed_by >= self.primary.newest_term_start
@@ -202,7 +203,10 @@ class Admission:
     def _select_executable(
         self, reply: Reply, request: Request, record: BatchRecord | None, admission: int
     ) -> list[int]:
-        """Return the positions of the operations to execute. Give the others a refusal or their stored result."""
+        """Return the positions of the operations to execute. Give the others a refusal or their stored result.
+
+        `record` holds the results of earlier attempts, and `admission` is the status from `Deduplicator.open_session`.
+        """
         count = len(reply.shards)
         reply.versions, reply.values = [0] * count, [None] * count
         full = {peer for peer, stream in self.state.peers.outgoing.items() if stream.full}
@@ -240,6 +244,8 @@ class Admission:
 
     def _shard_status(self, shard: int, routed_by: int, full: set[int], *, writes: bool) -> int:
         """Return the status with which operations on `shard` are refused now, or OK.
+
+        `routed_by` is the version of the client's map, and `full` holds the peers whose streams are full.
 
         The status is the same for all of a request's operations on the shard, which preserves their order.
         """

@@ -56,10 +56,9 @@ class DeferredRequests:
         self._scan_ms = float("-inf")
         """When the next scan may be executed."""
         self._client = 0
+        """The client that sent the last request other than a scan."""
         self._client_ms = self._others_ms = float("-inf")
-        """The client and time of the last request other than a scan, and the time of the last one from another
-        client.
-        """
+        """The time of that request, and the time of the last such request from any other client."""
 
     def tick(self, work_queue: FairQueue) -> float:
         """Execute the requests whose wait is over, and then the next scan if it is due. Return the time of the next

@@ -28,6 +28,7 @@ MAX_STEP_REPLY_BYTES: Final = 4 * MAX_REPLY_BYTES
 BUSY_MS: Final = 2
 """Default retry delay after BUSY. It is short because most queues advance with the next acknowledgement."""
 _ARRAY_OF_ONE: Final = b"\x91"
+"""The MessagePack header of an array with one item."""
 
 
 class Reply:
@@ -73,6 +74,7 @@ class Reply:
         self.statuses: bytearray | None = None
         """The status of each operation, or None while all are OK."""
         self.busy_ms = BUSY_MS
+        """The retry delay for operations refused as BUSY. It is sent in place of their versions."""
         self.pending = 0
         """The number of groups whose commit the reply is waiting for."""
         self.blocked: set[int] = set()

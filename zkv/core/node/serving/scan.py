@@ -46,7 +46,9 @@ EVICTABLE_AFTER_MS: Final = 1000.0
 IDLE_MS: Final = 10_000.0
 """A scan that has been unused for this long is always dropped."""
 PART_BITS: Final = 56
+"""A hash is shifted right by this many bits to get its part, which gives 256 parts."""
 WHOLE_BITS: Final = 64
+"""The shift for a small shard, which puts all keys into one part."""
 CHUNK_KEYS: Final = 64
 """Number of keys looked up at a time."""
 
@@ -237,7 +239,11 @@ class Scans:
     def scan(
         self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int, budget: Budget, *, exclusive: bool = True
     ) -> tuple[int, Page]:
-        """Execute one SCAN and return (shard position, page). `exclusive` means that no other client is active."""
+        """Execute one SCAN and return (shard position, page). `exclusive` means that no other client is active.
+
+        The lowest `wire.SCAN_MODE_BITS` bits of `scan_id` hold the mode. An empty page with the same cursor tells the
+        client to repeat the request.
+        """
         state = self.state
         left = self.remaining_keys(exclusive=exclusive)
         retry_page = Page([], next=cursor)

@@ -35,6 +35,7 @@ RESULTS_BYTES: Final = 64 * 1024 * 1024
 results are dropped: the session still shows that those writes were executed, but not what they returned.
 """
 RESULTS_QUEUE_SLACK: Final = 1024
+"""`Sessions._with_results` is pruned when it has grown to twice its last pruned length plus this many items."""
 SILENT_MS: Final = 5000.0
 """A client's records are packed after it has been silent for this long."""
 

@@ -71,7 +71,11 @@ class Watches:
         return len(self._polls)
 
     def handle(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
-        """Reply to a WATCH or let it wait for events. All of its shards must be served here."""
+        """Reply to a WATCH or let it wait for events. All of its shards must be served here.
+
+        `ack` is the request's ack field, which for a watch selects the wait: none for `wire.WATCH_NO_WAIT`,
+        `wire.IDLE_POLL_MS` for `wire.WATCH_IDLE_POLL`, and otherwise `WAIT_MS`.
+        """
         state, history = self.state, self.state.storage.history
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
         if wire.NOW in tokens:

@@ -72,6 +72,7 @@ class MemoryLimit:
         self.policy = state.settings.eviction
         self._recent = KeyFilter()
         self._former = KeyFilter()
+        """The keys accessed during the previous sweep. `_recent` holds those of the current sweep."""
         self.is_evicting = False
         """Whether more room is expected, because the last `make_room` evicted entries or tombstones will soon be
         dropped.
@@ -79,6 +80,7 @@ class MemoryLimit:
         self._tombstone_bytes: deque[tuple[float, int]] = deque()
         """(time, bytes) of the tombstones left by recent evictions."""
         self._hand: Iterator[tuple[int, Key]] = iter(())
+        """The (shard, key) of the entries that the current LRU sweep has not visited yet."""
 
     @property
     def limited(self) -> bool:

@@ -165,7 +165,10 @@ class Storage:
                     record.noop_results.update((one.index, one) for one in told if one.shard in ours)
 
     def incarnation_floor(self, shard: int) -> int:
-        """Return a version above all of the shard's earlier incarnations and below its current one (SAFETY 33)."""
+        """Return a version that separates the shard's writes before its last reset from those after it (SAFETY 33).
+
+        Return 0 if the shard has never been reset.
+        """
         born = self._context.map.shards[shard].created_epoch
         return born << wire.COUNTER_BITS if born > 1 else 0
 

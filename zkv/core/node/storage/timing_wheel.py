@@ -130,6 +130,7 @@ class TimingWheel:
         )
 
     def _move_down(self, level: int, passed_ms: int) -> None:
+        """Move entries of `level` that expire soon one level down. `passed_ms` is the time since the last call."""
         heap, slots, bits = self._heaps[level], self._slots[level], BITS[level]
         expiry_of, put = self._expiry_of, self._put
         moved = 0

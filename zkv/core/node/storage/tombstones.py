@@ -39,8 +39,9 @@ class Tombstones:
         self.deleted: deque[TombstoneBatch] = deque()
         """The tombstones of client deletes."""
         self.removed: deque[TombstoneBatch] = deque()
+        """The tombstones of the entries that this node has expired or evicted as a primary."""
         self.removed_at_backup: deque[TombstoneBatch] = deque()
-        """The tombstones of expired and evicted entries, as a primary (`_removed`) and as a backup."""
+        """The tombstones of the entries that other primaries have expired or evicted."""
 
     def add_deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
         """Queue the tombstones of client deletes."""

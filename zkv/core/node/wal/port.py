@@ -60,8 +60,8 @@ class WalPort:
 
         `written` yields the appends of earlier boots as (segment, offset, packed records). `newest` is the number and
         header of the last segment. `is_copy` means that those boots may still be running with a WAL of their own.
-        `whole` means that nothing they wrote is missing. `is_incomplete` means that the WAL may have gaps or may have
-        stopped before they did. Raises one of `wire.UNPARSABLE` if the WAL is invalid.
+        `whole` means that nothing they wrote is missing. `is_incomplete` means that the WAL may have gaps, or that
+        they may have kept running after their last append. Raises one of `wire.UNPARSABLE` if the WAL is invalid.
         """
         formers: dict[int, None] = {}
         self.state.wal.is_recording = False

@@ -55,6 +55,7 @@ class CopiesDiscarded(NamedTuple):
 
     shards: U64s
     starts: U64s
+    """The boot id of that earlier boot, for each shard."""
 
 
 class Positions(NamedTuple):

@@ -54,7 +54,10 @@ class RecoveredShards:
         return not self.former_boots.isdisjoint((*entry.replicas, *entry.learners))
 
     def finish_recovery(self, state: NodeState, starts: Sequence[int], *, is_copy: bool, whole: bool) -> None:
-        """Keep the shards that the last known map assigns to the earlier boots `starts`, and clear the others."""
+        """Keep the shards that the last known map assigns to earlier boots, and clear the others.
+
+        `starts` lists the ids of those boots. See `WalPort.recover` for `is_copy` and `whole`.
+        """
         shards = state.map.shards
         named = {boot for entry in shards for boot in (*entry.replicas, *entry.learners)}
         self.former_boots = named.intersection(starts) | set(starts[-MAX_FORMER_BOOTS:])
@@ -99,7 +102,7 @@ class RecoveredShards:
         return boot not in entry.replicas
 
     def reset(self, *, had_map: bool) -> None:
-        """Forget the recovered data, because the node starts over. `had_map`: it knew a shard map until now."""
+        """Forget the recovered data when the node starts over. `had_map` means that it already had a shard map."""
         # An earlier boot that never saw a map has no data, but it may have been assigned shards that now wait for it.
         if had_map or self.is_copy:
             self.former_boots = set()
