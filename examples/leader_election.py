@@ -30,7 +30,7 @@ def write(ledger: Path, token: int, text: str) -> bool:
 
 
 def campaign(manager: str, ledger: Path, name: str) -> None:
-    """Again and again: become the leader, and lead until somebody else does."""
+    """Repeatedly become the leader, and lead until another process takes over."""
     with Client(manager) as kv:
         while True:
             lock = kv.lock("election", ttl_s=TTL_S)

@@ -16,9 +16,7 @@ separate_stderr()
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
 pytest_plugins = ["pytester", "tests.support.mutations"]
 
-EXTENDED = (
-    "tests/process/",
-)
+EXTENDED = ("tests/process/",)
 """Process tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
 
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.

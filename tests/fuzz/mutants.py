@@ -19,7 +19,7 @@ from typing import Any
 
 import msgpack
 
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -157,7 +157,7 @@ def places(body: Any) -> list[tuple[Any, ...]]:
     return [(), *((key, *place) for key, item in inner for place in places(item))]
 
 
-class FuzzedCluster(Town):
+class FuzzedCluster(ManagedCluster):
     """A simulated cluster that fuzzes a copy of a core before each step, with the given `probability`."""
 
     def __init__(self, seed: int, probability: float, state: StatePages | None = None) -> None:

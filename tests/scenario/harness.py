@@ -152,7 +152,7 @@ class Bench:
 
     def resume(self, pid: str) -> None:
         self.processes[pid].paused = False
-        self._turn(self.processes[pid])
+        self._step(self.processes[pid])
         self.settle()
 
     def active(self, shard: str) -> str:
@@ -199,7 +199,7 @@ class Bench:
             members.setdefault(boot, Member(boot, pid, f"tcp://{pid}:1", "", 1.0, UP))
         self.previous, self.map = old, ShardMap(CLUSTER, version, members, tuple(shards))
 
-    def reborn(self, shard: str) -> None:
+    def reset_shard(self, shard: str) -> None:
         """Amend the last decision so that it resets `shard` to a new, empty incarnation (SAFETY 33)."""
         self._alter(shard, created_epoch=self.map.shards[SHARDS[shard]].epoch)
 
@@ -413,7 +413,7 @@ class Bench:
             wire.pack_u16(ask.shards or [shard_of(key, 2) for key in ask.keys]),
             ask.keys,
             ask.values,
-            {**wire.ACK_LEVELS, "patient": wire.WATCH_IDLE_POLL}[ask.ack],
+            {**wire.ACK_LEVELS, "idle_poll": wire.WATCH_IDLE_POLL}[ask.ack],
             None if ask.operands is None else wire.pack_u64(ask.operands),
             None if ask.ttls is None else wire.pack_u64(ask.ttls),
         ]
@@ -489,7 +489,7 @@ class Bench:
             self.now_ms = wake_ms
             for process in running:
                 if process.core.next_wake_ms <= self.clock_ms(process.pid):
-                    self._turn(process)
+                    self._step(process)
         self.now_ms = end_ms
         self.settle()
 
@@ -503,10 +503,10 @@ class Bench:
             if not waiting:
                 return
             for process in waiting:
-                self._turn(process)
+                self._step(process)
         raise AssertionError("frames are still in flight after 10,000 rounds")
 
-    def _turn(self, process: Process) -> None:
+    def _step(self, process: Process) -> None:
         frames, process.inbox = process.inbox, []
         for address, data in process.core.step(frames, self.clock_ms(process.pid)):
             if isinstance(address, bytes):
@@ -548,7 +548,7 @@ class Bench:
         assert isinstance(process.core, ClientCore)
         now_ms = self.clock_ms(pid)
         call = process.core.submit(Call(op, keys, values, now_ms, now_ms + timeout_ms))
-        self._turn(process)
+        self._step(process)
         self.settle()
         return call
 

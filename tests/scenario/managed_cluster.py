@@ -18,7 +18,7 @@ from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
 
 
-class Town(SimCluster):
+class ManagedCluster(SimCluster):
     """A simulated cluster whose manager may be restarted from an older state.
 
     The simulator's global checks forbid that, so they are disabled. Only the invariants of each node are checked.

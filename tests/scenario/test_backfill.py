@@ -304,7 +304,7 @@ def test_reset_shard_discards_data_of_previous_incarnation() -> None:
     bench.advance(800)
     bench.crash("P")
     bench.decide(s="BC", t="BC", dead="P")
-    bench.reborn("s")
+    bench.reset_shard("s")
     bench.heal(*deaf)
     bench.tell("B", "C")
     bench.advance(800)

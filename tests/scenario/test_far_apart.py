@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.scenario.harness import Bench, S
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.sim.bandwidth import ThrottledNetwork
 
@@ -20,34 +20,34 @@ FAR = {"round_trip_ms": 500, "suspect_ms": 1000, "dead_ms": 2500, "lease_ms": 15
 MIB = 2**20
 
 
-def town_of(far_ms: float, **settings: Any) -> Town:
+def town_of(far_ms: float, **settings: Any) -> ManagedCluster:
     """Return a formed cluster in which every round trip takes `far_ms`, between nodes as well as to clients."""
-    town = Town(**settings)
-    town.network.latency_ms = (far_ms / 2 - 2.0, far_ms / 2)
-    town.form()
-    return town
+    managed = ManagedCluster(**settings)
+    managed.network.latency_ms = (far_ms / 2 - 2.0, far_ms / 2)
+    managed.form()
+    return managed
 
 
-def narrow(mbit: float) -> Town:
+def narrow(mbit: float) -> ManagedCluster:
     """Return a cluster of one node on a network limited to `mbit` Mbit/s."""
-    town = Town(nodes=1, replicas=1, scatter_width=0)
-    town.form()
-    town.network = ThrottledNetwork(town.clock, town.rng, town._deliver)
-    town.network.bytes_per_ms = mbit * 125.0
-    return town
+    managed = ManagedCluster(nodes=1, replicas=1, scatter_width=0)
+    managed.form()
+    managed.network = ThrottledNetwork(managed.clock, managed.rng, managed._deliver)
+    managed.network.bytes_per_ms = mbit * 125.0
+    return managed
 
 
-def events(town: Town) -> set[str]:
+def events(managed: ManagedCluster) -> set[str]:
     """Return the kinds of events that the manager has recorded since the cluster formed."""
-    told = town.manager.core.log.after(0, 1000)
+    told = managed.manager.core.log.after(0, 1000)
     kinds = [event["kind"] for event in told]
     return set(kinds[kinds.index("formed") + 1 :])
 
 
-def copies(town: Town) -> list[int]:
+def copies(managed: ManagedCluster) -> list[int]:
     """Return the number of in-sync replicas of each shard."""
-    assert town.manager_state is not None
-    return [len(shard.replicas) for shard in town.manager_state.map.shards]
+    assert managed.manager_state is not None
+    return [len(shard.replicas) for shard in managed.manager_state.map.shards]
 
 
 # --- high latency between nodes ---------------------------------------------------------------------------------------
@@ -55,65 +55,65 @@ def copies(town: Town) -> list[int]:
 
 @pytest.mark.parametrize(("round_trip_ms", "times"), [(160, {}), (500, FAR)])
 def test_cluster_with_high_latency_is_stable(round_trip_ms: float, times: dict[str, int]) -> None:
-    town = town_of(round_trip_ms, **times)
-    client = town.client()
-    town.put(client, {f"key{number}": number for number in range(20)}, 10_000.0)
-    town.advance(20_000.0)
-    assert town.get(client, ["key7"], 10_000.0) == {"key7": 7}
-    assert events(town) == set()
+    managed = town_of(round_trip_ms, **times)
+    client = managed.client()
+    managed.put(client, {f"key{number}": number for number in range(20)}, 10_000.0)
+    managed.advance(20_000.0)
+    assert managed.get(client, ["key7"], 10_000.0) == {"key7": 7}
+    assert events(managed) == set()
 
 
 def test_expired_lease_is_reacquired_with_high_latency() -> None:
     """A backup is paused for slightly longer than a lease, with round trips of more than half a lease."""
-    town = town_of(350)
-    client = town.client()
-    town.put(client, {"key1": 1}, 30_000.0)
-    town.nodes["server2"].pause()
-    town.advance(1.15 * town.settings.lease_ms)
-    town.nodes["server2"].resume()
-    town.advance(10_000.0)
-    assert copies(town) == [2, 2, 2, 2]
-    assert len(town.get(client, [f"key{number}" for number in range(20)])) == 20
+    managed = town_of(350)
+    client = managed.client()
+    managed.put(client, {"key1": 1}, 30_000.0)
+    managed.nodes["server2"].pause()
+    managed.advance(1.15 * managed.settings.lease_ms)
+    managed.nodes["server2"].resume()
+    managed.advance(10_000.0)
+    assert copies(managed) == [2, 2, 2, 2]
+    assert len(managed.get(client, [f"key{number}" for number in range(20)])) == 20
 
 
 def test_failover_and_rejoin_succeed_with_high_latency() -> None:
-    town = town_of(500, nodes=4, **FAR)
-    client = town.client()
+    managed = town_of(500, nodes=4, **FAR)
+    client = managed.client()
     items = {f"key{number}": number for number in range(50)}
-    town.put(client, items, 10_000.0)
-    town.crash_node("server2")
-    assert town.get(client, list(items), 10_000.0) == items
-    town.start_node("server2")
-    assert town.until(lambda: copies(town) == [2, 2, 2, 2], 30_000.0)
-    assert town.get(client, list(items), 10_000.0) == items
+    managed.put(client, items, 10_000.0)
+    managed.crash_node("server2")
+    assert managed.get(client, list(items), 10_000.0) == items
+    managed.start_node("server2")
+    assert managed.until(lambda: copies(managed) == [2, 2, 2, 2], 30_000.0)
+    assert managed.get(client, list(items), 10_000.0) == items
 
 
 # --- slow links to clients --------------------------------------------------------------------------------------------
 
 
 def test_distant_client_neither_retries_nor_reports_nodes() -> None:
-    town = Town()
-    town.form()
-    client = town.client()
-    for node in town.nodes.values():
+    managed = ManagedCluster()
+    managed.form()
+    client = managed.client()
+    for node in managed.nodes.values():
         for link in ((client.pid, node.pid), (node.pid, client.pid)):
-            town.network.slow[link] = 250.0
+            managed.network.slow[link] = 250.0
     for number in range(12):
-        town.put(client, {f"key{number}": number})
-        assert town.get(client, [f"key{number}"]) == {f"key{number}": number}
+        managed.put(client, {f"key{number}": number})
+        assert managed.get(client, [f"key{number}"]) == {f"key{number}": number}
     assert client.core.counts["requests"] == 24
-    town.advance(2000.0)
-    assert events(town) == set()
+    managed.advance(2000.0)
+    assert events(managed) == set()
 
 
 @pytest.mark.parametrize("far", [True, False])
 def test_slow_transfer_of_large_value_is_not_retried(far: bool) -> None:
     """Transfer 5 MiB with a round trip of 600 ms, or at 15 Mbit/s. Either takes more than two seconds."""
-    town = town_of(600, nodes=3, replicas=1, scatter_width=0) if far else narrow(15.0)
-    client = town.client()
+    managed = town_of(600, nodes=3, replicas=1, scatter_width=0) if far else narrow(15.0)
+    client = managed.client()
     value = bytes(5 * MIB)
-    town.put(client, {"key1": value}, 60_000.0)
-    assert town.get(client, ["key1"], 60_000.0) == {"key1": value}
+    managed.put(client, {"key1": value}, 60_000.0)
+    assert managed.get(client, ["key1"], 60_000.0) == {"key1": value}
     assert client.core.counts["requests"] == 2
 
 
@@ -123,22 +123,22 @@ def test_call_on_slow_link_may_use_its_whole_timeout(mbit: float, size: int) -> 
 
     1 MiB at 1 Mbit/s takes 8.4 s in each direction, and 100 kB at 0.25 Mbit/s takes 3.2 s.
     """
-    town = narrow(mbit)
-    client = town.client()
-    town.put(client, {"key1": bytes(size)}, 20_000.0)
-    assert not town.ask(client, operations.GET, ["key1"], None, 20_000.0).failures
+    managed = narrow(mbit)
+    client = managed.client()
+    managed.put(client, {"key1": bytes(size)}, 20_000.0)
+    assert not managed.ask(client, operations.GET, ["key1"], None, 20_000.0).failures
     assert client.core.counts["requests"] <= 3
-    assert events(town) <= {"suspect"}, "heartbeats share the slow link"
+    assert events(managed) <= {"suspect"}, "heartbeats share the slow link"
 
 
 def test_large_multi_get_succeeds_on_slow_link() -> None:
     """Twelve values of 1 MiB at 30 Mbit/s take 3.3 s and arrive in several replies."""
-    town = narrow(30.0)
-    client = town.client()
+    managed = narrow(30.0)
+    client = managed.client()
     keys = [f"key{number}" for number in range(12)]
     for key in keys:
-        town.put(client, {key: bytes(MIB)}, 60_000.0)
-    assert not town.ask(client, operations.GET, keys, None, 60_000.0).failures
+        managed.put(client, {key: bytes(MIB)}, 60_000.0)
+    assert not managed.ask(client, operations.GET, keys, None, 60_000.0).failures
 
 
 def test_timeout_above_cluster_limit_is_refused() -> None:

@@ -26,20 +26,20 @@ to build or time a reply, and the step's byte budget, which small requests never
 """
 
 
-def picture(item: Any, seen: dict[int, int]) -> Any:
+def snapshot(item: Any, seen: dict[int, int]) -> Any:
     """Return a snapshot of an object as nested lists and tuples. An object seen before is replaced by a reference."""
     if item is None or isinstance(item, int | float | str | bytes):
         return item
     if isinstance(item, tuple | list | set | frozenset | bytearray | deque):
-        return [picture(one, seen) for one in item]
+        return [snapshot(one, seen) for one in item]
     if isinstance(item, dict):
-        return [(picture(key, seen), picture(value, seen)) for key, value in item.items()]
+        return [(snapshot(key, seen), snapshot(value, seen)) for key, value in item.items()]
     if id(item) in seen:
         return "seen", seen[id(item)]
     seen[id(item)] = len(seen)
     names = [name for kind in type(item).__mro__ for name in getattr(kind, "__slots__", ())]
     names += vars(item) if hasattr(item, "__dict__") else ()
-    return [(name, picture(getattr(item, name), seen)) for name in names if name not in APART and hasattr(item, name)]
+    return [(name, snapshot(getattr(item, name), seen)) for name in names if name not in APART and hasattr(item, name)]
 
 
 def difference(one: Any, other: Any, where: str = "") -> str | None:
@@ -92,7 +92,7 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
         taken = short(self, source, frame)
         if taken:
             other._receive(source, frame)
-            assert difference(picture(node, {}), picture(other, {})) is None
+            assert difference(snapshot(node, {}), snapshot(other, {})) is None
             compared[what] += 1
         return taken
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from tests.support.wording import check_wording
 from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.manager.effects import Persist, Send, StoredState, apply_persist
@@ -21,93 +21,95 @@ from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, Proces
 KEYS = {f"key{number}": number for number in range(40)}
 
 
-def _town(**settings: Any) -> tuple[Town, ClientProcess]:
-    town = Town(**settings)
-    town.form()
-    client = town.client()
-    town.put(client, KEYS)
-    return town, client
+def _town(**settings: Any) -> tuple[ManagedCluster, ClientProcess]:
+    managed = ManagedCluster(**settings)
+    managed.form()
+    client = managed.client()
+    managed.put(client, KEYS)
+    return managed, client
 
 
-def _survives_a_death(town: Town, client: ClientProcess, name: str) -> None:
+def _survives_a_death(managed: ManagedCluster, client: ClientProcess, name: str) -> None:
     """Crash a node, and assert that the manager fails over its shards and restores their replica count."""
-    town.crash_node(name)
-    assert town.until(lambda: town.served() and all(len(shard.replicas) == 2 for shard in town.durable.map.shards))
-    assert town.get(client, list(KEYS)) == KEYS
+    managed.crash_node(name)
+    assert managed.until(
+        lambda: managed.served() and all(len(shard.replicas) == 2 for shard in managed.durable.map.shards)
+    )
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_restored_manager_recovers_after_all_nodes_were_replaced() -> None:
-    town, client = _town()
-    copy = town.durable  # a saved copy of the manager's state
+    managed, client = _town()
+    copy = managed.durable  # a saved copy of the manager's state
     for name in ("server4", "server5", "server6"):
-        town.start_node(name)
-    town.advance(1000)
+        managed.start_node(name)
+    managed.advance(1000)
     for name in ("server1", "server2", "server3"):
-        town.send_admin("drain", name=name, force=False)
-        assert town.until(lambda name=name: name not in town.alive())
-    town.restore_manager(copy)
-    town.advance(3000)
-    assert town.alive() == {"server4", "server5", "server6"}
-    assert town.get(client, list(KEYS)) == KEYS
-    _survives_a_death(town, client, "server4")
+        managed.send_admin("drain", name=name, force=False)
+        assert managed.until(lambda name=name: name not in managed.alive())
+    managed.restore_manager(copy)
+    managed.advance(3000)
+    assert managed.alive() == {"server4", "server5", "server6"}
+    assert managed.get(client, list(KEYS)) == KEYS
+    _survives_a_death(managed, client, "server4")
 
 
 @pytest.mark.parametrize("late_ms", [2500.0, 13_000.0])
 def test_restored_manager_recovers_when_current_nodes_respond_late(late_ms: float) -> None:
     """All nodes in the restored state are proven dead, and the nodes that have the data do not respond at first."""
-    town, client = _town()
-    copy = town.durable
+    managed, client = _town()
+    copy = managed.durable
     for name in ("server4", "server5"):
-        town.start_node(name)
-    town.advance(1000)
+        managed.start_node(name)
+    managed.advance(1000)
     for name in ("server1", "server2", "server3"):
-        town.send_admin("drain", name=name, force=False)
-        assert town.until(lambda name=name: name not in town.alive())
-    town.crash_manager()
+        managed.send_admin("drain", name=name, force=False)
+        assert managed.until(lambda name=name: name not in managed.alive())
+    managed.crash_manager()
     for name in ("server4", "server5"):
-        town.nodes[name].pause()
-    town.manager_state = copy
-    town.start_manager()
-    town.advance(late_ms)
+        managed.nodes[name].pause()
+    managed.manager_state = copy
+    managed.start_manager()
+    managed.advance(late_ms)
     for name in ("server4", "server5"):
-        town.nodes[name].resume()
-    town.advance(3000)
-    assert town.alive() == {"server4", "server5"}
-    assert town.get(client, list(KEYS)) == KEYS
-    town.crash_manager()
-    town.start_manager()
-    town.advance(3000)
-    assert town.alive() == {"server4", "server5"}
-    assert town.get(client, list(KEYS)) == KEYS
+        managed.nodes[name].resume()
+    managed.advance(3000)
+    assert managed.alive() == {"server4", "server5"}
+    assert managed.get(client, list(KEYS)) == KEYS
+    managed.crash_manager()
+    managed.start_manager()
+    managed.advance(3000)
+    assert managed.alive() == {"server4", "server5"}
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_recovered_map_skips_past_known_versions_and_epochs() -> None:
-    town, client = _town()
-    copy = town.durable
-    town.start_node("server4")
-    town.advance(5000)  # rebalancing onto the new node changes the map several times
-    known = town.durable.map
-    town.restore_manager(copy, down_ms=200.0)
-    town.advance(1000)
-    assert town.durable.map.fork_version == known.version
-    assert town.durable.map.version >= known.version + TIMELINE_GAP
-    for before, after in zip(known.shards, town.durable.map.shards, strict=True):
+    managed, client = _town()
+    copy = managed.durable
+    managed.start_node("server4")
+    managed.advance(5000)  # rebalancing onto the new node changes the map several times
+    known = managed.durable.map
+    managed.restore_manager(copy, down_ms=200.0)
+    managed.advance(1000)
+    assert managed.durable.map.fork_version == known.version
+    assert managed.durable.map.version >= known.version + TIMELINE_GAP
+    for before, after in zip(known.shards, managed.durable.map.shards, strict=True):
         assert after.epoch > before.epoch + 100
         assert after.replicas == before.replicas
-    _survives_a_death(town, client, "server2")
+    _survives_a_death(managed, client, "server2")
 
 
 def test_manager_without_state_adopts_running_cluster() -> None:
     """This happens when the volume with the state is not mounted."""
-    town, client = _town(nodes=4)
-    cluster = town.durable.map.cluster
-    town.cluster += 1  # a new manager generates a new cluster id
-    town.restore_manager(None)
-    town.advance(3000)
-    assert town.alive() == {"server1", "server2", "server3", "server4"}
-    assert town.durable.map.cluster == cluster
-    assert town.get(client, list(KEYS)) == KEYS
-    _survives_a_death(town, client, "server2")
+    managed, client = _town(nodes=4)
+    cluster = managed.durable.map.cluster
+    managed.cluster += 1  # a new manager generates a new cluster id
+    managed.restore_manager(None)
+    managed.advance(3000)
+    assert managed.alive() == {"server1", "server2", "server3", "server4"}
+    assert managed.durable.map.cluster == cluster
+    assert managed.get(client, list(KEYS)) == KEYS
+    _survives_a_death(managed, client, "server2")
 
 
 def test_manager_without_state_learns_map_from_non_member() -> None:
@@ -116,113 +118,113 @@ def test_manager_without_state_learns_map_from_non_member() -> None:
     The next manager has no state, and at first hears only from this node. It can use the node's map because the node
     also sends the cluster's settings.
     """
-    town, client = _town()
-    members = list(town.nodes.values())
-    town.crash_manager()
+    managed, client = _town()
+    members = list(managed.nodes.values())
+    managed.crash_manager()
     members[0].pause()  # the manager waits for this member before it changes anything
-    town.start_manager()
-    newcomer = town.start_node("server4")
-    assert town.until(lambda: newcomer.core.map.version > 0)
+    managed.start_manager()
+    newcomer = managed.start_node("server4")
+    assert managed.until(lambda: newcomer.core.map.version > 0)
     for member in members[1:]:
         member.pause()
-    town.advance(20)  # let their frames in flight reach the current manager, not the next one
-    before = town.durable
+    managed.advance(20)  # let their frames in flight reach the current manager, not the next one
+    before = managed.durable
     assert newcomer.boot not in before.map.members
-    town.cluster += 1  # a new manager generates a new cluster id
-    town.restore_manager(None)
-    assert town.until(lambda: town.manager.core.map.version > 0, 2000.0)
-    assert (town.durable.cluster, town.durable.settings) == (before.cluster, before.settings)
+    managed.cluster += 1  # a new manager generates a new cluster id
+    managed.restore_manager(None)
+    assert managed.until(lambda: managed.manager.core.map.version > 0, 2000.0)
+    assert (managed.durable.cluster, managed.durable.settings) == (before.cluster, before.settings)
     for member in members:
         member.resume()
-    town.advance(3000)
-    assert town.get(client, list(KEYS)) == KEYS
+    managed.advance(3000)
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_nodes_keep_serving_while_foreign_manager_has_the_port() -> None:
-    town, client = _town()
-    own = town.durable
-    other = Town(seed=2)
+    managed, client = _town()
+    own = managed.durable
+    other = ManagedCluster(seed=2)
     other.form()
-    town.restore_manager(other.manager_state)
-    town.advance(5000)
-    assert town.alive() == {"server1", "server2", "server3"}
-    assert town.get(client, list(KEYS)) == KEYS
-    trouble = town.nodes["server1"].core.manager_link.trouble
+    managed.restore_manager(other.manager_state)
+    managed.advance(5000)
+    assert managed.alive() == {"server1", "server2", "server3"}
+    assert managed.get(client, list(KEYS)) == KEYS
+    trouble = managed.nodes["server1"].core.manager_link.trouble
     check_wording(trouble)
     assert f"{own.map.cluster:016x}" in trouble
-    assert f"{own.map.cluster:016x}" in str(town.manager.core.log.after(0, 100))
-    waiting = town.manager.core.status()["visitors"]
+    assert f"{own.map.cluster:016x}" in str(managed.manager.core.log.after(0, 100))
+    waiting = managed.manager.core.status()["visitors"]
     assert [(one["name"], one["cluster"]) for one in waiting] == [
         (name, f"{own.map.cluster:016x}") for name in ("server1", "server2", "server3")
     ]
-    town.restore_manager(own)
-    town.advance(2000)
-    assert town.nodes["server1"].core.manager_link.trouble is None
-    assert town.manager.core.status()["visitors"] == []
-    assert town.get(client, list(KEYS)) == KEYS
+    managed.restore_manager(own)
+    managed.advance(2000)
+    assert managed.nodes["server1"].core.manager_link.trouble is None
+    assert managed.manager.core.status()["visitors"] == []
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_down_member_that_saw_lost_change_rejoins() -> None:
     """Only this member saw the lost change, which merely marked it as up again. That must not keep it from
     rejoining.
     """
-    town, client = _town(nodes=2, replicas=1)
-    silent, other = town.nodes["server1"], town.nodes["server2"]
+    managed, client = _town(nodes=2, replicas=1)
+    silent, other = managed.nodes["server1"], managed.nodes["server2"]
     silent.pause()
-    assert town.until(lambda: town.durable.map.members[silent.boot].state == DOWN)
-    before = town.durable
-    town.network.partition((MANAGER_PID, other.pid), hold=False)
+    assert managed.until(lambda: managed.durable.map.members[silent.boot].state == DOWN)
+    before = managed.durable
+    managed.network.partition((MANAGER_PID, other.pid), hold=False)
     silent.resume()
-    assert town.until(lambda: silent.core.map.version > before.map.version)
+    assert managed.until(lambda: silent.core.map.version > before.map.version)
     assert other.core.map.version == before.map.version
     silent.pause()
-    town.restore_manager(before)
-    assert town.until(lambda: town.durable.map.version > before.map.version)
+    managed.restore_manager(before)
+    assert managed.until(lambda: managed.durable.map.version > before.map.version)
     silent.resume()
-    assert town.until(lambda: silent.core.map.version == town.durable.map.version)
+    assert managed.until(lambda: silent.core.map.version == managed.durable.map.version)
     assert silent.core.manager_link.trouble is None
-    assert town.get(client, list(KEYS)) == KEYS
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_member_that_saw_lost_change_replicates_again() -> None:
     """Its peers remember the positions of its streams, so it must continue from those positions."""
-    town, client = _town()
-    silent = town.nodes["server1"]
+    managed, client = _town()
+    silent = managed.nodes["server1"]
     silent.pause()
-    assert town.until(lambda: town.durable.map.members[silent.boot].state == DOWN)
-    assert town.until(lambda: all(len(shard.replicas) == 2 for shard in town.durable.map.shards))
-    before = town.durable
-    town.network.partition((MANAGER_PID, town.nodes["server2"].pid), hold=False)
-    town.network.partition((MANAGER_PID, town.nodes["server3"].pid), hold=False)
+    assert managed.until(lambda: managed.durable.map.members[silent.boot].state == DOWN)
+    assert managed.until(lambda: all(len(shard.replicas) == 2 for shard in managed.durable.map.shards))
+    before = managed.durable
+    managed.network.partition((MANAGER_PID, managed.nodes["server2"].pid), hold=False)
+    managed.network.partition((MANAGER_PID, managed.nodes["server3"].pid), hold=False)
     silent.resume()
-    assert town.until(lambda: silent.core.map.version > before.map.version)
+    assert managed.until(lambda: silent.core.map.version > before.map.version)
     silent.pause()
-    town.restore_manager(before)
-    assert town.until(lambda: town.durable.map.version > before.map.version)
+    managed.restore_manager(before)
+    assert managed.until(lambda: managed.durable.map.version > before.map.version)
     silent.resume()
-    assert town.until(lambda: silent.core.map.version == town.durable.map.version)
-    _survives_a_death(town, client, "server2")
+    assert managed.until(lambda: silent.core.map.version == managed.durable.map.version)
+    _survives_a_death(managed, client, "server2")
     for value in range(5):
-        town.put(client, dict.fromkeys(KEYS, value))
-        for number, shard in enumerate(town.durable.map.shards):
-            one, other = (town.by_boot[boot].core.state.storage.store.unpacked(number) for boot in shard.replicas)
+        managed.put(client, dict.fromkeys(KEYS, value))
+        for number, shard in enumerate(managed.durable.map.shards):
+            one, other = (managed.by_boot[boot].core.state.storage.store.unpacked(number) for boot in shard.replicas)
             assert one == other, "every replica has all acknowledged writes"
 
 
 def test_empty_node_returns_from_foreign_cluster() -> None:
     """The node started while another cluster's manager had the port, and adopted that cluster's map."""
-    town, client = _town()
-    own = town.durable
-    other = Town(seed=2)
+    managed, client = _town()
+    own = managed.durable
+    other = ManagedCluster(seed=2)
     other.form()
-    town.restore_manager(other.manager_state)
-    town.start_node("server4")
-    node = town.nodes["server4"]
-    assert town.until(lambda: node.core.map.cluster == other.durable.map.cluster and node.core.map.version)
-    town.restore_manager(own)
-    assert town.until(lambda: node.boot in town.durable.map.members)
+    managed.restore_manager(other.manager_state)
+    managed.start_node("server4")
+    node = managed.nodes["server4"]
+    assert managed.until(lambda: node.core.map.cluster == other.durable.map.cluster and node.core.map.version)
+    managed.restore_manager(own)
+    assert managed.until(lambda: node.boot in managed.durable.map.members)
     assert node.core.manager_link.trouble is None
-    _survives_a_death(town, client, "server2")
+    _survives_a_death(managed, client, "server2")
 
 
 @pytest.mark.parametrize("stays_ms", [5000, 20_000])
@@ -232,49 +234,49 @@ def test_cluster_survives_foreign_manager_taking_empty_nodes(stays_ms: float) ->
     These nodes wait at first. If the foreign manager stays long enough they join its cluster, and the original manager
     must then recover without them.
     """
-    town, client = _town(nodes=5, replicas=2, shards=1)
-    own = town.durable
-    idle = {process.boot for process in town.nodes.values()} - set(own.map.shards[0].replicas)
+    managed, client = _town(nodes=5, replicas=2, shards=1)
+    own = managed.durable
+    idle = {process.boot for process in managed.nodes.values()} - set(own.map.shards[0].replicas)
     assert len(idle) == 3
-    other = Town(seed=2)
+    other = ManagedCluster(seed=2)
     other.form()
-    town.restore_manager(other.manager_state)
-    town.advance(stays_ms)
-    strayed = {boot for boot in idle if town.by_boot[boot].core.map.cluster != own.map.cluster}
+    managed.restore_manager(other.manager_state)
+    managed.advance(stays_ms)
+    strayed = {boot for boot in idle if managed.by_boot[boot].core.map.cluster != own.map.cluster}
     assert strayed == (idle if stays_ms > 10_000 else set())
-    town.restore_manager(own)
+    managed.restore_manager(own)
     for name in ("server6", "server7"):
-        town.start_node(name)
-    assert town.until(lambda: town.manager.core.recovery.is_done)
-    _survives_a_death(town, client, town.by_boot[own.map.shards[0].primary].name)
+        managed.start_node(name)
+    assert managed.until(lambda: managed.manager.core.recovery.is_done)
+    _survives_a_death(managed, client, managed.by_boot[own.map.shards[0].primary].name)
 
 
 def test_manager_without_state_does_not_choose_between_clusters() -> None:
-    town, client = _town()
-    town.crash_manager()
-    town.manager_state, town.cluster = None, town.cluster + 1
-    manager = town.start_manager()
-    body = {"name": "server9", "endpoint": "tcp://server9:1", "member": True, "settings": town.settings.to_wire()}
+    managed, client = _town()
+    managed.crash_manager()
+    managed.manager_state, managed.cluster = None, managed.cluster + 1
+    manager = managed.start_manager()
+    body = {"name": "server9", "endpoint": "tcp://server9:1", "member": True, "settings": managed.settings.to_wire()}
     for cluster in (7, 8):
         manager.receive(b"server9", wire.encode(wire.JOIN, cluster, 2**40, 0, 1, body))
-    town.advance(3000.0)
+    managed.advance(3000.0)
     assert manager.core.map.version == 0
     assert all(f"{cluster:016x}" in manager.core.status()["recovery"] for cluster in (7, 8))
-    assert town.get(client, list(KEYS)) == KEYS
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_manager_without_state_forms_no_cluster_beside_live_data() -> None:
     """The state is lost, and as many empty nodes join as a new cluster would need."""
-    town, client = _town()
-    town.cluster += 1
-    town.crash_manager()
-    town.manager_state = None
-    town.start_manager()
+    managed, client = _town()
+    managed.cluster += 1
+    managed.crash_manager()
+    managed.manager_state = None
+    managed.start_manager()
     for number in (4, 5, 6):
-        town.start_node(f"server{number}")
-    town.advance(3000)
-    assert town.get(client, list(KEYS)) == KEYS
-    assert len([one for one in town.durable.map.members.values() if one.state == UP]) == 6
+        managed.start_node(f"server{number}")
+    managed.advance(3000)
+    assert managed.get(client, list(KEYS)) == KEYS
+    assert len([one for one in managed.durable.map.members.values() if one.state == UP]) == 6
 
 
 def test_restarted_manager_without_state_forms_no_cluster_beside_live_data() -> None:
@@ -282,23 +284,23 @@ def test_restarted_manager_without_state_forms_no_cluster_beside_live_data() -> 
 
     The second start must not form a new cluster from it, even though all nodes with data are briefly unreachable.
     """
-    town, client = _town()
-    town.crash_manager()
-    town.manager_state, town.cluster = None, town.cluster + 1
-    links = [(process.pid, MANAGER_PID) for process in town.nodes.values()]
+    managed, client = _town()
+    managed.crash_manager()
+    managed.manager_state, managed.cluster = None, managed.cluster + 1
+    links = [(process.pid, MANAGER_PID) for process in managed.nodes.values()]
     for link in links:
-        town.network.partition(link, hold=True)
-    town.start_manager()
-    town.advance(100.0)
-    town.crash_manager()
-    town.start_manager()
+        managed.network.partition(link, hold=True)
+    managed.start_manager()
+    managed.advance(100.0)
+    managed.crash_manager()
+    managed.start_manager()
     for number in (4, 5, 6):
-        town.start_node(f"server{number}")
-    town.advance(700.0)
-    assert not town.durable.map.version
-    town.network.heal(links)
-    town.advance(3000.0)
-    assert town.get(client, list(KEYS)) == KEYS
+        managed.start_node(f"server{number}")
+    managed.advance(700.0)
+    assert not managed.durable.map.version
+    managed.network.heal(links)
+    managed.advance(3000.0)
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_lost_last_change_is_recovered_when_new_node_joins_first() -> None:
@@ -307,85 +309,87 @@ def test_lost_last_change_is_recovered_when_new_node_joins_first() -> None:
     Either the disk had not written the change, or a snapshot was restored. A node on the same machine starts together
     with the manager, and joins before the other nodes have reconnected.
     """
-    town, client = _town(shards=1)
-    first = town.durable.map.shards[0].replicas
-    town.send_admin("drain", name=town.by_boot[first[1]].name, force=False)
-    assert town.until(lambda: first[1] not in town.durable.map.shards[0].replicas), "the drain did not move the replica"
-    town.advance(15.0)  # the broadcast arrives
-    known = town.durable.map
-    town.crash_manager()
-    town.manager_state = [disk for disk in town.state_history if disk.map.version == known.version - 1][-1]
-    for pid in [process.pid for process in town.nodes.values() if process.alive]:  # reconnecting takes up to 1 s
-        town.network.partition((pid, MANAGER_PID), hold=True)
-    town.advance(300.0)
-    town.start_manager()
-    town.start_node("server9")
-    town.advance(100.0)
-    town.network.heal()
-    town.advance(3000.0)
-    assert town.get(client, list(KEYS)) == KEYS
-    town.crash_node(town.by_boot[known.shards[0].primary].name)
-    town.advance(3000.0)
-    assert town.get(client, list(KEYS)) == KEYS, "the surviving in-sync replica was not found"
+    managed, client = _town(shards=1)
+    first = managed.durable.map.shards[0].replicas
+    managed.send_admin("drain", name=managed.by_boot[first[1]].name, force=False)
+    assert managed.until(lambda: first[1] not in managed.durable.map.shards[0].replicas), (
+        "the drain did not move the replica"
+    )
+    managed.advance(15.0)  # the broadcast arrives
+    known = managed.durable.map
+    managed.crash_manager()
+    managed.manager_state = [disk for disk in managed.state_history if disk.map.version == known.version - 1][-1]
+    for pid in [process.pid for process in managed.nodes.values() if process.alive]:  # reconnecting takes up to 1 s
+        managed.network.partition((pid, MANAGER_PID), hold=True)
+    managed.advance(300.0)
+    managed.start_manager()
+    managed.start_node("server9")
+    managed.advance(100.0)
+    managed.network.heal()
+    managed.advance(3000.0)
+    assert managed.get(client, list(KEYS)) == KEYS
+    managed.crash_node(managed.by_boot[known.shards[0].primary].name)
+    managed.advance(3000.0)
+    assert managed.get(client, list(KEYS)) == KEYS, "the surviving in-sync replica was not found"
 
 
 def test_queued_heartbeats_do_not_confirm_stale_map() -> None:
     """Heartbeats from before the lost change are still queued in the links, and carry an older map version."""
-    town, client = _town()
-    before = town.durable
-    for process in town.nodes.values():
-        town.network.partition((process.pid, MANAGER_PID), hold=True)
-    town.advance(150.0)
-    town.manager.core.roster.drain(town.nodes["server2"].boot, True)
-    assert town.until(lambda: town.nodes["server1"].core.map.version > before.map.version)
-    known = town.durable.map.version
-    town.crash_manager()
-    town.manager_state = before
-    town.start_manager()
-    town.network.heal()
-    town.advance(3000.0)
-    assert town.durable.map.fork_version == known
-    assert town.get(client, list(KEYS)) == KEYS
+    managed, client = _town()
+    before = managed.durable
+    for process in managed.nodes.values():
+        managed.network.partition((process.pid, MANAGER_PID), hold=True)
+    managed.advance(150.0)
+    managed.manager.core.roster.drain(managed.nodes["server2"].boot, True)
+    assert managed.until(lambda: managed.nodes["server1"].core.map.version > before.map.version)
+    known = managed.durable.map.version
+    managed.crash_manager()
+    managed.manager_state = before
+    managed.start_manager()
+    managed.network.heal()
+    managed.advance(3000.0)
+    assert managed.durable.map.fork_version == known
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_map_does_not_change_until_enough_members_respond() -> None:
-    town, client = _town(nodes=3)
-    town.supervised = False
-    town.crash_manager()
+    managed, client = _town(nodes=3)
+    managed.supervised = False
+    managed.crash_manager()
     silent = ["server2", "server3"]
     for name in silent:
-        town.nodes[name].pause()
-    manager = town.start_manager()
-    version = town.durable.map.version
-    town.advance(10_000.0)
-    assert town.durable.map.version == version
+        managed.nodes[name].pause()
+    manager = managed.start_manager()
+    version = managed.durable.map.version
+    managed.advance(10_000.0)
+    assert managed.durable.map.version == version
     story = manager.core.status()["recovery"]
     assert re.findall(r"\b\d+\b", story) == ["1", "3"], "one of three members has responded"
     assert all(name in story for name in silent)
     assert "declare-dead" in story
-    town.nodes["server2"].resume()
-    assert town.until(lambda: town.durable.map.version > version, 3000.0)
+    managed.nodes["server2"].resume()
+    assert managed.until(lambda: managed.durable.map.version > version, 3000.0)
     assert manager.core.status()["recovery"] is None
-    assert town.until(town.served)
-    assert town.get(client, list(KEYS)) == KEYS
+    assert managed.until(managed.served)
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_node_wrongly_declared_dead_is_readmitted() -> None:
     """The node has the only replica of some shards, so no other node can serve them."""
-    town, client = _town(replicas=1, scatter_width=0)
-    node = town.nodes["server2"]
-    town.manager.core.roster.mark_dead(node.boot, "a false report")
-    town.manager.wake_in(0.0)
-    assert town.until(lambda: town.durable.map.members[node.boot].state == DEAD)
-    assert town.until(lambda: town.durable.map.members[node.boot].state == UP)
-    assert town.until(town.served)
-    assert town.get(client, list(KEYS)) == KEYS
+    managed, client = _town(replicas=1, scatter_width=0)
+    node = managed.nodes["server2"]
+    managed.manager.core.roster.mark_dead(node.boot, "a false report")
+    managed.manager.wake_in(0.0)
+    assert managed.until(lambda: managed.durable.map.members[node.boot].state == DEAD)
+    assert managed.until(lambda: managed.durable.map.members[node.boot].state == UP)
+    assert managed.until(managed.served)
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 class _StrayManager(ManagerProcess):
     """A second manager that runs on a copy of the state, at an address that no node uses."""
 
-    def __init__(self, world: Town, copy: StoredState) -> None:
+    def __init__(self, world: ManagedCluster, copy: StoredState) -> None:
         former, world.manager_state = world.manager_state, copy
         super().__init__(world)
         world.manager_state = former
@@ -405,7 +409,7 @@ class _StrayClient(ClientProcess):
     """A client that was given the address of the stray manager."""
 
 
-class _Towns(Town):
+class _Towns(ManagedCluster):
     def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
         if address == MANAGER and isinstance(process, _StrayClient):
             self.network.send(process.pid, "stray", (process.pid.encode(), frame))
@@ -415,20 +419,20 @@ class _Towns(Town):
 
 def test_manager_on_copied_state_does_not_disturb_cluster() -> None:
     """An operator starts a manager on a copy of the state to inspect it, and reads one key through it."""
-    town = _Towns()
-    town.form()
-    client = town.client()
-    town.put(client, KEYS)
-    stray = _StrayManager(town, town.durable)
-    town.processes["stray"] = stray
-    town.advance(8000.0)  # the stray manager receives no heartbeats, so all members appear down
-    assert stray.copy.map == town.durable.map
-    curious = _StrayClient(town, "curious", subscribed=False)
-    town.processes["curious"] = curious
-    assert town.get(curious, ["key1"], 1000.0) == {"key1": 1}
-    town.crash_node("server2")
-    town.advance(3000.0)
-    assert town.get(client, list(KEYS)) == KEYS
+    managed = _Towns()
+    managed.form()
+    client = managed.client()
+    managed.put(client, KEYS)
+    stray = _StrayManager(managed, managed.durable)
+    managed.processes["stray"] = stray
+    managed.advance(8000.0)  # the stray manager receives no heartbeats, so all members appear down
+    assert stray.copy.map == managed.durable.map
+    curious = _StrayClient(managed, "curious", subscribed=False)
+    managed.processes["curious"] = curious
+    assert managed.get(curious, ["key1"], 1000.0) == {"key1": 1}
+    managed.crash_node("server2")
+    managed.advance(3000.0)
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_node_forgets_cluster_time_when_it_leaves_cluster() -> None:
@@ -437,18 +441,18 @@ def test_node_forgets_cluster_time_when_it_leaves_cluster() -> None:
     The next manager adopts the latest cluster time that any node reports. If the node had kept the wrong time, all keys
     with a time to live would expire at once.
     """
-    town, _ = _town()
-    own = town.durable
-    town.cluster += 1
-    town.restore_manager(None).wall_ms += 10**7
-    for process in list(town.nodes.values()):
-        town.network.partition((process.pid, MANAGER_PID), hold=False)
-    town.start_node("server4")
-    town.advance(CLAIM_MS + 1000.0)
-    assert town.nodes["server4"].core.state.cluster_ms, "the node was not admitted"
-    town.restore_manager(own)
-    town.advance(2000.0)
-    times = [process.core.state.clock.at(process.now_ms()) for process in town.nodes.values()]
+    managed, _ = _town()
+    own = managed.durable
+    managed.cluster += 1
+    managed.restore_manager(None).wall_ms += 10**7
+    for process in list(managed.nodes.values()):
+        managed.network.partition((process.pid, MANAGER_PID), hold=False)
+    managed.start_node("server4")
+    managed.advance(CLAIM_MS + 1000.0)
+    assert managed.nodes["server4"].core.state.cluster_ms, "the node was not admitted"
+    managed.restore_manager(own)
+    managed.advance(2000.0)
+    times = [process.core.state.clock.at(process.now_ms()) for process in managed.nodes.values()]
     assert max(times) - min(times) < 1000, times
 
 
@@ -457,38 +461,40 @@ def test_node_returns_from_rival_manager_while_map_keeps_changing() -> None:
 
     The node must not treat changes that the real manager publishes as evidence that the rival is alive.
     """
-    town, client = _town()
-    node, own = town.nodes["server2"], town.manager.core
-    town.start_rival(node)
-    town.advance(1500.0)
+    managed, client = _town()
+    node, own = managed.nodes["server2"], managed.manager.core
+    managed.start_rival(node)
+    managed.advance(1500.0)
     assert node.core.manager_link.manager_boot != own.boot, "the node did not reach the rival manager"
-    town.stop_rival()
+    managed.stop_rival()
     for _ in range(10):
-        for process in town.nodes.values():  # each node requests new epochs
-            frame = wire.encode(wire.RENEW, town.cluster, process.boot, own.boot, own.map.version, [COUNTER_RENEW_AT])
-            town.manager.receive(process.pid.encode(), frame)
-        town.advance(500.0)
+        for process in managed.nodes.values():  # each node requests new epochs
+            frame = wire.encode(
+                wire.RENEW, managed.cluster, process.boot, own.boot, own.map.version, [COUNTER_RENEW_AT]
+            )
+            managed.manager.receive(process.pid.encode(), frame)
+        managed.advance(500.0)
     assert node.core.manager_link.manager_boot == own.boot
-    assert node.core.map.version == town.durable.map.version
+    assert node.core.map.version == managed.durable.map.version
     subscription = node.core.manager_link.subscription
-    town.advance(5000.0)
+    managed.advance(5000.0)
     assert node.core.manager_link.subscription == subscription, (
         "the node resubscribed although it hears from its manager"
     )
-    assert town.get(client, list(KEYS)) == KEYS
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_manager_without_state_reports_no_cluster_time() -> None:
     """Otherwise, loading a dump at that moment would shift all expiries by hours, or drop entries as expired."""
-    town, _ = _town()
-    town.crash_manager()
-    town.manager_state, town.cluster = None, town.cluster + 1
-    manager = town.start_manager()
+    managed, _ = _town()
+    managed.crash_manager()
+    managed.manager_state, managed.cluster = None, managed.cluster + 1
+    manager = managed.start_manager()
     manager.wall_ms += 10**7
-    town.advance(5.0)
+    managed.advance(5.0)
     assert manager.core.clock.at(manager.now_ms()) == 0
-    town.advance(3000.0)
-    known = town.nodes["server1"]
+    managed.advance(3000.0)
+    known = managed.nodes["server1"]
     assert abs(manager.core.clock.at(manager.now_ms()) - known.core.state.clock.at(known.now_ms())) < 1000
 
 
@@ -498,22 +504,22 @@ def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
     If the manager changed the map before hearing from that node, it would never adopt the map under which the node
     serves.
     """
-    town, client = _town(nodes=1, replicas=1)
-    holder = town.nodes["server1"]
+    managed, client = _town(nodes=1, replicas=1)
+    holder = managed.nodes["server1"]
     holder.pause()
-    assert town.until(lambda: town.map.members[holder.boot].state == DOWN)
-    old = town.durable
+    assert managed.until(lambda: managed.map.members[holder.boot].state == DOWN)
+    old = managed.durable
     holder.resume()
-    assert town.until(lambda: town.map.members[holder.boot].state == UP)
-    newest = town.map.version
+    assert managed.until(lambda: managed.map.members[holder.boot].state == UP)
+    newest = managed.map.version
     holder.pause()
-    town.restore_manager(old)
-    town.start_node("server2")  # its JOIN must wait
-    town.advance(300.0)
-    assert town.map.version == newest
+    managed.restore_manager(old)
+    managed.start_node("server2")  # its JOIN must wait
+    managed.advance(300.0)
+    assert managed.map.version == newest
     holder.resume()
-    assert town.until(lambda: len(town.map.members) == 2)
-    assert town.get(client, list(KEYS)) == KEYS
+    assert managed.until(lambda: len(managed.map.members) == 2)
+    assert managed.get(client, list(KEYS)) == KEYS
 
 
 def test_wait_for_newer_map_is_extended_but_bounded() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.scenario.harness import Bench, S
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.workload import Workload
 from zkv.core.client import routing
 from zkv.core.node.serving import fair_queue
@@ -23,7 +23,7 @@ SLOWNESS = 64
 """Factor by which operations are slowed and batches are shrunk. This gives the same load with less to simulate."""
 
 
-class BusyTown(Town):
+class BusyTown(ManagedCluster):
     """A cluster whose nodes and manager share two processors. Each client has its own."""
 
     node_class = TimedNode
@@ -46,40 +46,40 @@ def test_large_batches_delay_neither_heartbeats_nor_small_gets(clients: int, mon
     """With 16,000 keys per call and all nodes busy, no node is suspected, no call fails and small gets stay fast."""
     monkeypatch.setattr(routing, "BATCH_OPS", routing.BATCH_OPS // SLOWNESS)
     monkeypatch.setattr(wire, "SMALL_BYTES", 200)
-    town = BusyTown(nodes=3, replicas=2, shards=16)
-    town.form()
-    reader, log = town.client("reader"), town.manager.core.log
-    town.get(reader, ["k"])
-    before, seen = town.manager.core.map, len(log.after(0, 1000))
-    small = Workload(town, duration_ms=1000.0 if clients < 200 else 4000.0)
+    managed = BusyTown(nodes=3, replicas=2, shards=16)
+    managed.form()
+    reader, log = managed.client("reader"), managed.manager.core.log
+    managed.get(reader, ["k"])
+    before, seen = managed.manager.core.map, len(log.after(0, 1000))
+    small = Workload(managed, duration_ms=1000.0 if clients < 200 else 4000.0)
     small.get(reader, "k", every_ms=10.0)
-    town.advance(200.0)
-    large = Workload(town, duration_ms=500.0)
+    managed.advance(200.0)
+    large = Workload(managed, duration_ms=500.0)
     for number in range(clients):
         keys = [f"key:{number * 16_000 + place:012d}" for place in range(16_000 // SLOWNESS)]
-        large.put(town.client(f"client{number}"), keys, bytes(16))
+        large.put(managed.client(f"client{number}"), keys, bytes(16))
     large.finish()
     small.finish()
     assert large.counts["failed"] == small.counts["failed"] == 0
     assert sorted(small.took_ms)[int(0.99 * small.counts["done"]) - 1] < 100.0
     assert log.after(0, 1000)[seen:] == []
-    assert town.manager.core.map is before
+    assert managed.manager.core.map is before
 
 
 def test_saturated_network_drops_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients write more than the 10 Mbit/s links of the nodes can replicate. Leases must not queue behind batches."""
     monkeypatch.setattr(ThrottledNetwork, "bytes_per_ms", 1250.0)
-    town = Town(nodes=5, replicas=3, shards=16, scatter_width=4)
-    monkeypatch.setattr(town, "record", lambda *_: None)
-    town.form()
-    before = town.manager.core.map
-    town.network = ThrottledNetwork(town.clock, town.rng, town._deliver)
-    writes = Workload(town, duration_ms=1500.0)
+    managed = ManagedCluster(nodes=5, replicas=3, shards=16, scatter_width=4)
+    monkeypatch.setattr(managed, "record", lambda *_: None)
+    managed.form()
+    before = managed.manager.core.map
+    managed.network = ThrottledNetwork(managed.clock, managed.rng, managed._deliver)
+    writes = Workload(managed, duration_ms=1500.0)
     for number in range(80):
-        writes.put(town.client(f"client{number}"), [f"k{number}"], bytes(20_000))
+        writes.put(managed.client(f"client{number}"), [f"k{number}"], bytes(20_000))
     writes.finish()
     assert writes.counts["failed"] == 0
-    assert town.manager.core.map is before
+    assert managed.manager.core.map is before
 
 
 def test_rule_25_refusal_for_full_queue_is_definite() -> None:

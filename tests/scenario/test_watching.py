@@ -406,15 +406,15 @@ def test_token_from_before_shard_reset_returns_gone(fresh: bool) -> None:
         bench.decide(s="B", t="B", dead="P")  # no node receives this map
         bench.start("C")
     bench.decide(s="C", t="C", dead="PB")
-    bench.reborn("s")
-    bench.reborn("t")
+    bench.reset_shard("s")
+    bench.reset_shard("t")
     bench.tell("C")
     bench.advance(1000)
     assert bench.active("s") == "C"
     assert watcher.ask("C").status == "GONE"
-    anew = Watcher(bench, "C")
+    restarted = Watcher(bench, "C")
     bench.put("C", S, "new")
-    assert anew.read("C") == [("put", S, "new")]
+    assert restarted.read("C") == [("put", S, "new")]
     assert watcher.ask("C").status == "GONE"
 
 
@@ -506,7 +506,7 @@ def test_idle_long_poll_waits_without_keeping_node_awake() -> None:
     watcher, contact = Watcher(bench, "P"), bench.node("P").manager_link
     wanted_ms = contact.last_request_ms
     bench.advance(10)
-    ask = bench.watch("P", {"s": watcher.token}, ack="patient")
+    ask = bench.watch("P", {"s": watcher.token}, ack="idle_poll")
     bench.advance(wire.IDLE_POLL_MS - 1000)
     assert (ask.status, contact.last_request_ms) == ("UNANSWERED", wanted_ms)
     bench.put("P", S, "new")

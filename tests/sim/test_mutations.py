@@ -10,7 +10,6 @@ import pytest
 
 from tests.support.mutations import detections
 from zkv.sim.__main__ import run_seed
-from zkv.sim.checks.rule_coverage import SITUATIONS
 from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.catalog import Patch
 from zkv.violations import KINDS
@@ -30,7 +29,7 @@ def test_detection_names_a_known_violation_and_an_existing_test(detection):
 
 
 def test_rules_2_4_10_and_31_have_mutations():
-    assert {int(name[5:7]) for name in MUTATIONS if name.startswith("rule-")} >= {2, 4, 10, 31} & SITUATIONS.keys()
+    assert {int(name[5:7]) for name in MUTATIONS if name.startswith("rule-")} >= {2, 4, 10, 31}
 
 
 def test_random_search_detects_a_blatant_mutation():

@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.runtime.wal.writer import SYNC_S
 from zkv.sim.processes import SimDisk
@@ -21,53 +21,53 @@ UNSYNCED_MS = {"process": 1000 * SYNC_S, "disk": 0.0}
 """Durability level -> the maximum age of an acknowledged write that may be lost."""
 
 
-class ClusterWithDisks(Town):
+class ClusterWithDisks(ManagedCluster):
     has_drives = True
 
 
 def run_power_failure(seed: int, durability: str) -> int:
     """Run and check one power failure. Return how many keys lost a write, as far as `durability` permits."""
-    rng, town = random.Random(seed), ClusterWithDisks(seed)
-    town.form()
-    client, drives, is_stable = town.client(), town.drives, rng.random() < 0.3
+    rng, managed = random.Random(seed), ClusterWithDisks(seed)
+    managed.form()
+    client, drives, is_stable = managed.client(), managed.drives, rng.random() < 0.3
     assert drives is not None
     written: list[tuple[float, str, int]] = []
     past: list[tuple[float, dict[str, SimDisk]]] = []
     for number in range(1, rng.randrange(20, 60)):
         key = rng.choice(KEYS)
-        if not town.ask(client, operations.PUT, [key], [number]).failures:
-            written.append((town.clock.now_ms, key, number))
+        if not managed.ask(client, operations.PUT, [key], [number]).failures:
+            written.append((managed.clock.now_ms, key, number))
         if not is_stable and rng.random() < 0.08:
             name = f"server{rng.randrange(1, 6)}"
-            if name in town.nodes:
-                town.crash_node(name)
-            town.start_node(name)
-        town.advance(rng.uniform(1.0, 120.0))
-        past.append((town.clock.now_ms, copy.deepcopy(drives)))
+            if name in managed.nodes:
+                managed.crash_node(name)
+            managed.start_node(name)
+        managed.advance(rng.uniform(1.0, 120.0))
+        past.append((managed.clock.now_ms, copy.deepcopy(drives)))
 
-    safe_ms = town.clock.now_ms - UNSYNCED_MS[durability]
-    town.crash_manager()
-    for name, process in list(town.nodes.items()):
-        town.crash_node(name)
+    safe_ms = managed.clock.now_ms - UNSYNCED_MS[durability]
+    managed.crash_manager()
+    for name, process in list(managed.nodes.items()):
+        managed.crash_node(name)
         states = [then[name] for when_ms, then in past if when_ms >= safe_ms and name in then]
         drives[name] = rng.choice([one for one in states if len(one) >= process.synced])
         if durability == "process":
-            town.torn.add(name)
+            managed.torn.add(name)
     if is_stable:
         drives["server1"] = rng.choice(past)[1]["server1"]
-    town.start_manager()
-    for name in rng.sample(sorted(town.nodes), len(town.nodes)):
-        town.start_node(name)
-        town.advance(rng.uniform(0.0, 300.0))
-    town.advance(6000.0)
+    managed.start_manager()
+    for name in rng.sample(sorted(managed.nodes), len(managed.nodes)):
+        managed.start_node(name)
+        managed.advance(rng.uniform(0.0, 300.0))
+    managed.advance(6000.0)
 
     replay = f"replay: run_power_failure({seed}, {durability!r})"
-    found = town.get(town.client("reader"), KEYS)
+    found = managed.get(managed.client("reader"), KEYS)
     assert not any(isinstance(one, str) for one in found.values()), f"{found}\n{replay}"
     for when_ms, key, number in written:
         assert when_ms > safe_ms or (found[key] or 0) >= number, replay
-    for shard, entry in enumerate(town.map.shards):
-        first, *others = (town.by_boot[boot].core.state.storage.store.unpacked(shard) for boot in entry.replicas)
+    for shard, entry in enumerate(managed.map.shards):
+        first, *others = (managed.by_boot[boot].core.state.storage.store.unpacked(shard) for boot in entry.replicas)
         assert others == [first], replay
     return len({key for _, key, number in written if (found[key] or 0) < number})
 

@@ -75,7 +75,7 @@ class Cluster(Closing):
             return partial(self.processes[name].send_signal, signal.SIGCONT)
         if fault == "cut off":
             self._network.cut(name)
-            return partial(self._network.mend, name)
+            return partial(self._network.heal, name)
         route = partial(namespaces.ip, "-n", self._network.path_of(name).name, "route")
         route("add", "blackhole", self._network.address_of("nodes"))
         return partial(route, "del", "blackhole", self._network.address_of("nodes"))
