@@ -43,6 +43,10 @@ def parse(text: str) -> Layout:
         raise LayoutError(f"invalid JSON at line {error.lineno}, column {error.colno}: {error.msg}") from error
     except RecursionError as error:
         raise LayoutError("the JSON is nested too deeply") from error
+    except LayoutError:
+        raise
+    except ValueError as error:  # Python limits the digits of an integer
+        raise LayoutError("the JSON contains a number with too many digits") from error
     if not isinstance(body, dict) or body.keys() != {"nodes", "shards"}:
         raise LayoutError('the file must contain an object with exactly the keys "nodes" and "shards"')
     nodes = _names("nodes", body["nodes"])

@@ -68,3 +68,8 @@ def test_syntax_error_gives_the_line_number() -> None:
 def test_arbitrary_text_raises_only_layout_error(given: str) -> None:
     with pytest.raises(LayoutError):
         parse(given)
+
+
+def test_parse_rejects_a_number_with_too_many_digits():
+    with pytest.raises(LayoutError):
+        parse('{"nodes": ["a"], "shards": ' + "1" * 5000 + "}")
