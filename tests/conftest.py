@@ -16,7 +16,26 @@ separate_stderr()
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
 pytest_plugins = ["pytester", "tests.support.mutations"]
 
-EXTENDED = ("tests/process/",)
+EXTENDED = (
+    "tests/docs/test_documentation.py",
+    "tests/docs/test_examples.py",
+    "tests/docs/test_site.py",
+    "tests/docs/test_traces.py",
+    "tests/experiments/test_floor.py",
+    "tests/experiments/test_notebooks.py",
+    "tests/process/bench/",
+    "tests/process/cli/",
+    "tests/process/client/connections/",
+    "tests/process/client/recipes/",
+    "tests/process/client/test_batches.py",
+    "tests/process/client/test_namespaces.py",
+    "tests/process/client/test_scans.py",
+    "tests/process/client/test_watch.py",
+    "tests/process/dump/",
+    "tests/process/integrations/",
+    "tests/process/launcher/",
+    "tests/process/runtime/",
+)
 """Process tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
 
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.process.dump.test_dump import made
+from tests.process.dump.test_dump import write_dump
 from tests.process.support import WAIT_S, command, environment, eventually, run
 from tests.support.wording import check_wording
 from zkv import Client, ManagerUnreachable, Unavailable
@@ -82,14 +82,15 @@ def lose_reply(monkeypatch):
 def test_load_with_oversized_entry_writes_nothing(local_cluster, tmp_path):
     cluster = local_cluster(nodes=1, replicas=1, shards=4, key_limit_bytes=16, value_limit_bytes=2048)
     for key, value in (("é" * 9, 1), ("big", bytes(2049))):
-        file = str(made(tmp_path / "file", keys=["a", key], values=[1, value]))
+        file = str(write_dump(tmp_path / "file", keys=["a", key], values=[1, value]))
         status, [line], _ = run_json(cluster, "admin", "load", file)
         assert (status, line["error"], counts(line)) == (6, "TooLarge", (0, 2, 0))
     with cluster.client() as kv:
         assert kv.count() == 0
     assert run_json(cluster, "admin", "load", file, "--prefix", "a")[0] == 0
     assert (
-        run_json(cluster, "admin", "load", str(made(tmp_path / "fits", keys=["é" * 8], values=[bytes(2048)])))[0] == 0
+        run_json(cluster, "admin", "load", str(write_dump(tmp_path / "fits", keys=["é" * 8], values=[bytes(2048)])))[0]
+        == 0
     )
 
 

@@ -41,14 +41,8 @@ class ProcessStats(NamedTuple):
     load: Load
 
 
-class RepliesSent(NamedTuple):
-    """The replies of the previous step have been sent. This completes their latency measurements."""
-
-    sent_ms: float
-
-
 class ManagerChanged(NamedTuple):
     """The runtime has connected to another manager."""
 
 
-Event = DiskReport | ValuesRead | ProcessStats | RepliesSent | ManagerChanged
+Event = DiskReport | ValuesRead | ProcessStats | ManagerChanged

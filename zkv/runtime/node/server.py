@@ -21,7 +21,7 @@ from zkv.core import features
 from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import STEP_FRAMES
 from zkv.core.manager.admin.status import DURABILITIES
-from zkv.core.node.events import Event, ManagerChanged, ProcessStats, RepliesSent, ValuesRead
+from zkv.core.node.events import Event, ManagerChanged, ProcessStats, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.core.protocol.messages import Load, encode
@@ -138,8 +138,6 @@ class NodeServer:
         self._listening_to: tuple[str, int] = ("", 0)
         """The map endpoint and `ManagerLink.subscription` at the last subscription. A change causes a new one."""
         self._map_version = 0
-        self._events: list[Event] = []
-        """Events for the core's next step."""
         self._load, self._secrets = Load(), 0
         """The load and the fingerprint of the secrets that were reported in the last `ProcessStats` event."""
         self.links.poller.register(self._listeners.zap_socket)
@@ -212,7 +210,7 @@ class NodeServer:
     def step(self, timeout_ms: float) -> None:
         """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames."""
         began_ms = now_ms()
-        events, self._events = self._events, []
+        events: list[Event] = []
         self._report_load(self._load_meter.before_wait(began_ms), events)
         if (self.reader is not None and self.reader.has_results) or (self.maintenance and self.maintenance.is_busy):
             timeout_ms = 0
@@ -275,7 +273,7 @@ class NodeServer:
                     self._connect(address)
                 self.links.send(address, frame)
         if out:
-            self._events.append(RepliesSent(now_ms()))
+            self.core.record_sent(now_ms())
         if self.maintenance is not None:
             self.maintenance.step(len(records) if records else 0, woke_ms)
         if self._listeners.tick(self.core.rejections, woke_ms):

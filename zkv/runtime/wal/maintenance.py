@@ -41,8 +41,7 @@ class Maintenance:
         self._retry_ms = float("-inf")
         self._pause_ms = RETRY_MS
         self._logged = ""
-        self._reported = ""
-        """The trouble in the last report."""
+        self._report = DiskReport()
 
     @property
     def is_busy(self) -> bool:
@@ -70,11 +69,13 @@ class Maintenance:
             wal.mark_incomplete()
             self._warn(f"cannot write the WAL in {wal.path}: {wal.failure}. The node serves from memory")
         trouble = self._trouble or (FULL if wal.is_full else "")
-        if trouble == FULL != self._reported:
+        if trouble == FULL != self._report.trouble:
             logger.warning("the disk of %s is full: writes are refused until there is space", wal.path)
-        self._reported = trouble
         is_strict, is_behind = wal.durability == "disk", self.compactor.is_behind
-        return DiskReport(trouble, wal.is_full, wal.is_incomplete, is_strict, wal.synced_appends, is_behind)
+        fields = trouble, wal.is_full, wal.is_incomplete, is_strict, wal.synced_appends, is_behind
+        if fields != self._report:  # this runs before every reply, and the fields rarely change
+            self._report = DiskReport(*fields)
+        return self._report
 
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Do a bounded amount of work. Called after each step of the core, with the size of its WAL records."""

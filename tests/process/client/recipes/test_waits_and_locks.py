@@ -45,6 +45,7 @@ def test_wait_returns_at_once_for_existing_keys(kv: Client) -> None:
 
 
 def test_wait_returns_when_last_key_is_put(kv: Client, front_end: FrontEnd) -> None:
+    kv.exists("key0")  # connect first: the short timeouts below are not meant to include the handshake
     done: list[str] = []
 
     def waiting() -> Script[None]:
@@ -65,9 +66,9 @@ def test_wait_returns_when_last_key_is_put(kv: Client, front_end: FrontEnd) -> N
 def test_wait_times_out_and_names_missing_keys(kv: Client) -> None:
     kv.put("there", 1)
     with pytest.raises(TimedOut) as raised:
-        kv.wait(["a", "b", "there", "c", "d", "e"], timeout_s=0.05)
+        kv.wait(["a", "b", "there", "c", "d", "e"], timeout_s=1.5)
     assert not raised.value.outcome_unknown
-    assert re.fullmatch(r"5 \D+0\.05 s: 'a', 'b', 'c', …", str(raised.value))
+    assert re.fullmatch(r"5 \D+1\.5 s: 'a', 'b', 'c', …", str(raised.value))
 
 
 # --- locks ---------------------------------------------------------------------------------------------------------
