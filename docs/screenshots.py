@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from tests.support.browser import CHROMIUM, MISSING, browsing
 from tests.support.load import loaded
 from tests.support.processes import answer, spawn
@@ -52,13 +52,13 @@ class Simulated:
     """A hundred nodes in virtual time, of which two have just died."""
 
     def __init__(self) -> None:
-        town = Town(nodes=100, replicas=3, shards=1024, memory_limit_bytes=50_000)
-        town.form()
-        town.put(town.client(), {f"key{number}": bytes(100) for number in range(3000)})
+        managed = ManagedCluster(nodes=100, replicas=3, shards=1024, memory_limit_bytes=50_000)
+        managed.form()
+        managed.put(managed.client(), {f"key{number}": bytes(100) for number in range(3000)})
         for name in ("server17", "server62"):
-            town.crash_node(name)
-        town.advance(150)
-        self._manager = town.manager.core
+            managed.crash_node(name)
+        managed.advance(150)
+        self._manager = managed.manager.core
 
     def status(self) -> dict[str, Any]:
         return self._manager.status()
