@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.managed_cluster import Town
+from tests.scenario.managed_cluster import ManagedCluster
 from tests.support.wording import check_wording
 from zkv.core.node.latency_stats import SLOWEST, LatencyStats
 from zkv.core.operations import GET, PUT, WATCH
@@ -43,12 +43,12 @@ def test_latency_reports_give_rates_and_expire_slow_requests() -> None:
 
 @pytest.mark.parametrize(("how", "least_ms", "most_ms"), [("crash", 0, 100), ("pause", 800, 999)])
 def test_summary_and_timeline_follow_node_failure(how: str, least_ms: int, most_ms: int) -> None:
-    town, summarizer, summaries = Town(nodes=4, replicas=3, shards=16), Summarizer(), []
-    town.form()
-    town.crash_node("server4") if how == "crash" else town.nodes["server4"].pause()
-    manager, last_event = town.manager.core, 0
+    managed, summarizer, summaries = ManagedCluster(nodes=4, replicas=3, shards=16), Summarizer(), []
+    managed.form()
+    managed.crash_node("server4") if how == "crash" else managed.nodes["server4"].pause()
+    manager, last_event = managed.manager.core, 0
     for _ in range(100):
-        town.advance(20)
+        managed.advance(20)
         for event in manager.log.after(last_event, 1000):
             summarizer.add_event(event)
         last_event = manager.log.last
