@@ -88,7 +88,11 @@ def is_address(host: str) -> bool:
             socket.inet_pton(socket.AF_INET6, host.partition("%")[0])
         else:
             socket.inet_pton(socket.AF_INET, host)
-    except (OSError, ValueError):
+    except ValueError:
+        return False
+    except OSError as error:
+        if type(error) is not OSError:  # not from inet_pton: a signal handler has raised it, often as TimeoutError
+            raise
         return False
     return True
 

@@ -206,3 +206,12 @@ def test_etcd_gateway_reconnects_to_cached_address_while_dns_stalls(dns):
             assert connection.sock.getpeername() == server.getsockname()
             connection.close()
             dns.answering.clear()
+
+
+def test_is_address_propagates_the_exception_of_a_signal_handler(monkeypatch):
+    def interrupted(family, host):
+        raise TimeoutError
+
+    monkeypatch.setattr(socket, "inet_pton", interrupted)
+    with pytest.raises(TimeoutError):
+        resolver.is_address("127.0.0.1")
