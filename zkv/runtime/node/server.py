@@ -134,7 +134,7 @@ class NodeServer:
             self.links.poller.register(self.reader.fd)
         self.publisher: Socket | None = None
         self._heartbeats_to = ""
-        """The endpoint to which `publisher` sends heartbeats, or "" if it must be connected anew."""
+        """The endpoint to which `publisher` sends heartbeats, or "" if it must be reconnected."""
         self._listening_to: tuple[str, int] = ("", 0)
         """The map endpoint and `ManagerLink.subscription` at the last subscription. A change causes a new one."""
         self._map_version = 0
