@@ -1,7 +1,8 @@
 """Makes the README readable where it stands alone: on PyPI, and in the metadata of an installed zkv.
 
-There a link to docs/CLIENT.md leads nowhere, so it becomes text that names the page: `[codec](docs/CLIENT.md#codecs)`
-is shown as `codec (docs/CLIENT.md)`. Everything else about the package is in setup.cfg.
+There a link to docs/guide/client.md leads nowhere, so it becomes text that names the page:
+`[codec](docs/guide/client.md#codecs)` is shown as `codec (docs/guide/client.md)`. Everything else about the package is
+in setup.cfg.
 """
 
 import re

@@ -2,7 +2,7 @@
 
 `make release` builds the last commit into `dist/`. It prints each check that passes with its duration, and stops at the
 first failure. PYTHONS="3.12 3.14" selects the Python versions to test; the default is every version that the package
-metadata lists and this machine has. docs/RELEASING.md describes the steps before and after.
+metadata lists and this machine has. CONTRIBUTING.md describes the steps before and after.
 """
 
 from __future__ import annotations
@@ -32,11 +32,12 @@ TIMEOUT_S: Final = 900.0
 """Timeout of one command. Only a command that hangs reaches it."""
 
 LOCAL_CLUSTER: Final = """
-zkv-launch start --nodes 3 --rep 2 --port 0 --detach
-zkv-client mput a=1 b=2 c=3 d=4
+zkv start --nodes 3 --rep 2 --port 0 --detach
+zkv mput a=1 b=2 c=3 d=4
 zkv-launch kill server1
 test "$(zkv-client mget a b c d | cut -d, -f2 | xargs)" = "1 2 3 4"
 zkv-admin status
+python -m zkv status
 zkv-bench --seconds 1
 zkv-launch stop --yes
 """
@@ -214,7 +215,7 @@ def check_wheel(wheel: Path, python: str, directory: Path, progress: Progress) -
     progress.report(f"{venv.run('python', '-c', IMPORT_ZKV).strip()} modules import")
 
     version = metadata_of(wheel)["Version"]
-    commands = sorted(path.name for path in (directory / "bin").glob("zkv-*"))
+    commands = sorted(path.name for path in (directory / "bin").glob("zkv*"))
     for command in commands:
         venv.run(command, "--help")
         if version not in venv.run(command, "--version"):
@@ -222,7 +223,7 @@ def check_wheel(wheel: Path, python: str, directory: Path, progress: Progress) -
     progress.report(f"{', '.join(commands)}: --help, --version")
 
     venv.script(LOCAL_CLUSTER)
-    progress.report("zkv-launch, zkv-client, zkv-admin, zkv-bench: no key is lost when one of three nodes is killed")
+    progress.report("zkv, zkv-launch, zkv-client, zkv-admin, zkv-bench: no key is lost when one of 3 nodes is killed")
     venv.script(MANUAL_CLUSTER)
     progress.report("zkv-manager, zkv-node: two nodes started manually form a cluster")
     progress.report(f"python -m zkv.demo: {venv.run('python', '-m', 'zkv.demo').splitlines()[-1]}")

@@ -54,10 +54,10 @@ class Shell:
 
     def _execute(self, line: str) -> subprocess.CompletedProcess[str]:
         program, *arguments = shlex.split(line)
-        # Run the command as a module, because its script may not be on the PATH.
-        module = "zkv.cli." + program.removeprefix("zkv-")
+        # The script may not be on the PATH, and `python -m zkv` would print that name in its hints.
+        script = f"from zkv.cli.main import main; main(prog_name={program!r})"
         return subprocess.run(
-            [sys.executable, "-P", "-m", module, *arguments],
+            [sys.executable, "-P", "-c", script, *arguments],
             env=self._environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -70,12 +70,12 @@ class Shell:
     def start(self, nodes: int, replicas: int) -> None:
         """Start the cluster that the following commands use."""
         self._tried = True
-        self.run(f"zkv-launch start --nodes {nodes} --rep {replicas} --port 0 --detach")
+        self.run(f"zkv start --nodes {nodes} --rep {replicas} --port 0 --detach")
         self._running = True
 
     def put(self, key: str, value: str) -> str:
         """Put a key, and return the server that acknowledged it."""
-        answer = self.run(f"zkv-client put {key} {value}").strip()
+        answer = self.run(f"zkv put {key} {value}").strip()
         word, _, server = answer.partition(", ")
         check(word == "OK" and server.startswith("server"), f"put {key} is acknowledged", quiet=True)
         return server
@@ -83,7 +83,7 @@ class Shell:
     def get(self, *keys: str) -> dict[str, tuple[str, str]]:
         """Get one or several keys, and return {key: (value, the server that replied)}."""
         command = "get" if len(keys) == 1 else "mget"
-        lines = self.run(f"zkv-client {command} {' '.join(keys)}").splitlines()
+        lines = self.run(f"zkv {command} {' '.join(keys)}").splitlines()
         answers = {}
         for line in lines:
             key, value, server = line.split(", ")
@@ -94,9 +94,9 @@ class Shell:
     def close(self) -> None:
         """Stop the cluster if one was started, and remove the run directory."""
         if self._running:
-            self.run("zkv-launch stop")
+            self.run("zkv stop")
         elif self._tried:
-            self._execute("zkv-launch stop")  # a start that hung may have left processes
+            self._execute("zkv stop")  # a start that hung may have left processes
         shutil.rmtree(self._run_dir, ignore_errors=True)
 
 
@@ -165,7 +165,7 @@ def three_nodes(shell: Shell) -> None:
         name, keys = Counter(server_of.values()).most_common(1)[0]
         victim = name if keys == 3 else ""
     check(True, f"three keys are on {victim}")
-    shell.run(f"zkv-launch kill {victim}")
+    shell.run(f"zkv launch kill {victim}")
     for key in latest:
         check_values(shell.get(key), latest, [victim])
 
@@ -186,7 +186,7 @@ def _seven_nodes(shell: Shell) -> tuple[dict[str, str], list[str]]:
 
 def _overwrite_all(shell: Shell, latest: dict[str, str], dead: list[str]) -> None:
     latest = {key: f"last{key.removeprefix('key')}" for key in latest}
-    shell.run("zkv-client mput " + " ".join(f"{key}={value}" for key, value in latest.items()))
+    shell.run("zkv mput " + " ".join(f"{key}={value}" for key, value in latest.items()))
     check_values(shell.get(*latest), latest, dead)
     check(len(latest) == 20, "all 20 keys were overwritten")
 
@@ -195,7 +195,7 @@ def seven_nodes_in_turn(shell: Shell) -> None:
     """Seven nodes, three replicas: two servers are killed, one after the other."""
     latest, victims = _seven_nodes(shell)
     for number, victim in enumerate(victims, start=1):
-        shell.run(f"zkv-launch kill {victim}")
+        shell.run(f"zkv launch kill {victim}")
         check_values(shell.get(*latest), latest, victims[:number])
     _overwrite_all(shell, latest, victims)
 
@@ -203,7 +203,7 @@ def seven_nodes_in_turn(shell: Shell) -> None:
 def seven_nodes_at_once(shell: Shell) -> None:
     """Seven nodes, three replicas: two servers are killed simultaneously."""
     latest, victims = _seven_nodes(shell)
-    shell.run(f"zkv-launch kill {' '.join(victims)}")
+    shell.run(f"zkv launch kill {' '.join(victims)}")
     check_values(shell.get(*latest), latest, victims)
     _overwrite_all(shell, latest, victims)
 

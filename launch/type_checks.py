@@ -46,7 +46,7 @@ def blocking(kv: Client) -> None:
     assert_type(kv.mput({b"a": 1}), list[PutResult])
     assert_type(kv.mdelete(["a", b"b"]), list[DeleteResult])
     assert_type(kv.locate("key"), str)
-    assert_type(kv.keys("prefix"), list[str | bytes])
+    assert_type(kv.keys("prefix"), list[str | bytes | tuple[str | bytes | int | float, ...]])
     assert_type(kv.stats(), dict[str, int])
     assert_type(kv.pipeline(), Pipeline)
     assert_type(kv.lock("name"), Lock)
@@ -84,7 +84,7 @@ async def awaiting(kv: AsyncClient) -> None:
     assert_type(await kv.mput({"a": 1}), list[PutResult])
     assert_type(await kv.mdelete(["a", b"b"]), list[DeleteResult])
     assert_type(await kv.locate("key"), str)
-    assert_type(await kv.keys("prefix"), list[str | bytes])
+    assert_type(await kv.keys("prefix"), list[str | bytes | tuple[str | bytes | int | float, ...]])
     assert_type(kv.stats(), dict[str, int])
     assert_type(await kv.lock("name").acquire(), int)
     async with kv as same, kv.pipeline() as pipeline, kv.lock("name") as lock:

@@ -21,7 +21,6 @@ EXTENDED = (
     "tests/docs/test_examples.py",
     "tests/docs/test_site.py",
     "tests/docs/test_traces.py",
-    "tests/experiments/test_floor.py",
     "tests/experiments/test_notebooks.py",
     "tests/process/bench/",
     "tests/process/cli/",
@@ -40,7 +39,8 @@ EXTENDED = (
 
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.
 settings.register_profile("zkv", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("zkv-brief", settings.get_profile("zkv"), max_examples=50)
+# `make test` repeats the same examples, so that its result depends on the commit alone. FULL=1 searches for new ones.
+settings.register_profile("zkv-brief", settings.get_profile("zkv"), max_examples=50, derandomize=True)
 settings.load_profile("zkv" if os.environ.get("ZKVTEST_FULL") else "zkv-brief")
 
 # A shell without job control starts background jobs with SIGINT ignored, and children inherit that: Ctrl-C, which some

@@ -29,10 +29,15 @@ from typing import TYPE_CHECKING, Any
 from zkv import _moved
 
 if TYPE_CHECKING:
-    from zkv.client import AsyncClient, CallReport, Client, DeleteResult, Entry, Event, Map, PutResult
+    from zkv.client import AsyncClient, CallReport, Client, CollectionInfo, DeleteResult, Entry, Event, Map, PutResult
+    from zkv.client.collections.deques import AsyncDeque, Deque
+    from zkv.client.collections.hashes import AsyncHash, Hash
+    from zkv.client.collections.sorted_sets import AsyncSortedSet, SortedSet
+    from zkv.client.transactions.interface import AsyncTransaction, Transaction
     from zkv.errors import (
         AccessDenied,
         ClosedError,
+        ConditionFailed,
         LaunchError,
         LockLost,
         ManagerUnreachable,
@@ -61,8 +66,17 @@ __all__ = [
     "AccessDenied",
     "AdminRefused",
     "AsyncClient",
+    "AsyncTransaction",
     "Client",
     "ClosedError",
+    "CollectionInfo",
+    "ConditionFailed",
+    "Hash",
+    "AsyncHash",
+    "Deque",
+    "AsyncDeque",
+    "SortedSet",
+    "AsyncSortedSet",
     "DeleteResult",
     "Entry",
     "Event",
@@ -80,6 +94,7 @@ __all__ = [
     "ShardUnavailable",
     "TimedOut",
     "TooLarge",
+    "Transaction",
     "Unavailable",
     "Unsupported",
     "UsageError",
@@ -93,6 +108,11 @@ _MODULES = {
     **dict.fromkeys(
         ("AsyncClient", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult", "CallReport"), "zkv.client"
     ),
+    **dict.fromkeys(("AsyncTransaction", "Transaction"), "zkv.client.transactions.interface"),
+    **dict.fromkeys(("AsyncDeque", "Deque"), "zkv.client.collections.deques"),
+    **dict.fromkeys(("AsyncHash", "Hash"), "zkv.client.collections.hashes"),
+    **dict.fromkeys(("AsyncSortedSet", "SortedSet"), "zkv.client.collections.sorted_sets"),
+    "CollectionInfo": "zkv.client",
     "LocalCluster": "zkv.launcher.local_cluster",
     "AdminRefused": "zkv.runtime.client.admin_link",
 }

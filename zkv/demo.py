@@ -1,6 +1,6 @@
 """`python -m zkv.demo`: kill the primary of a hot key under load, and check that no acknowledged write is lost.
 
-The demo starts five nodes with three copies of each key and writes about 1500 times a second. After 1500 acknowledged
+The demo starts five nodes with three replicas of each key and writes about 1500 times a second. After 1500 acknowledged
 writes it kills the primary of the hot key with SIGKILL. It continues until 5000 writes are acknowledged, and then reads
 every key back. It prints how long writes were interrupted and how many were lost. The exit status is 1 if any write was
 lost.
@@ -104,7 +104,7 @@ def longest_gap_ms(times: list[float]) -> float:
 
 def run() -> int:
     """Run the demo and return the exit status."""
-    print(f"Starting {NODES} nodes with {REPLICAS} copies of each key ...", end=" ", flush=True)
+    print(f"Starting {NODES} nodes with {REPLICAS} replicas of each key ...", end=" ", flush=True)
     began = time.monotonic()
     with LocalCluster(NODES, REPLICAS) as cluster, cluster.client() as kv:
         print(f"ready in {time.monotonic() - began:.1f} s")

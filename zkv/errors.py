@@ -3,7 +3,7 @@
     ZkvError
     ├── UsageError (also ValueError)   a key, value or argument is invalid; nothing was changed
     │   ├── SettingError               a setting is out of range or conflicts with another
-    │   ├── TooLarge                   a key, a value or a sum exceeds the cluster's limits
+    │   ├── TooLarge                   a key, a value, a sum or a transaction exceeds its limit
     │   ├── AccessDenied               the secret is missing or wrong, or does not permit the request
     │   ├── Unsupported                the cluster lacks a feature that the call needs; upgrade the cluster
     │   └── AdminRefused               the manager rejected a request, for example to drain a node
@@ -14,6 +14,7 @@
     │   └── ShardUnavailable           the key's shard has no active primary
     ├── TimedOut (also TimeoutError)   the deadline passed; check `outcome_unknown`
     ├── OutOfMemory                    the node has no room for the write; nothing was changed
+    ├── ConditionFailed                a condition in an atomic pipeline did not hold; nothing was changed
     ├── WatchLost                      the cluster no longer has the events that a watch missed
     ├── LockLost                       another client may hold the lock now
     ├── LaunchError                    a cluster could not be started or changed
@@ -35,6 +36,7 @@ from typing import Any, Final
 __all__ = [
     "AccessDenied",
     "ClosedError",
+    "ConditionFailed",
     "LaunchError",
     "LockLost",
     "ManagerUnreachable",
@@ -125,7 +127,7 @@ class WrongType(ZkvError, TypeError):
 
 
 class TooLarge(UsageError):
-    """A key or value exceeds the cluster's size limit, or a sum does not fit into 64 bits. Nothing was changed."""
+    """A key, value or transaction exceeds its limit, or a sum does not fit into 64 bits. Nothing was changed."""
 
 
 class OutOfMemory(ZkvError):
@@ -150,6 +152,10 @@ class OutOfMemory(ZkvError):
         super().__init__(message, outcome_unknown=outcome_unknown, endpoint=endpoint, shard=shard, tries=tries)
         self.used_bytes = used_bytes
         self.limit_bytes = limit_bytes
+
+
+class ConditionFailed(ZkvError):
+    """The condition of an operation in an atomic pipeline, such as `if_absent`, did not hold. Nothing was changed."""
 
 
 class WatchLost(ZkvError):

@@ -12,7 +12,7 @@ test. It is replaced if a test has killed, paused, partitioned, added or drained
 initial state for any other reason.
 
 Cluster options come from these sources, in order of increasing precedence: the ini option `zkv_cluster`, the fixture
-`zkv_cluster_options`, the marker `zkv`, and an indirect parameter of `zkv_cluster`. docs/TESTING.md has examples.
+`zkv_cluster_options`, the marker `zkv`, and an indirect parameter of `zkv_cluster`. docs/guide/testing.md has examples.
 
 Every pytest run loads this module wherever zkv is installed, so it imports the rest of zkv lazily.
 """
@@ -92,7 +92,7 @@ def zkv_cluster(
 ) -> Iterator[LocalCluster]:
     """A running `zkv.LocalCluster`, with `kill`, `pause`, `resume`, `partition`, `reconnect`, `add` and so on.
 
-    It has 3 nodes and 2 copies of each key, unless the marker `zkv`, the fixture `zkv_cluster_options`, the ini option
+    It has 3 nodes and 2 replicas, unless the marker `zkv`, the fixture `zkv_cluster_options`, the ini option
     `zkv_cluster` or an indirect parameter overrides that.
     """
     from zkv import LocalCluster

@@ -13,7 +13,7 @@ class KindInfo(NamedTuple):
 
     description: str
     rules: tuple[int, ...] = ()
-    """The rules of docs/SAFETY.md that prevent it. Empty if no numbered rule does."""
+    """The rules of docs/internals/safety.md that prevent it. Empty if no numbered rule does."""
 
 
 KINDS: Final[dict[str, KindInfo]] = {
@@ -34,6 +34,10 @@ KINDS: Final[dict[str, KindInfo]] = {
     "wrong-dump": KindInfo("A dump is not a consistent snapshot, or its completeness is misreported."),
     "wrong-load": KindInfo("The loaded entries or their expiries differ from the dump."),
     "wrong-lock": KindInfo("Two clients held a lock at once, or its fencing tokens did not increase."),
+    "partial-transaction": KindInfo("Only a part of a transaction took effect or was visible."),
+    "incompatible-order": KindInfo("Two reads of a list disagree about the order of its appends."),
+    "dependency-cycle": KindInfo("No serial order of the transactions explains their reads and respects real time."),
+    "wrong-total": KindInfo("The accounts of a bank, read at one moment, do not add up to their total."),
     "unexpected-error": KindInfo("A client got an error that no fault justifies, or missed one that was due."),
     # Replication
     "version-conflict": KindInfo("One version identifies two different writes.", (3, 9)),
@@ -58,6 +62,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     # Liveness
     "unavailable": KindInfo("The cluster does not serve although no fault prevents it."),
     "no-convergence": KindInfo("Replicas, maps or watches do not catch up after all faults were healed."),
+    "leftover-lock": KindInfo("A transaction stays open, or a key stays locked, after its client has gone."),
     "stuck-call": KindInfo("A client waits past a deadline, or for a dead node.", (26,)),
     "livelock": KindInfo("A simulation run exceeded its limit of processor time."),
     "crash": KindInfo("A process failed with an unexpected exception."),

@@ -1,4 +1,4 @@
-# docs/KUBERNETES.md explains how to use this file.
+# docs/operating/kubernetes.md explains how to use this file.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [settings.yaml, etcd.yaml, managers.yaml, nodes.yaml, web.yaml]

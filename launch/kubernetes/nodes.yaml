@@ -1,4 +1,4 @@
-# The storage nodes. docs/KUBERNETES.md explains the probes and the hook.
+# The storage nodes. docs/operating/kubernetes.md explains scaling, upgrades and the hook.
 apiVersion: v1
 kind: Service
 metadata: {name: zkv-node}
@@ -21,7 +21,7 @@ metadata: {name: zkv-node}
 spec:
   serviceName: zkv-node
   # There is no `replicas`, so that `kubectl apply` keeps the number that `kubectl scale` has set. If you have applied
-  # a version of this file that had the field, first follow "Upgrading from zkv 0.1" in docs/KUBERNETES.md.
+  # a version of this file that had the field, first follow "Upgrading from zkv 0.1" in docs/operating/kubernetes.md.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: zkv-node}}
   template:

@@ -1,4 +1,4 @@
-# Any variable of docs/SETTINGS.md can be set here.
+# Any variable of docs/reference/settings.md can be set here.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: zkv}

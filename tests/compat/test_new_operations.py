@@ -33,6 +33,12 @@ def test_old_cluster_refuses_incr_options_and_serves_update_and_namespaces(tmp_p
                 with pytest.raises(Unsupported):
                     pipeline.execute()
             assert kv.incr("a") == 1
+            for client in kv, shop:
+                with pytest.raises(Unsupported):
+                    client.put(("a", 1), 1)
+                with pytest.raises(Unsupported):
+                    client.mget(["a", ("a", 1)])
+                assert (client.keys(()), client.count(("a",))) == ([], 0)
 
             with kv.watch() as events:
                 shop.put("a", 10, ttl_s=600)

@@ -1,16 +1,21 @@
-"""Today's locks and cached functions share a cluster with a client of release af4916d."""
+"""Today's locks, queues and cached functions share a cluster with a client of release af4916d."""
 
 import ast
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
+from kombu import Connection
 
 from tests.compat.releases import extract, is_available
 from tests.process.support import eventually
-from zkv import LocalCluster, LockLost, TimedOut
+from tests.support.celery_workers import Deployment
+from zkv import LocalCluster, LockLost, TimedOut, ZkvError
+from zkv.integrations.clients import close_all
+from zkv.integrations.kombu import Transport
 
 pytestmark = [
     pytest.mark.process,
@@ -94,3 +99,82 @@ def test_cached_finds_old_results_only_under_unambiguous_keys(clients):
         assert old(f"function({arguments})") == eval(f"function({arguments})", {"function": function}) == "old"
     assert old("function(1, y=1, x=2), function({'y': 1, 'x': 2})") == ("old", "old")
     assert (function(1, x=2, y=1), function({"x": 2, "y": 1})) == ("new", "new")
+
+
+def test_queue_moves_old_jobs_and_leaves_those_that_an_old_worker_holds(clients):
+    kv, old = clients
+    old("bool(jobs := kv.queue('jobs', hide_s=600))")
+    old("jobs.put_many(['completed', 'released']) and len(held := jobs.take_many(2))")
+    ids = old("jobs.put_many(range(600))")
+    long, evicted = old("jobs.put('x' * 5000, priority=2), jobs.put('y' * 5000, priority=1)")
+    old("jobs.put('later', delay_s=600)")
+    kv.delete(f"zkv:queue:jobs:value:{evicted}")
+    jobs = kv.queue("jobs")
+    first, second = jobs.take_many(2, 0)
+    assert (first.id, first.value, second.id) == (long, "x" * 5000, evicted)
+    with pytest.raises(ZkvError):
+        _ = second.value
+    assert jobs.counts() == {"ready": 600, "delayed": 1, "taken": 4, "dead": 0}
+    assert [job.id for job in jobs.take_many(1000, 0)] == ids
+    assert old("jobs.done(held[0]), jobs.release(held[1])") == (1, 1)
+    job = jobs.take(60)
+    assert (job.value, job.tries) == ("released", 2)
+    old("jobs.put('taken') and bool(jobs.take(0)), jobs.put('ready')")
+    assert (jobs.clear(), kv.keys("zkv:queue:")) == (606, [])
+
+
+def test_queue_delivers_each_job_once_to_workers_of_both_releases(clients):
+    kv, old = clients
+    old("len((jobs := kv.queue('jobs', hide_s=600)).put_many(range(600)))")
+    with ThreadPoolExecutor() as threads:
+        theirs = threads.submit(old, "[job.value for job in iter(lambda: jobs.take(0), None) if jobs.done(job)]")
+        jobs, ours = kv.queue("jobs"), []
+        while not theirs.done() or any(jobs.counts().values()):
+            taken = jobs.take_many(100, 0.1)
+            ours += [job.value for job in taken]
+            jobs.done(*taken)
+    assert sorted(ours + theirs.result()) == [*range(600)]
+
+
+def test_kombu_receives_the_messages_of_the_release(clients):
+    kv, old = clients
+    url = kv.manager.replace("tcp://", "zkv://")
+    old("bool(__import__('zkv.integrations.kombu'))")
+    old(f"bool(box := __import__('kombu').Connection({url!r}).SimpleQueue('box')), box.put('first')")
+    with Connection(url, transport=Transport) as connection, connection.SimpleQueue("box") as box:
+        first = box.get(timeout=60)
+        old("box.put('second')")
+        second = box.get(timeout=60)
+        first.ack()
+        second.ack()
+    close_all()
+    assert (first.payload, second.payload, kv.keys("zkv:queue:")) == ("first", "second", [])
+
+
+def test_celery_runs_the_tasks_and_chords_of_the_release_and_reads_its_results(clients):
+    kv, old = clients
+    url = kv.manager.replace("tcp://", "zkv://")
+    old("bool(__import__('zkv.integrations.kombu')), bool(celery := __import__('celery'))")
+    old(f"bool(app := celery.Celery(broker={url!r}, backend={url!r})), app.backend.mark_as_done('earlier', [1, 2])")
+    task = old("app.send_task('echo', ['task']).id")
+    joined = old("celery.chord([app.signature('work', [name]) for name in 'ab'], app.signature('echo'))().id")
+    with Deployment(url) as new:
+        new.start_worker("new", "--concurrency=1", "--without-mingle")
+        results = [new.app.AsyncResult(name).get(timeout=60) for name in ("earlier", task, joined)]
+        assert (results, old(f"app.AsyncResult({task!r}).result")) == ([[1, 2], "task", ["a", "b"]], "task")
+        assert sorted(new.journal()) == ["begin a", "begin b", "end a", "end b"]
+    close_all()
+
+
+def test_messages_that_the_release_stored_without_its_prefix_are_reported_and_can_be_drained(clients, caplog):
+    kv, old = clients
+    url, options = kv.manager.replace("tcp://", "zkv://"), {"global_keyprefix": "shop:"}
+    old("bool(__import__('zkv.integrations.kombu'))")
+    old(f"__import__('kombu').Connection({url!r}, transport_options={options}).SimpleQueue('box').put('old')")
+    with Connection(url, transport_options=options) as connection, connection.SimpleQueue("box") as box:
+        with pytest.raises(box.Empty):
+            box.get(timeout=0.01)
+        assert [record.args for record in caplog.records] == [("box",)]
+    with Connection(url) as connection, connection.SimpleQueue("box") as box:
+        assert box.get(timeout=60).payload == "old"
+    close_all()

@@ -9,11 +9,13 @@ frames, so its cores stay in realistic states.
 from __future__ import annotations
 
 import copy
+import copyreg
 import random
 import struct
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -23,11 +25,17 @@ from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
+from zkv.core.keys import END, internal_key, pack_tuple
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol import wire
-from zkv.core.shardmap import ShardMap
+from zkv.core.protocol.messages import packed
+from zkv.core.protocol.steps import Op, RangeRead, Read, Step, range_digest
+from zkv.core.shardmap import ShardMap, shard_of
 from zkv.sim.processes import ClientProcess, Process
+
+# A client core holds a packer, which cannot be copied but has no state between calls.
+copyreg.pickle(msgpack.Packer, lambda _: (msgpack.Packer, ()))
 
 NUMBERS = [
     0,
@@ -73,6 +81,8 @@ COLUMN = [0, 1, 2**32, 1 << 40, 2 << 40, 3 << 41, 2**63, 2**64 - 1]
 LONGEST = 300_000
 """Larger frames are not mutated, because they consist almost entirely of one value."""
 FOREIGN_BOOT = 2**50 + 7
+PACKED_ARRAYS = {wire.pack([0] * length)[:1] for length in range(1, 8)}
+"""The first bytes of packed steps and calls, whose fields are mutated like those of a body."""
 
 
 class FrameMutator:
@@ -128,6 +138,10 @@ class FrameMutator:
             return rng.choice(
                 (item[:at] + item[at + 1 :], [*item, rng.choice(ODD_VALUES)], item + item, item[::-1], [item])
             )
+        if isinstance(item, bytes) and item[:1] in PACKED_ARRAYS and rng.random() < 0.8:
+            with suppress(OverflowError, *wire.UNPARSABLE):
+                step = wire.unpack_foreign(item)
+                return wire.pack(change_at(step, rng.choice(places(step)), self._changed))
         if isinstance(item, bytes) and len(item) >= 8 and rng.random() < 0.7:
             at = 8 * rng.randrange(len(item) // 8)
             number = struct.pack("<Q", rng.choice(COLUMN))
@@ -230,6 +244,8 @@ def run_workload(cluster: FuzzedCluster) -> None:
     client = cluster.client()
     cluster.put(client, dict.fromkeys(keys, "v"))
     _submit_all_operations(cluster, client, keys)
+    _submit_all_steps(cluster, client)
+    _submit_collection_calls(cluster, client)
     cluster.crash_node("server1")
     cluster.put(client, dict.fromkeys(keys, "w"))
     cluster.start_node("server1")
@@ -249,7 +265,6 @@ def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: 
     count, shards = len(keys), list(range(cluster.settings.shards))
     numbers = [1] * count
     of_shards = {"operands": [0] * len(shards), "shards": shards}
-    packed = [wire.pack_u16(shards)]
     submissions: list[tuple[int | bytes, list[str], list[Any] | None, dict[str, Any]]] = [
         (operations.GET_ANY, keys, None, {}),
         (operations.GET_STALE, keys, None, {}),
@@ -261,7 +276,7 @@ def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: 
         (operations.TTL, keys, None, {}),
         (operations.DELETE, keys[:3], None, {}),
         (operations.SCAN, [""] * len(shards), [4 | wire.SCAN_ENTRIES] * len(shards), of_shards),
-        (operations.SURVEY, [""], packed, {"operands": [wire.SCAN_KEYS], "shards": shards[:1]}),
+        (operations.SURVEY, [""], [wire.pack_u16(shards)], {"operands": [wire.SCAN_KEYS], "shards": shards[:1]}),
         (operations.WATCH, [""] * len(shards), None, of_shards),
     ]
     now_ms = client.now_ms()
@@ -269,5 +284,59 @@ def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: 
         client.core.submit(Call(op, names, values, now_ms, now_ms + 5000.0, **columns))
         for op, names, values, columns in submissions
     ]
+    client.wake_in(0.0)
+    assert cluster.until(lambda: all(call.done for call in calls))
+
+
+def _submit_all_steps(cluster: FuzzedCluster, client: ClientProcess) -> None:
+    """Submit a range and every step of a transaction. Leave a committed transaction for the nodes to finish."""
+
+    def ask(op: int, key: bytes, value: Any = None, operand: int = 0) -> int:
+        now_ms = client.now_ms()
+        call = client.core.submit(Call(op, [key], [value], now_ms, now_ms + 5000.0, operands=[operand]))
+        client.wake_in(0.0)
+        assert cluster.until(lambda: call.done)
+        assert not call.failures
+        assert list(call.columns()[2]) == [wire.OK]
+        return call.columns()[0][0]
+
+    names = {shard_of(f"p{number}", cluster.settings.shards): f"p{number}" for number in range(50)}
+
+    def step(shard: int, version: int = 0) -> bytes:
+        low, row = pack_tuple((names[shard], "empty")), pack_tuple((names[shard], 1))
+        ranges = [RangeRead(low, low + END, 0, range_digest([], []))]
+        ops = [Op(operations.INCR, row, 1), Op(operations.TOUCH, row, ttl_ms=60_000)]
+        return packed(Step([Read(names[shard], 0)], ranges, ops, 0, [] if shard else [1], version))
+
+    record, intent = internal_key(0, b"id"), internal_key(1, b"id")
+    ask(operations.ATOMIC, record, step(0))
+    ask(operations.RANGE, pack_tuple((names[0],)), END, 20)
+    version = ask(operations.PREPARE, record, step(0, ask(operations.LOCK, record, step(0))))
+    ask(operations.PREPARE, intent, step(1))
+    ask(operations.COMMIT, record, operand=version)
+    ask(operations.ABORT, internal_key(2, b"id"))
+    ask(operations.FINISH, internal_key(2, b"id"))
+
+
+def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> None:
+    """Submit some calls on each kind of collection, and a wait for an item."""
+    now_ms = client.now_ms()
+    calls = [Call(operations.AWAIT, ["deque"], None, now_ms, now_ms + 5000.0)]
+    for one in (
+        ["hash.update", [[b"a", 1], [b"b", "x"]]],
+        ["hash.incr", b"a", 1],
+        ["deque.push", [1, 2, 3], False, 5],
+        ["deque.page", 0, None, 1],
+        ["sorted.update", [[b"a", 1], [b"b", 2.5]]],
+        ["sorted.remove_page", b"", END, 1, None, False],
+        ["queue.put", [[b"id", 1, 0, 0, 0, False]]],
+        ["queue.take", 1, 100, 3],
+    ):
+        key, value = one[0].partition(".")[0], wire.pack(one)
+        evaluated = wire.pack([(operations.COLLECTION, value, 0)])
+        for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated)):
+            calls.append(Call(op, [key], [sent], now_ms, now_ms + 5000.0))
+    for call in calls:
+        client.core.submit(call)
     client.wake_in(0.0)
     assert cluster.until(lambda: all(call.done for call in calls))

@@ -37,6 +37,7 @@ RARE_MESSAGES: Final = (
     messages.Fence([0], [1]),
     messages.Fenced([0], [1]),
     messages.ReadRecall(1),
+    *(messages.Resolve(verb, b"id", 0, 1) for verb in range(4)),
     messages.Admin("drain", {"name": "server2", "force": True}),
     messages.Admin("reset", {"shards": [0]}),
     messages.Admin("events", {"after": 0, "limit": 5}),
@@ -129,17 +130,10 @@ class Target:
             self._renew()
 
 
-_FRAME_DECODERS: Final = (
-    wire.decode_header,
-    wire.first_number,
-    messages.read_single_reply,
-    messages.read_single_write,
-    messages.read_parts,
-)
+_FRAME_DECODERS: Final = (wire.decode_header, wire.first_number, messages.read_single_write, messages.read_parts)
 _BODY_DECODERS: Final[tuple[Any, ...]] = (
     *(messages.CODECS[record].decode for record in messages.KIND_OF),
-    messages.read_single_get,
-    messages.has_single_key,
+    messages.CODECS[messages.SuffixesPart].decode,
     Delta.from_wire,
     lambda body: ShardMap.from_wire(body).check(),
     lambda body: ClusterSettings.from_wire(messages.CODECS[messages.Welcome].decode(body).settings),

@@ -17,6 +17,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ClientRoute
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, shard_of
+from zkv.dump.barrier import Cut
 from zkv.dump.format import Entries, Head, Writer
 from zkv.dump.load_batches import Batches, prepare_put, verify
 from zkv.dump.snapshots import SnapshotWriter
@@ -57,7 +58,7 @@ class Dumper:
         self._bench = bench
         self._sink = io.BytesIO()
         scan_ids = count(1)
-        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids))
+        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids), Cut([0], has_tuples=False))
 
     def fetch_page(self, primary):
         request = self._writer.next_request()

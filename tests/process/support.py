@@ -73,8 +73,8 @@ def marked_processes() -> dict[int, str]:
     return found
 
 
-def own_listeners() -> set[str]:
-    """Return the inodes of this process's listening sockets."""
+def own_listeners(pid: int | str = "self") -> set[str]:
+    """Return the inodes of a process's listening sockets."""
     inodes = set()
     for table in ("tcp", "tcp6"):
         try:
@@ -83,7 +83,7 @@ def own_listeners() -> set[str]:
             continue
         inodes |= {line.split()[9] for line in lines if line.split()[3] == "0A"}
     own = set()
-    for fd in Path("/proc/self/fd").glob("*"):
+    for fd in Path(f"/proc/{pid}/fd").glob("*"):
         try:
             own.add(os.readlink(fd))
         except OSError:

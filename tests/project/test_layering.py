@@ -21,13 +21,13 @@ FILES = {
 LAYERS = (
     {"errors", "violations", "codecs", "_moved"},
     {"core"},
-    {"values", "runtime", "linearizability"},
+    {"values", "runtime", "linearizability", "serializability"},
     {"text"},
     {"client"},
     {"launcher", "dump", "monitor", "integrations"},
-    {"web", "bench", "local", "remote"},
+    {"web", "bench", "local", "remote", "transfer"},
     {"cli"},
-    {"sim", "demo", "pytest_plugin"},
+    {"sim", "demo", "pytest_plugin", "__main__"},
 )
 """From the bottom up. A package imports only from lower layers."""
 RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}

@@ -1,7 +1,7 @@
 """A harness for scripted scenarios: production cores, connected by links whose frames a test can hold or drop.
 
-Random simulation does not reach every interleaving (docs/SAFETY.md lists some that it missed). A scenario test
-therefore spells one out: which node receives which map, which frame is lost, and when a node crashes.
+Random simulation does not reach every interleaving (docs/internals/safety.md lists some that it missed). A scenario
+test therefore spells one out: which node receives which map, which frame is lost, and when a node crashes.
 
 - Nodes are named by upper-case letters and clients by lower-case letters. The manager, "M", is a stub. It replies to
   reports, and changes the map only when the test asks for it or a primary needs new epochs.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict, deque
+from collections.abc import Iterable
 from typing import Any
 
 from tests.scenario.parts import (
@@ -36,7 +37,7 @@ from tests.scenario.parts import (
     T,
     split_names,
 )
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.node.invariants import check_node
@@ -80,6 +81,8 @@ class Bench:
         self.filled: dict[str, set[str]] = {}
         """For each shard, the learners that its primary has reported as backfilled in the current epoch."""
         self.manager_boot = 7
+        self.features: Iterable[str] = ()
+        """The features that the manager's next WELCOME enables."""
         self.timeless = timeless
         """If true, the manager does not know cluster time."""
         self.stepped_ms = 0.0
@@ -121,7 +124,8 @@ class Bench:
 
     def _welcome(self) -> bytes:
         cluster_ms = 0 if self.timeless else self.cluster_ms
-        body = [self.settings.to_wire(), "tcp://m:1", "tcp://m:2", self.manager_boot, cluster_ms]
+        settings = self.settings.to_wire() | (features.as_setting(self.features) if self.features else {})
+        body = [settings, "tcp://m:1", "tcp://m:2", self.manager_boot, cluster_ms]
         return wire.encode(wire.WELCOME, CLUSTER, self.manager_boot, 0, 0, body)
 
     def node(self, pid: str) -> Node:
@@ -544,10 +548,14 @@ class Bench:
 
     def call(self, pid: str, op: int, keys: list[str], values: list[Any] | None, timeout_ms: float = 5000.0) -> Call:
         """Submit a call to a production client and deliver all frames, without advancing time."""
+        now_ms = self.clock_ms(pid)
+        return self.submit(pid, Call(op, keys, values, now_ms, now_ms + timeout_ms))
+
+    def submit(self, pid: str, call: Call) -> Call:
+        """Do what `call` does, for a call that the test has built."""
         process = self.processes[pid]
         assert isinstance(process.core, ClientCore)
-        now_ms = self.clock_ms(pid)
-        call = process.core.submit(Call(op, keys, values, now_ms, now_ms + timeout_ms))
+        process.core.submit(call)
         self._step(process)
         self.settle()
         return call

@@ -36,6 +36,7 @@ STATUS_NAMES = {
     wire.NO_ROOM: "NO_ROOM",
     wire.GONE: "GONE",
     wire.FAR: "FAR",
+    wire.CONFLICT: "CONFLICT",
 }
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.scenario.harness import S2, S3, Bench, S, T, apply_event, enable_wal
 from zkv.core.node.events import DiskReport
-from zkv.core.node.replication import backfill
+from zkv.core.node.replication import backfill, flow_control
 
 
 @pytest.fixture(autouse=True)
@@ -358,6 +358,19 @@ def test_backfill_respects_bandwidth_limit() -> None:
     assert not bench.filled
     bench.advance(3000)
     assert bench.filled == {"s": {"L"}}
+
+
+@pytest.mark.usefixtures("usual_chunks")
+def test_long_round_trip_does_not_queue_chunks_behind_full_send_window() -> None:
+    bench = bench_with_much()
+    stream = bench.node("P").state.peers.stream_to(bench.node("L").state.boot)
+    stream.round_trip.record(1000.0)
+    stream.window.limit_bytes = flow_control.MIN_BYTES
+    bench.hold("L", "P", "ACK")
+    bench.hold("L", "P", "GRANT")
+    bench.change(s="PB+L")
+    bench.advance(50)
+    assert bench.node("P").state.counters["chunks sent"] == 4
 
 
 @pytest.mark.usefixtures("usual_chunks")

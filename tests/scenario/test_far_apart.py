@@ -16,7 +16,7 @@ from zkv.core import operations
 from zkv.sim.bandwidth import ThrottledNetwork
 
 FAR = {"round_trip_ms": 500, "suspect_ms": 1000, "dead_ms": 2500, "lease_ms": 1500}
-"""The settings that docs/OPERATIONS.md recommends for round trips of half a second."""
+"""The settings that docs/operating/deploy.md recommends for round trips of half a second."""
 MIB = 2**20
 
 

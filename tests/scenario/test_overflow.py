@@ -11,6 +11,7 @@ from zkv.core.node.node import Node
 from zkv.core.node.storage.entries import WalLocation
 from zkv.core.node.wal.records import entries_in
 from zkv.core.protocol import wire
+from zkv.core.shardmap import shard_of
 
 LONG = "x" * 1000
 
@@ -73,6 +74,22 @@ def disk(bench: Bench) -> Disk:
         disk.write()
     assert disk.away == 4
     return disk
+
+
+def test_dump_has_the_spilled_members_of_a_collection_with_a_long_name(bench: Bench, disk: Disk) -> None:
+    name = next(
+        key
+        for number in range(99)
+        if shard_of(key := f"{number}{LONG[:500]}", len(bench.node("P").state.map.shards)) == 0
+    )
+    keys = disk.node.state.storage.store.count_keys()
+    push = wire.pack(["deque.push", [f"item{LONG}"], False, None])
+    assert bench.op(operations.COLLECTION, "P", [name], [push]).status == "OK"
+    disk.write()
+    assert disk.node.state.storage.store.count_keys() == keys + 1
+    bench.scan("P", mode=wire.SCAN_FROZEN | wire.FOR_DUMP)
+    disk.read()
+    assert f"item{LONG}" in bench.scan("P", mode=wire.SCAN_FROZEN | wire.FOR_DUMP).value[2]
 
 
 def waits(ask: Ask) -> bool:

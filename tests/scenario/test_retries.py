@@ -24,6 +24,14 @@ def test_rule_24_a_retry_returns_the_first_result() -> None:
     assert bench.get("P", S).value == "two"
 
 
+def test_rule_24_a_repeated_first_attempt_returns_the_first_result() -> None:
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", S, "zero", client="x")
+    first = bench.put("P", S, "one", client="x")
+    repeat = bench.put("P", S, "one", client="x", batch=first.batch)
+    assert (repeat.status, repeat.version) == ("OK", first.version)
+
+
 def test_rule_24_a_retry_of_a_delete_returns_the_first_result() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one")

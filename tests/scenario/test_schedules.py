@@ -1,4 +1,4 @@
-"""Scripted tests of the schedules that random exploration missed, as listed at the end of docs/SAFETY.md."""
+"""Scripted tests of the schedules that random exploration missed, as listed at the end of docs/internals/safety.md."""
 
 from __future__ import annotations
 

@@ -384,6 +384,17 @@ def test_token_before_retained_history_returns_gone() -> None:
     assert fresh.read("B") == [("put", S, "new")]
 
 
+def test_gone_names_the_oldest_token_from_which_no_event_is_missing() -> None:
+    bench = Bench(s="PB", t="PB", history_bytes=1)
+    watcher = Watcher(bench, "P")
+    versions = [bench.put("P", S, number).version for number in range(40)]
+    gone = watcher.ask("P")
+    assert (gone.status, bench.watch("P", {"s": gone.version - 1}).status) == ("GONE", "GONE")
+    watcher.token = gone.version
+    kept = [("put", S, number) for number, version in enumerate(versions) if version > gone.version]
+    assert watcher.read("P") == kept != []
+
+
 def test_waiting_poll_misses_nothing_when_history_is_trimmed() -> None:
     """A waiting poll receives each event as soon as it is committed."""
     bench = Bench(s="PB", t="PB", history_bytes=1)

@@ -77,3 +77,33 @@ def run_power_failure(seed: int, durability: str) -> int:
 def test_power_failure_loses_only_unsynced_writes(durability: str, seeds: int) -> None:
     lost = sum(run_power_failure(seed, durability) for seed in range(seeds))
     assert bool(lost) == (durability == "process")
+
+
+@pytest.mark.parametrize("first_back", ["primary", "backup", "primary only fails"])
+def test_rule_34_power_failure_between_batches_and_sync_keeps_replicas_equal(first_back: str) -> None:
+    """The backups have synced a write that the primary has lost. Its caller has no reply, and retries it."""
+    managed = ClusterWithDisks(replicas=3, shards=1)
+    managed.form()
+    client = managed.client()
+    managed.put(client, {"count": 1})
+    primary, *backups = replicas = [managed.by_boot[boot] for boot in managed.map.shards[0].replicas]
+    primary.loses_power_before_sync = True
+    call = client.submit(operations.INCR, ["count"], [1], 20_000.0, (None, None))
+    while any(one.core.state.storage.store.unpacked(0)["count"][1] != 2 for one in backups):
+        assert not call.done
+        managed.advance(0.1)
+    assert managed.counters["batches sent before a lost sync"] == len(backups)
+
+    if first_back != "primary only fails":
+        managed.crash_manager()
+        for process in backups:
+            managed.crash_node(process.name)
+        managed.start_manager()
+    for process in reversed(replicas) if first_back == "backup" else replicas:
+        managed.start_node(process.name)
+        managed.advance(200.0)
+    assert managed.until(lambda: call.done, 21_000.0)
+    assert (call.failures, call.columns()[1][0]) == ({}, 2)
+    assert managed.until(lambda: len(managed.map.shards[0].replicas) == len(replicas))
+    for boot in managed.map.shards[0].replicas:
+        assert managed.by_boot[boot].core.state.storage.store.unpacked(0)["count"][1] == 2

@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import count
 
+import pytest
+
 from tests.process.support import eventually
 from zkv.sim.__main__ import (
     DISK_COUNTERS,
@@ -19,22 +21,27 @@ from zkv.sim.__main__ import (
     LIMITER_COUNTERS,
     REQUIRED_COUNTERS,
     STANDBY_COUNTERS,
+    TRANSACTION_COUNTERS,
     missing_counters,
     run_seed,
     run_seeds,
 )
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 
-SEEDS = (*range(1, 20), 33, 58, 99)
+SEEDS = (*range(1, 19), 33, 58, 99, 1005)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (1, 2, 3, 4, 14, 15)
-"""Seeds that cover `DUMP_COUNTERS`, found with `--dumps --cover 6`."""
+DUMP_SEEDS = (1001, 1003, 1012, 1040, 1054)
+"""Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
 DISK_SEEDS = (1, 2, 3, 4, 5)
 """Seeds that cover `DISK_COUNTERS`."""
-DISK_RULES = (34, 35, 36, 37)
-"""The safety rules that apply only when nodes restart from disk."""
+DISK_RULES = (34, 35, 36, 37, 41)
+"""The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
+TRANSACTION_SEEDS = (300, 302, 303, 306, 307)
+"""Seeds that cover `TRANSACTION_COUNTERS`."""
+TRANSACTION_RULES = (*range(42, 49), *range(50, 54))
+DUMP_RULES = (49,)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""
 BATCH_SIZE = 8
@@ -61,7 +68,8 @@ def run_until_covered(seeds: Sequence[int], required: Sequence[str], **variant: 
 def test_default_variant_passes_with_full_coverage() -> None:
     counters = run_until_covered(SEEDS, REQUIRED_COUNTERS)
     assert counters["operations"] > 500 * len(SEEDS)
-    assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in (*DISK_RULES, *STANDBY_RULES)]
+    of_variants = (*DISK_RULES, *STANDBY_RULES, *TRANSACTION_RULES, *DUMP_RULES)
+    assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants]
 
 
 def test_dump_variant_passes_with_full_coverage() -> None:
@@ -81,8 +89,14 @@ def test_limiter_variant_passes_with_full_coverage() -> None:
     run_until_covered(range(1, 5), LIMITER_COUNTERS, limiters=1)
 
 
-def test_same_seed_gives_same_run() -> None:
-    first, second = run_seed(2), run_seed(2)
+def test_transaction_variant_passes_with_full_coverage() -> None:
+    counters = run_until_covered(TRANSACTION_SEEDS, TRANSACTION_COUNTERS, transactions=1)
+    assert set(TRANSACTION_RULES) <= set(exercised_rules(counters))
+
+
+@pytest.mark.parametrize("variant", ["", "transactions"])
+def test_same_seed_gives_same_run(variant: str) -> None:
+    first, second = run_seed(2, variant=variant), run_seed(2, variant=variant)
     assert (first.counters, first.operations) == (second.counters, second.operations)
 
 

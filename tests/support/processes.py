@@ -61,7 +61,8 @@ def free_ports(count: int) -> list[int]:
         return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]
 
 
-def _die_with_parent() -> None:
+def die_with_parent() -> None:
+    """Have the kernel kill this process when the thread that started it exits. Use it as a `preexec_fn`."""
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
@@ -91,7 +92,7 @@ class Children(Closing):
                 env=child_environment(),
                 pass_fds=pass_fds,
                 process_group=0,  # Ctrl-C reaches only the parent, which then stops its children
-                preexec_fn=_die_with_parent,
+                preexec_fn=die_with_parent,
             )
         self._processes[name] = process
         return process

@@ -25,7 +25,12 @@ from zkv.launcher.processes import child_environment
 from zkv.runtime.manager.stores.etcd import Etcd
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
-PACKAGES: Final = {"etcd": "etcd-server", "sshd": "openssh-server", "slurmd": "slurm-wlm munge"}
+PACKAGES: Final = {
+    "etcd": "etcd-server",
+    "sshd": "openssh-server",
+    "slurmd": "slurm-wlm munge",
+    "redis-server": "redis-server",
+}
 LOGIN: Final = "login"
 WAIT_S: Final = 60.0
 _SLURM: Final = """\

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import zkv
+from zkv.bench.chaos.bank_check import BANK_BREACHES
 from zkv.bench.chaos.check import BREACHES
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 from zkv.violations import KINDS, Violation, kind_of
@@ -17,7 +18,7 @@ REPORTING_FUNCTIONS = {"Violation", "violation", "_fail", "_report"}
 
 def kinds_in_source():
     """Return the literal kinds that the checks pass when they report a violation."""
-    paths = [PACKAGE / "linearizability.py", *PACKAGE.glob("sim/**/*.py"), *PACKAGE.glob("bench/chaos/*.py")]
+    paths = [*PACKAGE.glob("*izability.py"), *PACKAGE.glob("sim/**/*.py"), *PACKAGE.glob("bench/chaos/*.py")]
     nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     return {
         node.args[0].value
@@ -38,7 +39,7 @@ def test_kinds_cite_existing_rules():
 
 
 def test_chaos_report_categories_consist_of_known_kinds():
-    assert {kind for kinds in BREACHES.values() for kind in kinds} <= KINDS.keys()
+    assert {kind for kinds in (BREACHES | BANK_BREACHES).values() for kind in kinds} <= KINDS.keys()
 
 
 def test_unknown_kind_is_rejected():

@@ -1,5 +1,6 @@
 """The command-line programs. Each module here is one entry point and defines `main`.
 
+    main        zkv: leads to all the others
     admin       zkv-admin: inspect and administer a cluster
     bench       zkv-bench: measure throughput and latency, and run chaos tests
     client      zkv-client: read and write keys from a shell

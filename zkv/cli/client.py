@@ -13,19 +13,20 @@ import click
 
 from zkv import __version__
 from zkv.cli.commands import keys as key_commands
-from zkv.cli.commands import scans
+from zkv.cli.commands import scans, transfer
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
     ClientContext,
     common_options,
-    decode_argument,
     operation,
+    tuple_option,
     with_string_numbers,
 )
 from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, CommandGroup, Failure
 from zkv.cli.common.output import echo
 from zkv.errors import TooLarge, UsageError, ZkvError
 from zkv.text.render import as_json
+from zkv.text.tuple_keys import key_to_json
 
 EPILOG = """\
 Examples:
@@ -42,6 +43,7 @@ Examples:
   zkv-client put session:7 ada --ttl 60          expire the key after a minute
   zkv-client count user:                         count the keys that start with user:
   zkv-client scan user:                          print those keys and their values
+  zkv-client range events:ada --limit 20         print the tuple keys of a partition in order
   zkv-client watch user:                         print changes to those keys as they happen
   zkv-client lock nightly -- make report         run a command under a cluster-wide lock
   zkv-client --namespace shop keys               list the keys of one namespace
@@ -58,7 +60,7 @@ lists. If mput, mdelete or flush fails, it reports how many keys it changed.
 """
 
 
-_REDIS_NAMES: Final = {"set": "put KEY VALUE [--ttl SECONDS]", "expire": "touch KEY --ttl SECONDS"}
+REDIS_NAMES: Final = {"set": "put KEY VALUE [--ttl SECONDS]", "expire": "touch KEY --ttl SECONDS"}
 
 
 class _Operations(CommandGroup):
@@ -67,7 +69,7 @@ class _Operations(CommandGroup):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if (usage := _REDIS_NAMES.get(args[0].lower())) and not ctx.resilient_parsing:
+        if (usage := REDIS_NAMES.get(args[0].lower())) and not ctx.resilient_parsing:
             ctx.fail(f"no such command {args[0]!r}: use `zkv-client {usage}`")
         return super().resolve_command(ctx, args)
 
@@ -86,12 +88,15 @@ def main(ctx: click.Context, /, **options: Any) -> None:
   zkv-client wait config --timeout inf
 """)
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
+@tuple_option
 def wait(ctx: click.Context, /, keys: tuple[str, ...], **options: Any) -> None:
     """Wait until all KEYs exist, then print OK."""
-    context, names = ClientContext(ctx, options), list(map(decode_argument, keys))
-    with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, keys=names) as kv:
+    context = ClientContext(ctx, options)
+    names = list(map(context.key, keys))
+    shown = list(map(key_to_json, names))
+    with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, keys=shown) as kv:
         kv.wait(names, timeout_s=context.timeout_s)
-    context.show("OK", keys=names, ok=True)
+    context.show("OK", keys=shown, ok=True)
 
 
 @operation("""\
@@ -171,7 +176,7 @@ def lock(
 
 
 main.params[:0] = common_options()
-for _command in (*key_commands.COMMANDS, *scans.COMMANDS, wait, lock):
+for _command in (*key_commands.COMMANDS, *scans.COMMANDS, *transfer.COMMANDS, wait, lock):
     main.add_command(_command)
 
 if __name__ == "__main__":

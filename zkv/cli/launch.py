@@ -30,6 +30,7 @@ from zkv.cli.common.options import (
     yes_option,
 )
 from zkv.cli.common.output import echo
+from zkv.cli.common.spelling import as_typed
 from zkv.errors import LaunchError, NoAnswer, ZkvError
 from zkv.launcher.spec import MANAGER
 from zkv.text.render import as_json, counted
@@ -54,8 +55,8 @@ Examples:
   zkv-launch start --run-dir /tmp/two --port 0   start a second cluster
 
 Each cluster has a run directory that holds cluster.json and the logs (manager.log, server1.log, ..., launcher.log).
---run-dir selects the cluster, and defaults to ~/.zkv/default. ZKV_RUN_DIR selects it for all commands, including
-zkv-client and zkv-admin, and for Client() in Python.
+--run-dir selects the cluster, and defaults to ~/.zkv/default. ZKV_RUN_DIR selects it for all zkv commands, and for
+Client() in Python.
 
 Exit status: 0 success; 2 usage error or conflict (the port or the run directory is in use); 3 no cluster is
 running, or the cluster could not be started.
@@ -162,7 +163,7 @@ def add(
     if resolve_run_dir(run_dir).read().get("on"):
         request["timeout_s"] = _QUEUE_TIMEOUT_S
         if not json_:
-            echo("requesting machines; the request continues after Ctrl-C, and `zkv-launch status` shows it")
+            echo(as_typed("requesting machines; the request continues after Ctrl-C, and `zkv-launch status` shows it"))
     try:
         nodes = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)["nodes"]
     except Failure as error:
@@ -253,7 +254,7 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         echo(f"Warning: killed because they did not exit in time: {', '.join(outcome['killed'])}", err=True)
     for file, why in outcome.get("unsaved", {}).items():
         echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
-    start = f"zkv-launch start --on {shlex.quote(on)}" if on else "zkv-launch start"
+    start = as_typed("zkv-launch start") + (f" --on {shlex.quote(on)}" if on else "")
     if on and run_dir is not None:
         start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:

@@ -21,7 +21,7 @@ Examples:
   zkv-manager --state etcd://e1:2379,e2:2379,e3:2379/shop --bind tcp://0.0.0.0:5550 --secret cluster.secret
       Run this on several machines: one manager leads, and a standby takes over if it fails. ETCDCTL_USER,
       ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY work as in etcdctl. Some setups need the extra zkv[etcd]:
-      see docs/ETCD.md.
+      see docs/operating/managers.md.
   zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       Run a temporary manager on a free port, which the log shows.
 

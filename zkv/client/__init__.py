@@ -11,10 +11,12 @@
     namespaces      adds the namespace prefix to keys, and strips it from replies
     pipelines       queues operations and sends them together
     scan            iterates over, counts and deletes the keys with a prefix
+    ranges          reads tuple keys in order
     watch           streams the changes of the keys with a prefix
     events          the `Event` type, and the watch requests that fetch events
-    notebook        HTML output for Jupyter notebooks
     locks           the public import path of the lock classes
+    transactions/   transactions, and the atomic forms of batches and pipelines
+    collections/    hashes, deques and sorted sets
     recipes/        locks, queues, caches and other tools built on the operations
 
 The client protocol is in `zkv.core.client`, and its sockets are in `zkv.runtime.client`.
@@ -28,10 +30,20 @@ if TYPE_CHECKING:
     from zkv.client.async_client import AsyncClient
     from zkv.client.events import Event
     from zkv.client.recipes.mapping import Map
-    from zkv.client.results import CallReport, DeleteResult, Entry, PutResult
+    from zkv.client.results import CallReport, CollectionInfo, DeleteResult, Entry, PutResult
     from zkv.client.sync_client import Client
 
-__all__ = ["AsyncClient", "CallReport", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult"]
+__all__ = [
+    "AsyncClient",
+    "CallReport",
+    "Client",
+    "CollectionInfo",
+    "DeleteResult",
+    "Entry",
+    "Event",
+    "Map",
+    "PutResult",
+]
 
 _MODULES = {
     "AsyncClient": "zkv.client.async_client",

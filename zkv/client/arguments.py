@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from zkv.client.results import Key
+from zkv.client.results import Key, StoredKey
 from zkv.core import operations
 from zkv.core.durations import Duration, seconds
+from zkv.core.keys import TUPLE_PREFIX, TupleKey, is_tuple, pack_tuple
 from zkv.core.namespaces import MARKER, is_reserved
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
-from zkv.errors import UsageError
+from zkv.errors import TooLarge, UsageError
 from zkv.values import check_keys
 from zkv.values.codes import short
 
@@ -39,30 +40,66 @@ def ack_level(ack: str | None) -> int:
     return wire.ACK_LEVELS[ack]
 
 
-def checked_key(key: Key) -> Key:
-    """Return `key` as a plain str or bytes. Raise UsageError if it is invalid or reserved."""
-    if type(key) is not str or not key.isascii() or len(key) > MAX_KEY_BYTES or key < "\1":
-        key = check_keys((key,))[0]
-        _reject_reserved(key)
-    return key
+def check_atomic_options(*, read: str | None = None, ack: str | None = None) -> None:
+    """Raise UsageError if a call with `atomic=True` asks for a weaker read mode or acknowledgement level."""
+    for name, given, only in (("read", read, "primary"), ("ack", ack, "all")):
+        if given not in (None, only):
+            raise UsageError(f"cannot combine atomic=True and {name}={given!r}: a transaction always uses {only!r}")
 
 
-def checked_keys(keys: Sequence[Key]) -> Sequence[Key]:
-    """Return a validated copy of `keys`. Raise UsageError if a key is invalid or reserved."""
+def checked_key(key: Key) -> StoredKey:
+    """Return `key` as a plain str or bytes, packed if it is a tuple. Raise UsageError if it is invalid or reserved."""
+    if type(key) is str and key.isascii() and len(key) <= MAX_KEY_BYTES and key >= "\1":
+        return key
+    if isinstance(key, tuple):
+        return _packed(key)
+    checked: StoredKey = check_keys((key,))[0]
+    _reject_reserved(checked)
+    return checked
+
+
+def checked_prefix(prefix: Key) -> StoredKey:
+    """Return a prefix as `checked_key` returns a key. The empty tuple is a valid prefix."""
+    return TUPLE_PREFIX if isinstance(prefix, tuple) and not prefix else checked_key(prefix)
+
+
+def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
+    """Return a validated copy of `keys`, with tuples packed. Raise UsageError if a key is invalid or reserved."""
     if isinstance(keys, str | bytes):
         raise UsageError(f"keys must be a sequence of keys, not a single key: write [{keys!r}]")
-    keys = check_keys(list(keys))  # copy, because the caller may modify the sequence during the call
+    copied = list(keys)  # the caller may modify the sequence during the call
+    try:
+        checked: Sequence[StoredKey] | None = check_keys(copied)
+    except UsageError:  # plain keys are not slowed down by a search for tuples
+        if isinstance(keys, tuple) and any(isinstance(key, int | float) for key in keys):
+            raise UsageError(f"keys must be a sequence of keys, not a single key: write [{short(keys)}]") from None
+        checked = None
+    if checked is None:
+        return list(map(checked_key, copied))
     with suppress(TypeError):  # min() fails if str and bytes keys are mixed
-        if not keys or (
-            (lowest := min(keys)) and ord(lowest[:1])
-        ):  # fast path: only a key with a leading NUL is reserved
-            return keys
-    for key in keys:
+        # Fast path: only a key with a leading NUL is reserved.
+        if not checked or ((lowest := min(checked)) and ord(lowest[:1])):
+            return checked
+    for key in checked:
         _reject_reserved(key)
-    return keys
+    return checked
 
 
-def _reject_reserved(key: Key) -> None:
+def _packed(key: TupleKey) -> bytes:
+    try:
+        packed = pack_tuple(key)
+    except UnicodeEncodeError:
+        raise UsageError(f"the key {short(key)} is not valid Unicode (a lone surrogate): use bytes") from None
+    except ValueError as error:
+        raise UsageError(f"the tuple {short(key)} is not a valid key: {error}") from None
+    assert isinstance(key[0], str | bytes)
+    _reject_reserved(key[0])
+    if len(packed) > MAX_KEY_BYTES:
+        raise TooLarge(f"the key {short(key)} has {len(packed)} bytes when encoded, but the limit is {MAX_KEY_BYTES}")
+    return packed
+
+
+def _reject_reserved(key: StoredKey) -> None:
     if is_reserved(key):
         raise UsageError(
             f"the key {short(key)} begins with {MARKER!r}, which is reserved for namespaces: open the client with "
@@ -70,14 +107,14 @@ def _reject_reserved(key: Key) -> None:
         )
 
 
-def warn_if_pattern(prefix: Key) -> None:
+def warn_if_pattern(prefix: StoredKey) -> None:
     """Warn if a prefix such as `user:*` looks like a glob pattern.
 
     This is not an error, because keys may contain `*`.
     """
     text = prefix if isinstance(prefix, str) else prefix.decode("latin-1")
     before, star, _ = text.partition("*")
-    if not star:
+    if not star or is_tuple(prefix):
         return
     frame, level = sys._getframe(1), 2
     while frame.f_back is not None and frame.f_globals["__name__"].startswith("zkv."):

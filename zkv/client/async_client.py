@@ -8,21 +8,27 @@ async with AsyncClient("tcp://127.0.0.1:5550") as kv:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Generator, Mapping
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
-from zkv.client.arguments import checked_key
+from zkv.client.arguments import checked_prefix
+from zkv.client.collections.calls import CollectionCalls
+from zkv.client.collections.factories import AwaitingCollections
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import AsyncPipeline
-from zkv.client.plans import Awaiting, Begin, Cancel, FetchMap, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.plans import Awaiting, Begin, Cancel, FetchMap, Invoke, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import CLEANUP_S, AsyncLock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scan import Scan, ScanOperations
+from zkv.client.transactions.coordinator import Coordinator
+from zkv.client.transactions.interface import AsyncTransaction, checked_function, run_function
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import AsyncWatch
 from zkv.core.durations import Duration, seconds
@@ -39,11 +45,22 @@ if TYPE_CHECKING:
 
 if TYPE_CHECKING:
     from zkv.client.recipes.caching import Cached, P, T
+    from zkv.client.recipes.ephemeral import AsyncEphemeral
     from zkv.client.recipes.mirrors import AsyncMirror
     from zkv.client.recipes.queues import AsyncWorkQueue
 
 
-class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOperations, Awaiting):
+class AsyncClient(
+    ClientBase,
+    Operations,
+    RangeOperations,
+    ScanOperations,
+    UpdateOperations,
+    WaitOperations,
+    CollectionCalls,
+    AwaitingCollections,
+    Awaiting,
+):
     __doc__ = client_docstring(
         """\
         An asynchronous client of one cluster. It has the methods of `Client`, as coroutines.
@@ -102,7 +119,12 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         def delete(self, key: Key, **options: Any) -> Any: ...
 
     def pipeline(
-        self, *, timeout_s: Duration | None = None, ack: str | None = None, return_exceptions: bool = False
+        self,
+        *,
+        timeout_s: Duration | None = None,
+        ack: str | None = None,
+        return_exceptions: bool = False,
+        atomic: bool = False,
     ) -> AsyncPipeline:
         """Return a pipeline, which queues operations and sends them together.
 
@@ -115,7 +137,33 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(load())
         1
         """
-        return AsyncPipeline(self, timeout_s, ack, return_exceptions)
+        return AsyncPipeline(self, timeout_s, ack, return_exceptions, atomic)
+
+    async def transact(
+        self, function: Callable[..., Awaitable[T]], /, *args: Any, timeout_s: Duration | None = None, **kwargs: Any
+    ) -> T:
+        """Run `function(tx, *args, **kwargs)` as a transaction over any keys, and return its result.
+
+        `tx` is an `AsyncTransaction`. The arguments and guarantees are those of `Client.transact`. A transaction that
+        is cancelled may still commit.
+
+        >>> async def swap(tx):
+        ...     a, b = await tx.mget(["a", "b"])
+        ...     await tx.put("a", b)
+        ...     await tx.put("b", a)
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv:
+        ...         await kv.mput({"a": 1, "b": 2})
+        ...         await kv.transact(swap)
+        ...         return await kv.mget(["a", "b"])
+        >>> asyncio.run(main())
+        [2, 1]
+        """
+        checked_function(function)
+        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
+        steps = run_function(self, AsyncTransaction, lambda tx: function(tx, *args, **kwargs), coordinator)
+        result: T = await self._run(steps)
+        return result
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> AsyncIterator[Entry]:
         """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
@@ -129,7 +177,7 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(fruits())
         [('fruit:apple', 1), ('fruit:pear', 2)]
         """
-        return self._scan(Scan(wire.SCAN_ENTRIES, checked_key(prefix), timeout_s))
+        return self._scan(Scan(wire.SCAN_ENTRIES, checked_prefix(prefix), timeout_s))
 
     async def _scan(self, scan: Scan) -> AsyncIterator[Entry]:
         while not scan.done:
@@ -168,7 +216,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         """
         return AsyncLock(self, name, seconds(ttl_s))
 
-    def queue(self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5) -> AsyncWorkQueue:
+    def queue(
+        self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5, backoff_s: Duration = 0.0
+    ) -> AsyncWorkQueue:
         """Return the work queue called `name`. Its methods are coroutines.
 
         The arguments and guarantees are those of `Client.queue`.
@@ -184,7 +234,22 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         """
         from zkv.client.recipes.queues import AsyncWorkQueue
 
-        return AsyncWorkQueue(self, name, seconds(hide_s), tries)
+        return AsyncWorkQueue(self, name, seconds(hide_s), tries, backoff_s)
+
+    def ephemeral(self, key: Key, value: Any, *, ttl_s: Duration = 10.0) -> AsyncEphemeral:
+        """Return a context manager that stores `value` under `key` for the duration of a block.
+
+        A background task renews the key. The arguments and guarantees are those of `Client.ephemeral`.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv, kv.ephemeral("service:web:1", "10.0.0.1:80"):
+        ...         return await kv.keys("service:")
+        >>> asyncio.run(main())
+        ['service:web:1']
+        """
+        from zkv.client.recipes.ephemeral import AsyncEphemeral
+
+        return AsyncEphemeral(self, key, value, ttl_s)
 
     def mirror(self, prefix: str) -> AsyncMirror:
         """Return a read-only local copy of the keys that begin with `prefix`. Use it with `async with`.
@@ -287,7 +352,7 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         if connection is None or not self._is_usable(connection):
             self._discover_cluster()
             connection = self._connection = self._connect()
-            self._stats_baseline = connection.core.counts.copy()
+            self._stats_baseline = connection.core.counts
         return connection
 
     async def _run(self, plan: Any) -> Any:
@@ -311,6 +376,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
                 except ConnectionRetired:
                     if now_ms() >= call.deadline_ms:
                         raise
+        if kind is Invoke:
+            result = plan.function()
+            return await result if inspect.isawaitable(result) else result
         if kind is Pause:
             return await timers.sleep(plan.seconds)
         if kind is WaitAny:

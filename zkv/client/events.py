@@ -7,9 +7,9 @@ from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import strip_namespace
-from zkv.client.operations import call_error
 from zkv.client.plans import Many
-from zkv.client.results import Key
+from zkv.client.results import Key, StoredKey
+from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import messages, wire
@@ -44,14 +44,14 @@ class Event(NamedTuple):
 
 
 def watch_plan(
-    prefixes: Sequence[Key], tokens: Sequence[int], shards: Sequence[int], finish: Any, timeout_s: float | None
+    prefixes: Sequence[StoredKey], tokens: Sequence[int], shards: Sequence[int], finish: Any, timeout_s: float | None
 ) -> Many[Any]:
     """Return a plan that requests, for each shard, the events that match its prefix and come after its token."""
     return Many(operations.WATCH, prefixes, finish, operands=tokens, shards=shards, timeout_s=timeout_s)
 
 
 def tokens_plan(
-    manager: str, prefixes: Sequence[Key], shards: Sequence[int], timeout_s: float | None = None
+    manager: str, prefixes: Sequence[StoredKey], shards: Sequence[int], timeout_s: float | None = None
 ) -> Many[list[int]]:
     """Return a plan that fetches the current token of each shard, which is where a new watch starts."""
 
@@ -63,7 +63,24 @@ def tokens_plan(
     return watch_plan(prefixes, [wire.NOW] * len(shards), shards, finish, timeout_s)
 
 
-def events_of(value: Any, prefix: Key = "") -> Sequence[tuple[int, int, Key, Any]]:
+def oldest_tokens_plan(manager: str, shards: Sequence[int]) -> Many[list[int]]:
+    """Return a plan that fetches the oldest token of each shard from which a watch can start.
+
+    A node of zkv 0.1 does not tell, so its shards get the token 0, with which the watch is lost.
+    """
+
+    def finish(call: Call, _: ShardMap) -> list[int]:
+        if call.failures:
+            raise call_error(call, manager)
+        versions, _values, statuses, _sources = call.columns()
+        return [version * (status == wire.GONE) for version, status in zip(versions, statuses, strict=True)]
+
+    plan = watch_plan(["\0"] * len(shards), [0] * len(shards), shards, finish, None)
+    plan.ack = wire.WATCH_NO_WAIT
+    return plan
+
+
+def events_of(value: Any, prefix: StoredKey = "") -> Sequence[tuple[int, int, StoredKey, Any]]:
     """Return (version, kind, key, encoded value) for each event in a watch reply for the stored prefix `prefix`.
 
     Raise ProtocolError if the reply is malformed.

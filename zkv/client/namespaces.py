@@ -11,37 +11,64 @@ from copy import copy
 from typing import Any
 
 from zkv.client.plans import Many, One
-from zkv.client.results import Key
+from zkv.client.results import Key, StoredKey
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.keys import (
+    PREFIX,
+    TUPLE_PREFIX,
+    has_whole_partition,
+    is_internal,
+    is_tuple,
+    unpack_tuple,
+    with_partition_prefix,
+    without_partition_prefix,
+)
 from zkv.core.namespaces import hidden_from, prefix_of, split
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
-from zkv.core.shardmap import ShardMap
-from zkv.values import check_keys
+from zkv.core.shardmap import ShardMap, shard_of
+from zkv.errors import TooLarge
+from zkv.values.codes import short
 
 
-def stored_key(namespace: str | None, key: Key) -> Key:
-    """Return a key or a prefix in the form in which nodes store it."""
-    if namespace is None:
-        return key
-    prefix = prefix_of(namespace)
-    return prefix + key if isinstance(key, str) else prefix.encode() + key
+def stored_key(namespace: str | None, key: StoredKey) -> StoredKey:
+    """Return a checked key or prefix in the form in which nodes store it."""
+    return key if namespace is None else _with_prefix(prefix_of(namespace), key)
+
+
+def user_key(stored: StoredKey) -> Key:
+    """Return a key as the application wrote it: without its namespace, and unpacked if it is a tuple."""
+    key = split(stored)[1]
+    return unpack_tuple(key) if isinstance(key, bytes) and is_tuple(key) else key
+
+
+def partition_shard(namespace: str | None, prefix: StoredKey, shards: int) -> int | None:
+    """Return the shard of all keys with a checked prefix if it names a partition, and otherwise None."""
+    if isinstance(prefix, str) or not is_tuple(prefix) or not has_whole_partition(prefix):
+        return None
+    return shard_of(stored_key(namespace, prefix), shards)
 
 
 def in_namespace(namespace: str, plan: Any) -> Any:
     """Return a copy of `plan` with prefixed keys. Raise TooLarge if the prefix makes a key too long."""
     prefix = prefix_of(namespace)
     if type(plan) is One:
-        return _prefix_one(prefix, plan)
+        return plan if is_internal(plan.key) else _prefix_one(prefix, plan)
     return _prefix_many(prefix, plan) if type(plan) is Many and not plan.stored else plan
 
 
-def strip_namespace(prefix: Key, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
+def strip_namespace(prefix: StoredKey, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
     """Strip the namespace from the keys that a node returned for the stored prefix `prefix`. Return [keys, *columns].
 
-    Nodes of zkv 0.1 also return namespaced keys to a client without a namespace. Those rows are dropped.
+    Tuple keys stay packed. Nodes of zkv 0.1 also return namespaced keys to a client without a namespace. Those rows
+    are dropped.
     """
-    if prefix_length := len(prefix) - len(split(prefix)[1]):
+    namespace, rest = split(prefix)
+    if namespace is not None:
+        if is_tuple(prefix):
+            added = prefix_of(namespace).encode()
+            return [[without_partition_prefix(key, added) for key in keys], *columns]
+        prefix_length = len(prefix) - len(rest)
         return [[key[prefix_length:] for key in keys], *columns]
     if hidden := hidden_from(prefix):
         indexes = [index for index, key in enumerate(keys) if not key.startswith(hidden)]
@@ -83,11 +110,27 @@ def _prefix_many(prefix: str, plan: Many[Any]) -> Many[Any]:
     return stored
 
 
-def _prefixed(prefix: str, keys: Sequence[Key]) -> list[Key]:
-    if 4 * max(map(len, keys), default=0) + len(prefix) > MAX_KEY_BYTES:
-        check_keys(keys, MAX_KEY_BYTES - len(prefix))  # a longer key would make the node reject the whole request
-    binary = prefix.encode()
-    return [prefix + key if isinstance(key, str) else binary + key for key in keys]
+def _prefixed(prefix: str, keys: Sequence[StoredKey]) -> list[StoredKey]:
+    if 4 * max(map(len, keys), default=0) + len(prefix) >= MAX_KEY_BYTES:
+        for key in keys:
+            _check_length(prefix, key)  # a longer key would make the node reject the whole request
+    return [prefix + key if isinstance(key, str) else _with_prefix(prefix, key) for key in keys]
+
+
+def _with_prefix(prefix: str, key: StoredKey) -> StoredKey:
+    if isinstance(key, str):
+        return prefix + key
+    if not key.startswith(PREFIX):
+        return prefix.encode() + key
+    # No single prefix selects the tuple keys of one namespace, so a watch of all tuple keys filters its events.
+    return key if key == TUPLE_PREFIX or is_internal(key) else with_partition_prefix(key, prefix.encode())
+
+
+def _check_length(prefix: str, key: StoredKey) -> None:
+    length = len(key.encode() if isinstance(key, str) else key)
+    limit = MAX_KEY_BYTES - (len(_with_prefix(prefix, key)) - len(key))
+    if length > limit:
+        raise TooLarge(f"the key {short(user_key(key))} has {length} bytes, but the limit is {limit}")
 
 
 def _add_prefix_length(limits: Any, prefix: str) -> None:

@@ -1,12 +1,12 @@
 """The operations on keys, each written once as a plan. `zkv.client.plans` explains how the front ends run them.
 
-Keys are str or bytes, and the two are distinct, as in a dict. Values are returned as the type that was stored; see
+Keys are str, bytes or tuples, which are distinct, as in a dict. Values are returned as the type that was stored; see
 `zkv.values`. Every operation is linearizable, and every write takes effect at most once, however often it is retried.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from itertools import repeat
 from math import inf, isfinite
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import (
     ack_level,
+    check_atomic_options,
     checked_key,
     checked_keys,
     checked_ttl_ms,
@@ -22,9 +23,11 @@ from zkv.client.arguments import (
     read_op,
 )
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import FetchMap, Many, One, Operation, Step, operation
+from zkv.client.plans import FetchMap, Many, One, Operation, Plan, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.client.translate import check_status, error_of, rejection_of
+from zkv.client.transactions.coordinator import execute_atomically
+from zkv.client.transactions.interface import read_atomically
+from zkv.client.translate import call_error, check_status, error_of, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
@@ -427,21 +430,23 @@ class Operations(KeyOperations):
     """The operations on a single key, and the batch operations on many keys."""
 
     namespace: str | None
+    _timeout_ms: Callable[[Duration | None], float]
 
     @operation
     def mput(
         self,
-        items: Mapping[str, Any] | Mapping[bytes, Any] | Mapping[Key, Any],
+        items: Mapping[str, Any] | Mapping[bytes, Any] | Mapping[tuple[Any, ...], Any] | Mapping[Key, Any],
         *,
         ttl_s: Duration | None = None,
         return_exceptions: bool = False,
         timeout_s: Duration | None = None,
         ack: str | None = None,
-    ) -> Many[list[PutResult]]:
+        atomic: bool = False,
+    ) -> Plan[list[PutResult]]:
         """Store all `items` and return a list of their `PutResult`s, in the order of `items`.
 
-        The nodes are contacted in parallel. Each write is atomic, but the batch is not. `ttl_s` applies to every key,
-        as for `put`.
+        The nodes are contacted in parallel. Each write is atomic. The batch as a whole is atomic only if `atomic` is
+        true, which makes it a transaction (see `transact`). `ttl_s` applies to every key, as for `put`.
 
         If some writes fail, the first error is raised. If `return_exceptions` is true, each error is returned in place
         of its result instead, as with `asyncio.gather`. A value that cannot be encoded always raises UsageError, before
@@ -454,6 +459,10 @@ class Operations(KeyOperations):
             raise UsageError(f"items must be a mapping from keys to values, not {type(items).__name__}")
         keys: list[Key] = list(items)
         ttl_ms = checked_ttl_ms(ttl_s)
+        if atomic:
+            check_atomic_options(ack=ack)
+            puts = [KeyOperations._put(self, key, value, ttl_s=ttl_s) for key, value in items.items()]
+            return _or_errors(self._finish_all(puts, self._timeout_ms(timeout_s)), len(puts), return_exceptions)
 
         def finish(call: Call, shard_map: ShardMap) -> list[PutResult]:
             self._raise_first_failure(call, return_exceptions)
@@ -483,24 +492,33 @@ class Operations(KeyOperations):
         return_exceptions: bool = False,
         read: str | None = None,
         timeout_s: Duration | None = None,
-    ) -> Many[list[Any]]:
+        atomic: bool = False,
+    ) -> Plan[list[Any]]:
         """Return a list of the values of `keys`, in the same order, with `default` for each key that does not exist.
 
-        The nodes are contacted in parallel. Errors and `return_exceptions` are as for `mput`.
+        The nodes are contacted in parallel. If `atomic` is true, the values are those of one moment, as in a
+        transaction. Errors and `return_exceptions` are as for `mput`.
 
         >>> puts = kv.mput({"a": 1, "b": 2})
         >>> kv.mget(["a", "b", "no such key"])
         [1, 2, None]
         """
-        codec, decode_column = self._codec, self._codec.decode_column
+        codec, checked = self._codec, checked_keys(keys)
+
+        def decoded(values: Sequence[Any]) -> list[Any]:
+            return _decode_each(values, default, codec) if return_exceptions else codec.decode_column(values, default)
 
         def finish(call: Call, _: ShardMap) -> list[Any]:
             self._raise_first_failure(call, return_exceptions)
-            values = call.columns()[1]
-            decoded = _decode_each(values, default, codec) if return_exceptions else decode_column(values, default)
-            return self._insert_failures(call, decoded)
+            return self._insert_failures(call, decoded(call.columns()[1]))
 
-        return Many(self._read if read is None else read_op(read), checked_keys(keys), finish, timeout_s=timeout_s)
+        def read_together(limit_ms: float) -> Generator[Step, Any, list[Any]]:
+            return decoded((yield from read_atomically(self, checked, limit_ms)))
+
+        if atomic:
+            check_atomic_options(read=read)
+            return _or_errors(read_together(self._timeout_ms(timeout_s)), len(checked), return_exceptions)
+        return Many(self._read if read is None else read_op(read), checked, finish, timeout_s=timeout_s)
 
     @operation
     def mdelete(
@@ -539,16 +557,21 @@ class Operations(KeyOperations):
         >>> kv.locate("color") == kv.put("color", "green").server
         True
         """
-        key = checked_key(key)
+        checked = checked_key(key)
 
         def steps() -> Generator[Step, Any, str]:
             shard_map: ShardMap = yield FetchMap(timeout_s)
-            shard = shard_of(stored_key(self.namespace, key), len(shard_map.shards))
+            shard = shard_of(stored_key(self.namespace, checked), len(shard_map.shards))
             return shard_map.name_of(shard_map.shards[shard].primary)
 
         return steps()
 
     # --- helpers ------------------------------------------------------------------------------------------------------
+
+    def _finish_all(self, plans: Sequence[One[Any]], limit_ms: float) -> Generator[Step, Any, list[Any]]:
+        """Execute `plans` as one transaction and return their results."""
+        _, replies, shard_map = yield from execute_atomically(self, plans, limit_ms)
+        return [plan.finish(reply, shard_map) for plan, reply in zip(plans, replies, strict=True)]
 
     def _raise_first_failure(self, call: Call, return_exceptions: bool) -> None:
         """Raise the call's first error unless `return_exceptions` is true. Call this before decoding any reply."""
@@ -565,14 +588,16 @@ class Operations(KeyOperations):
 _put_result: Final = tuple.__new__
 
 
-def call_error(call: Call, manager: str) -> ZkvError:
-    """Return the exception for a call in which some operations failed."""
-    failure = call.failure
-    assert failure is not None
-    error = error_of(failure, manager)
-    if 1 < call.count != len(call.failures):
-        error.add_note(f"{len(call.failures)} of {call.count} operations failed; the others were executed")
-    return error
+def _or_errors(
+    steps: Generator[Step, Any, list[Any]], count: int, return_exceptions: bool
+) -> Generator[Step, Any, list[Any]]:
+    """Run an atomic batch. With `return_exceptions`, its error takes the place of each of its `count` results."""
+    try:
+        return (yield from steps)
+    except ZkvError as error:
+        if not return_exceptions:
+            raise
+        return [error] * count
 
 
 def _decode_each(values: Sequence[Any], default: Any, codec: Encoding) -> list[Any]:
@@ -622,4 +647,4 @@ def _server_names(sources: Sequence[int], shard_map: ShardMap) -> Any:
     return repeat(names[sources[0]], len(sources)) if len(names) == 1 else map(names.__getitem__, sources)
 
 
-__all__ = ["KeyOperations", "Operation", "Operations", "call_error"]
+__all__ = ["KeyOperations", "Operation", "Operations"]

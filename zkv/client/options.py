@@ -36,7 +36,7 @@ STAT_NAMES: Final = ("requests", "operations", "retries", "hedges", "hedged oper
 """The keys of the dict that `stats` returns."""
 DEFAULT_TIMEOUT_S: Final = 5.0
 """Compared by identity, to distinguish the default from an equal timeout that the caller passed."""
-TIMEOUT_LIMIT_S: Final = 120.0
+TIMEOUT_LIMIT_S: Final = min(120.0, ClusterSettings().timeout_limit_ms / 1000)
 """The longest timeout of a call. Replicas deduplicate retried writes for longer than this (`session_ttl_ms`)."""
 
 
@@ -66,11 +66,11 @@ class ClientBase:
             that zkv cannot encode itself. See `zkv.codecs`.
         subscribe: subscribe to updates of the shard map. If false, the client requests the map from the manager when a
             node does not respond.
-        secret: the path of the file with the cluster's secret (see docs/SECURITY.md), or "" for no secret. If None, the
-            client uses the environment variable ZKV_SECRET_FILE, or else the secret in the run directory if it is
-            connecting to that directory's cluster.
+        secret: the path of the file with the cluster's secret (see docs/operating/security.md), or "" for no secret. If
+            None, the client uses the environment variable ZKV_SECRET_FILE, or else the secret in the run directory if
+            it is connecting to that directory's cluster.
         on_call: a callback that receives a `CallReport` after each call, in the caller's thread. It is meant for
-            metrics (see docs/MONITORING.md), and is not pickled with the client.
+            metrics (see docs/operating/monitoring.md), and is not pickled with the client.
 
     `read`, `ack` and `timeout_s` can also be passed to individual calls. Every argument in seconds also accepts a
     `timedelta`. The client connects on its first call, and needs the manager only for the shard map.
@@ -237,7 +237,7 @@ class ClientBase:
 
     def _repr_html_(self) -> str:
         """Return the cluster's nodes as of the last call, as an HTML table for notebooks. No request is sent."""
-        from zkv.client.notebook import table
+        from zkv.text.notebook import table
 
         rows = [
             (member.name, STATE_NAMES[member.state], member.endpoint, len(host.map.by_primary.get(member.boot, ())))
@@ -288,9 +288,8 @@ def _location_in_environment() -> Location:
 def checked_timeout(timeout_s: Duration) -> float:
     """Return the timeout in seconds. Raise UsageError if it is invalid."""
     timeout_s = seconds(timeout_s)
-    limit_s = min(TIMEOUT_LIMIT_S, ClusterSettings().timeout_limit_ms / 1000)
-    if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= limit_s:
-        raise UsageError(f"timeout_s must be greater than 0 and at most {limit_s:g} seconds, not {timeout_s!r}")
+    if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= TIMEOUT_LIMIT_S:
+        raise UsageError(f"timeout_s must be greater than 0 and at most {TIMEOUT_LIMIT_S:g} seconds, not {timeout_s!r}")
     return float(timeout_s)
 
 

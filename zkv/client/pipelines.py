@@ -1,25 +1,29 @@
 """Pipelines, which queue operations of any kind and send them together: one message per node, all nodes in parallel.
 
 Operations on the same key take effect in the order in which they were queued. Operations on different keys are
-independent, and nothing is rolled back. A pipeline saves round trips; it is not a transaction.
+independent, and nothing is rolled back. A pipeline saves round trips;
+it is a transaction only with `atomic=True`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Generator, Iterable
 from types import TracebackType
 from typing import Any, Self, cast
 
-from zkv.client.arguments import ack_level
+from zkv.client.arguments import ack_level, check_atomic_options
 from zkv.client.operations import KeyOperations
-from zkv.client.plans import Handle, Many, One, Queueing, bind_operations
-from zkv.client.translate import error_of
+from zkv.client.plans import Handle, Many, One, Plan, Queueing, Step, bind_operations
+from zkv.client.transactions.coordinator import execute_atomically
+from zkv.client.translate import replies_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
+
+_Queued = list[tuple[One[Any], Handle[Any]]]
 
 
 class PipelineOperations(KeyOperations, Queueing):
@@ -29,14 +33,19 @@ class PipelineOperations(KeyOperations, Queueing):
     `Handle`.
     """
 
-    def __init__(self, client: Any, timeout_s: Duration | None, ack: str | None, return_exceptions: bool) -> None:
+    def __init__(
+        self, client: Any, timeout_s: Duration | None, ack: str | None, return_exceptions: bool, atomic: bool = False
+    ) -> None:
+        if atomic:
+            check_atomic_options(ack=ack)
+        self._is_atomic = atomic
         self._client = client
         self._codec, self._numbers, self._read = client._codec, client._numbers, operations.GET
         self._ack = wire.ACK_DEFAULT
         self._timeout_s = timeout_s
         self._pipeline_ack = client._ack if ack is None else ack_level(ack)
         self._return_exceptions = return_exceptions
-        self._queued: list[tuple[One[Any], Handle[Any]]] = []
+        self._queued: _Queued = []
         self.results: list[Any] = []
         """The results of the last execution, in order, with an exception for each operation that failed."""
 
@@ -58,12 +67,14 @@ class PipelineOperations(KeyOperations, Queueing):
         self._queued.append((one, handle))
         return handle
 
-    def _take_plan(self) -> Many[list[Any]]:
+    def _take_plan(self) -> Plan[list[Any]]:
         """Empty the queue and return one plan for all its operations."""
         queued, self._queued = self._queued, []
+        if self._is_atomic:
+            return self._run_atomically(queued)
 
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
-            return self._finish(call, shard_map, queued)
+            return self._finish(replies_of(call, self._client.manager), shard_map, queued)
 
         plans = [one for one, _ in queued]
         ttls = [one.ttl_ms for one in plans]
@@ -79,17 +90,24 @@ class PipelineOperations(KeyOperations, Queueing):
             ttls=ttls if any(ttls) else None,
         )
 
-    def _finish(self, call: Call, shard_map: ShardMap, queued: list[tuple[One[Any], Handle[Any]]]) -> list[Any]:
+    def _run_atomically(self, queued: _Queued) -> Generator[Step, Any, list[Any]]:
+        limit_ms = self._client._timeout_ms(self._timeout_s)
+        replies: Iterable[OpResult | ZkvError]
+        try:
+            _, replies, shard_map = yield from execute_atomically(self._client, [one for one, _ in queued], limit_ms)
+        except ZkvError as error:
+            replies, shard_map = [error] * len(queued), ShardMap.empty()
+        return self._finish(replies, shard_map, queued)
+
+    def _finish(self, replies: Iterable[OpResult | ZkvError], shard_map: ShardMap, queued: _Queued) -> list[Any]:
         """Set the result or exception of each handle. Raise the first exception unless `return_exceptions` is true."""
         self.results = results = []
         first: ZkvError | None = None
-        for index, (reply, (one, handle)) in enumerate(zip(zip(*call.columns(), strict=True), queued, strict=True)):
-            failure = call.failures.get(index)
+        for reply, (one, handle) in zip(replies, queued, strict=True):
             try:
-                if failure is not None:
-                    raise error_of(failure, self._client.manager)
-                version, value, status, source = reply
-                handle._result = one.finish(OpResult(status, version, value, source), shard_map)
+                if isinstance(reply, ZkvError):
+                    raise reply
+                handle._result = one.finish(reply, shard_map)
                 results.append(handle._result)
             except ZkvError as error:
                 handle._error = error

@@ -156,6 +156,15 @@ class Pause:
         self.seconds = seconds
 
 
+class Invoke:
+    """A procedure step that calls a function of the application and returns its result, which `AsyncClient` awaits."""
+
+    __slots__ = ("function",)
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self.function = function
+
+
 class Begin:
     """A procedure step that starts a call without waiting.
 
@@ -190,7 +199,7 @@ class Cancel:
         self.pending = pending
 
 
-Step = One[Any] | Many[Any] | FetchMap | Pause | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
+Step = One[Any] | Many[Any] | FetchMap | Pause | Invoke | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
 """What a procedure may yield: a single step or a nested procedure."""
 Procedure = Generator[Step, Any, T]
 """The third kind of plan: a generator that yields steps and is sent the result of each."""
@@ -282,7 +291,7 @@ def _copy_with_name(plan: Callable[..., Any], name: str) -> FunctionType:
 def _result_annotation(annotation: Any) -> Any:
     """Return the result type of a plan annotation: `"Entry"` for `"One[Entry]"` or `"Generator[Step, Any, Entry]"`."""
     text = str(annotation)
-    for kind in ("One[", "Many[", "Generator[Step, Any, "):
+    for kind in ("One[", "Many[", "Plan[", "Generator[Step, Any, "):
         if text.startswith(kind):
             return text[len(kind) : -1]
     return text

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-Key = str | bytes
+from zkv.core.keys import TupleKey
+
+Key = str | bytes | TupleKey
+StoredKey = str | bytes
+"""A key as plans carry it and nodes store it. A tuple is packed into bytes; see `zkv.core.keys`."""
 
 
 class PutResult(NamedTuple):
@@ -56,10 +60,23 @@ class Entry(NamedTuple):
     """The name of the node that replied."""
 
     def _repr_html_(self) -> str:
-        from zkv.client.notebook import brief, table
+        from zkv.text.notebook import brief, table
 
         row = brief(self.value), type(self.value).__name__, self.version, self.server
         return table(repr(self.key), ("value", "type", "version", "server"), [row])
+
+
+class CollectionInfo(NamedTuple):
+    """The value that scans, ranges and watches show for a key that holds a collection.
+
+    >>> kv.deque("recent").extend("abc")
+    >>> [entry.value for entry in kv.scan("recent")]
+    [CollectionInfo(kind='deque', length=3)]
+    """
+
+    kind: str
+    """One of "hash", "deque", "sorted set" and "queue"."""
+    length: int
 
 
 class CallReport(NamedTuple):

@@ -1,7 +1,8 @@
 """Iterate over, count and delete the keys with a prefix.
 
 A scan starts with multi-shard requests, one per node, which suffice if few keys match. It reads the remaining shards
-page by page, a few shards at a time, so that neither side needs much memory.
+page by page, a few shards at a time, so that neither side needs much memory. A tuple prefix names a partition, so only
+the shard of that partition is read.
 
 A key that exists throughout the scan is returned exactly once, even if nodes fail or shards move. A shard is either
 returned whole, as of one moment, or in pages whose cursor is a key hash and is therefore valid on every replica. Keys
@@ -15,14 +16,15 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import repeat, zip_longest
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import checked_key, warn_if_pattern
-from zkv.client.namespaces import strip_namespace
-from zkv.client.operations import call_error
+from zkv.client.arguments import checked_prefix, warn_if_pattern
+from zkv.client.namespaces import partition_shard, strip_namespace, user_key
 from zkv.client.plans import FetchMap, Many, Step, operation
-from zkv.client.results import Entry, Key
+from zkv.client.results import Entry, Key, StoredKey
+from zkv.client.translate import call_error, listed_values
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
+from zkv.core.keys import PARTITION_TYPES, TUPLE_PREFIX, is_tuple
 from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from
 from zkv.core.protocol import messages, wire
 from zkv.core.shardmap import ShardMap
@@ -35,7 +37,7 @@ SHARDS_AT_ONCE: Final = 16
 A node examines a bounded number of keys per request, so with more shards most pages would be empty.
 """
 SCAN_ID_BITS: Final = 40
-ALL_PREFIXES: Final[tuple[Key, ...]] = ("", b"", MARKER, MARKER_BYTES)
+ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
 
 Position = dict[int, int]
@@ -50,7 +52,8 @@ class ShardPage(NamedTuple):
 
     If it differs from that of earlier pages, the node has taken a new snapshot and the earlier pages must be discarded.
     """
-    keys: list[Key]
+    keys: list[StoredKey]
+    """Tuple keys are packed; see `user_keys`."""
     versions: list[int]
     """Empty if only keys were requested, as are `values` and `expiries`."""
     values: list[Any]
@@ -63,6 +66,11 @@ class ShardPage(NamedTuple):
     """The number of keys, if only a count was requested."""
     server: str
     """The name of the node that replied."""
+
+    @property
+    def user_keys(self) -> Sequence[Key]:
+        """The keys, with tuples unpacked. A page has either only tuple keys or none, unless its scan is frozen."""
+        return list(map(user_key, self.keys)) if self.keys and is_tuple(self.keys[0]) else self.keys
 
 
 class ScanOperations:
@@ -77,8 +85,8 @@ class ScanOperations:
     def keys(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, list[Key]]:
         """Return a list of all keys that begin with `prefix`, in arbitrary order.
 
-        A str prefix selects str keys, and a bytes prefix selects bytes keys. `timeout_s` applies to each request. For
-        many millions of keys, use `scan` or iterate over a `zkv.Map`, which hold only one page in memory.
+        A prefix selects keys of its own type: str, bytes or tuple. `timeout_s` applies to each request. For many
+        millions of keys, use `scan` or iterate over a `zkv.Map`, which hold only one page in memory.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3, b"fruit:lime": 4})
         >>> sorted(kv.keys("fruit:"))
@@ -86,14 +94,14 @@ class ScanOperations:
         >>> kv.keys(b"")
         [b'fruit:lime']
         """
-        prefix = checked_key(prefix)
+        checked = checked_prefix(prefix)
 
         def steps() -> Generator[Step, Any, list[Key]]:
             found: list[Key] = []
-            scan = Scan(wire.SCAN_KEYS, prefix, timeout_s)
+            scan = Scan(wire.SCAN_KEYS, checked, timeout_s)
             while not scan.done:
-                for page in (yield from scan.steps(self.manager)):
-                    found += page.keys
+                for page in (yield from scan.steps(self.manager, self.namespace)):
+                    found += page.user_keys
             return found
 
         return steps()
@@ -102,14 +110,14 @@ class ScanOperations:
     def count(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
         """Return the number of keys that begin with `prefix`.
 
-        A str prefix selects str keys, and a bytes prefix selects bytes keys. The nodes count shard by shard, so the
+        A prefix selects keys of its own type: str, bytes or tuple. The nodes count shard by shard, so the
         result is not a snapshot. `timeout_s` applies to each request.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3, b"fruit:lime": 4})
         >>> kv.count("fruit:"), kv.count(), kv.count(b"")
         (2, 3, 1)
         """
-        return self._count_steps(checked_key(prefix), timeout_s)
+        return self._count_steps(checked_prefix(prefix), timeout_s)
 
     @operation
     def flush(
@@ -117,8 +125,8 @@ class ScanOperations:
     ) -> Generator[Step, Any, int]:
         """Delete the keys that begin with `prefix`, and return how many were deleted.
 
-        A str prefix selects str keys, and a bytes prefix selects bytes keys. `flush()` and `flush(b"")` together delete
-        all keys in the client's namespace, or all keys without a namespace if the client has none.
+        A prefix selects keys of its own type: str, bytes or tuple. `flush()`, `flush(b"")` and `flush(())` together
+        delete all keys in the client's namespace, or all keys without a namespace if the client has none.
 
         Keys are deleted in batches of a few thousand, and `timeout_s` applies to each request. After each batch,
         `progress` is called with the number of keys deleted so far. Keys that are written meanwhile may remain. After
@@ -132,11 +140,11 @@ class ScanOperations:
         2
         (2, ['tool:saw'])
         """
-        return self._flush_steps(checked_key(prefix), progress, timeout_s)
+        return self._flush_steps(checked_prefix(prefix), progress, timeout_s)
 
     @operation
     def _count_all(self) -> Generator[Step, Any, int]:
-        """Count the str and bytes keys in all namespaces of the cluster. For administrative tools."""
+        """Count the keys of all types in all namespaces of the cluster. For administrative tools."""
         total = 0
         for prefix in ALL_PREFIXES:
             total += yield from self._count_steps(prefix, None, stored=True)
@@ -144,14 +152,14 @@ class ScanOperations:
 
     @operation
     def _flush_all(self) -> Generator[Step, Any, int]:
-        """Delete the str and bytes keys in all namespaces of the cluster. For administrative tools."""
+        """Delete the keys of all types in all namespaces of the cluster. For administrative tools."""
         deleted = 0
         for prefix in ALL_PREFIXES:
             deleted += yield from self._flush_steps(prefix, None, None, stored=True)
         return deleted
 
     def _count_steps(
-        self, prefix: Key, timeout_s: Duration | None, *, stored: bool = False
+        self, prefix: StoredKey, timeout_s: Duration | None, *, stored: bool = False
     ) -> Generator[Step, Any, int]:
         total = 0
         mode = wire.SCAN_COUNT
@@ -161,16 +169,21 @@ class ScanOperations:
                 mode = wire.SCAN_KEYS  # old nodes would count namespaced keys; the client can filter pages
         scan = Scan(mode, prefix, timeout_s, stored=stored)
         while not scan.done:
-            total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self.manager)))
+            total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self.manager, self.namespace)))
         return total
 
     def _flush_steps(
-        self, prefix: Key, progress: Callable[[int], Any] | None, timeout_s: Duration | None, *, stored: bool = False
+        self,
+        prefix: StoredKey,
+        progress: Callable[[int], Any] | None,
+        timeout_s: Duration | None,
+        *,
+        stored: bool = False,
     ) -> Generator[Step, Any, int]:
         deleted = 0
         scan = Scan(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
         while not scan.done:
-            keys = [key for page in (yield from scan.steps(self.manager)) for key in page.keys]
+            keys = [key for page in (yield from scan.steps(self.manager, self.namespace)) for key in page.keys]
             if keys:
                 deleted += yield Many(operations.DELETE, keys, self._count_deleted, timeout_s=timeout_s, stored=stored)
                 if progress is not None:
@@ -179,7 +192,7 @@ class ScanOperations:
 
     @operation
     def _scan_page(
-        self, mode: int, prefix: Key, position: Position, scan_id: int, *, timeout_s: Duration | None = None
+        self, mode: int, prefix: StoredKey, position: Position, scan_id: int, *, timeout_s: Duration | None = None
     ) -> Many[dict[int, ShardPage]]:
         """Fetch one page of each shard in `position` (at most 64 shards). Cursor 0 is the start of a shard.
 
@@ -192,11 +205,11 @@ class ScanOperations:
     @operation
     def _next_pages(self, scan: Scan) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages of a scan."""
-        return scan.steps(self.manager)
+        return scan.steps(self.manager, self.namespace)
 
     def _entries(self, page: ShardPage) -> list[Entry]:
-        values = self._codec.decode_column(page.values, None)
-        rows = zip(page.keys, values, page.versions, repeat(page.server, len(values)), strict=True)
+        values = listed_values(self._codec, page.values)
+        rows = zip(page.user_keys, values, page.versions, repeat(page.server, len(values)), strict=True)
         return list(map(wire.new_tuple, repeat(Entry), rows))
 
     def _count_deleted(self, call: Call, _: ShardMap) -> int:
@@ -208,12 +221,16 @@ class ScanOperations:
 class Scan:
     """The progress of one scan over all shards."""
 
-    def __init__(self, mode: int, prefix: Key, timeout_s: Duration | None = None, *, stored: bool = False) -> None:
+    def __init__(
+        self, mode: int, prefix: StoredKey, timeout_s: Duration | None = None, *, stored: bool = False
+    ) -> None:
         warn_if_pattern(prefix)
         self.stored = stored
         """True if `prefix` is already in stored form, so that the client must not add its namespace."""
         self.mode = mode
-        self.prefix = prefix
+        prefixes: Sequence[StoredKey] = PARTITION_TYPES if prefix == TUPLE_PREFIX and not stored else (prefix,)
+        self.prefix, self._later = prefixes[0], list(prefixes[1:])
+        """The tuple keys of one namespace have two prefixes, which are scanned one after the other."""
         self.timeout_s = timeout_s
         self.unscanned: Iterable[int] | None = None
         """The shards for the next multi-shard requests, or None for all shards."""
@@ -226,15 +243,21 @@ class Scan:
     @property
     def done(self) -> bool:
         """Whether all shards have been scanned completely."""
-        return self.position is not None and not self.position
+        return self.position is not None and not self.position and not self._later
 
-    def steps(self, manager: str) -> Generator[Step, Any, list[ShardPage]]:
+    def steps(self, manager: str, namespace: str | None) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages. A failure leaves the position unchanged, so the scan can be resumed."""
         shard_map: ShardMap = yield FetchMap(self.timeout_s)
         if self._cluster not in (0, shard_map.cluster):
             raise Unavailable("the cluster was replaced by another one during the scan: discard the results and retry")
         self._cluster = shard_map.cluster
+        if self.position == {} and self._later:
+            self.prefix, self.position, self.unscanned = self._later.pop(), None, None
+            self.scan_id = random.getrandbits(SCAN_ID_BITS)
         if self.position is None:
+            shard = partition_shard(None if self.stored else namespace, self.prefix, len(shard_map.shards))
+            if shard is not None:
+                self.unscanned = (shard,)
             return (yield from self._multi_shard_steps(manager, shard_map))
         position = dict(list(self.position.items())[:SHARDS_AT_ONCE])
         plan = page_plan(manager, self.mode, self.prefix, position, self.scan_id, self.timeout_s)
@@ -281,7 +304,7 @@ def _interleave(by_primary: Iterable[Iterable[int]]) -> list[int]:
 
 
 def multi_shard_plan(
-    manager: str, mode: int, prefix: Key, shard_groups: Sequence[Sequence[int]], timeout_s: Duration | None
+    manager: str, mode: int, prefix: StoredKey, shard_groups: Sequence[Sequence[int]], timeout_s: Duration | None
 ) -> Many[tuple[list[ShardPage], list[int]]]:
     """Return a plan with one multi-shard scan per group of shards. Its result is (pages, omitted shards)."""
 
@@ -310,7 +333,7 @@ def multi_shard_plan(
 
 
 def page_plan(
-    manager: str, mode: int, prefix: Key, position: Position, scan_id: int, timeout_s: Duration | None
+    manager: str, mode: int, prefix: StoredKey, position: Position, scan_id: int, timeout_s: Duration | None
 ) -> Many[dict[int, ShardPage]]:
     """Return a plan that fetches the next page of each shard in `position`."""
     shards = list(position)
@@ -337,7 +360,7 @@ def page_plan(
     )
 
 
-def _parse_page(version: int, value: Any, server: str, prefix: Key | None) -> ShardPage:
+def _parse_page(version: int, value: Any, server: str, prefix: StoredKey | None) -> ShardPage:
     """Parse a page that was returned for the stored prefix `prefix`, or for all stored keys if it is None.
 
     Raise ProtocolError if the page is malformed.

@@ -7,25 +7,32 @@ with Client("tcp://127.0.0.1:5550") as kv:
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from zkv.client.arguments import checked_key
+from zkv.client.arguments import checked_prefix
+from zkv.client.collections.calls import CollectionCalls
+from zkv.client.collections.factories import BlockingCollections
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import Pipeline
-from zkv.client.plans import Begin, Blocking, Cancel, FetchMap, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.plans import Begin, Blocking, Cancel, FetchMap, Invoke, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scan import Scan, ScanOperations
+from zkv.client.transactions.coordinator import Coordinator
+from zkv.client.transactions.interface import checked_function, run_blocking
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -36,11 +43,22 @@ from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
     from zkv.client.recipes.caching import Cached, P, T
+    from zkv.client.recipes.ephemeral import Ephemeral
     from zkv.client.recipes.mirrors import Mirror
     from zkv.client.recipes.queues import WorkQueue
 
 
-class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOperations, Blocking):
+class Client(
+    ClientBase,
+    Operations,
+    RangeOperations,
+    ScanOperations,
+    UpdateOperations,
+    WaitOperations,
+    CollectionCalls,
+    BlockingCollections,
+    Blocking,
+):
     __doc__ = client_docstring(
         """\
         A blocking client of one cluster.
@@ -95,14 +113,22 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         def delete(self, key: Key, **options: Any) -> Any: ...
 
     def pipeline(
-        self, *, timeout_s: Duration | None = None, ack: str | None = None, return_exceptions: bool = False
+        self,
+        *,
+        timeout_s: Duration | None = None,
+        ack: str | None = None,
+        return_exceptions: bool = False,
+        atomic: bool = False,
     ) -> Pipeline:
         """Return a pipeline, which queues operations and sends them together.
 
         It sends one message per node, to all nodes in parallel. Results are in the order of the operations, and
-        operations on the same key take effect in that order. A pipeline is not a transaction. By default the first
-        error is raised; if `return_exceptions` is true, each error is returned in place of its result. `timeout_s` and
-        `ack` apply to the whole pipeline.
+        operations on the same key take effect in that order. By default the first error is raised; if
+        `return_exceptions` is true, each error is returned in place of its result. `timeout_s` and `ack` apply to the
+        whole pipeline.
+
+        If `atomic` is true, the operations are one transaction: all take effect at one moment, or none does. If one
+        fails, all report its error, which for a condition such as `if_absent` is ConditionFailed.
 
         >>> with kv.pipeline() as p:
         ...     number = p.incr("pages")
@@ -114,13 +140,40 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         >>> p.results
         [PutResult(version=..., server='server...'), WrongType(...)]
         """
-        return Pipeline(self, timeout_s, ack, return_exceptions)
+        return Pipeline(self, timeout_s, ack, return_exceptions, atomic)
+
+    def transact(
+        self, function: Callable[..., T], /, *args: Any, timeout_s: Duration | None = None, **kwargs: Any
+    ) -> T:
+        """Run `function(tx, *args, **kwargs)` as a transaction over any keys, and return its result.
+
+        The function reads and writes through `tx`, a `Transaction`. All its writes take effect at one moment, at which
+        everything that it has read is still current: transactions are strictly serializable. If another client gets in
+        between, the function is called again, so it should have no other effects. If it raises an exception, nothing is
+        written, and the exception is passed on. See docs/guide/transactions.md for a guide.
+
+        `timeout_s` covers all attempts. After an error, `outcome_unknown` tells whether the transaction may have
+        committed. Raises TooLarge if it has more than 4,096 reads and writes or writes more than 4 MiB.
+
+        >>> def transfer(tx, source, target, amount):
+        ...     if tx.get(source, 0) < amount:
+        ...         raise ValueError("insufficient funds")
+        ...     tx.incr(source, -amount)
+        ...     return tx.incr(target, amount)
+        >>> put = kv.put("account:1", 100)
+        >>> kv.transact(transfer, "account:1", "account:2", 10)
+        10
+        """
+        checked_function(function)
+        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
+        result: T = run_blocking(self, lambda tx: function(tx, *args, **kwargs), coordinator)
+        return result
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Iterator[Entry]:
         """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
 
-        Entries are fetched one page at a time, and `timeout_s` applies to each request. A str prefix selects str keys,
-        and a bytes prefix selects bytes keys.
+        Entries are fetched one page at a time, and `timeout_s` applies to each request. A prefix selects keys of its
+        own type: str, bytes or tuple. A tuple prefix matches whole elements, and `()` selects all tuple keys.
 
         A key that exists throughout the scan is returned exactly once, even if nodes fail or shards move. A scan is not
         a snapshot: it may show either the old or the new state of a key that is added, deleted or changed meanwhile.
@@ -129,7 +182,7 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         >>> sorted((entry.key, entry.value) for entry in kv.scan("fruit:"))
         [('fruit:apple', 1), ('fruit:pear', 2)]
         """
-        return self._scan(Scan(wire.SCAN_ENTRIES, checked_key(prefix), timeout_s))
+        return self._scan(Scan(wire.SCAN_ENTRIES, checked_prefix(prefix), timeout_s))
 
     def _scan(self, scan: Scan) -> Iterator[Entry]:
         while not scan.done:
@@ -166,12 +219,15 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         """
         return Lock(self, name, seconds(ttl_s))
 
-    def queue(self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5) -> WorkQueue:
-        """Return the work queue called `name`. See docs/RECIPES.md for a guide.
+    def queue(
+        self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5, backoff_s: Duration = 0.0
+    ) -> WorkQueue:
+        """Return the work queue called `name`. See docs/guide/recipes.md for a guide.
 
         A job that a worker takes is hidden from other workers for `hide_s` seconds. It is then delivered again, unless
         the worker has completed or extended it. After `tries` attempts it becomes a dead letter; `tries=None` sets no
-        limit.
+        limit. If a `with job` block raises, the next attempt is delayed by `backoff_s`, which doubles after each
+        attempt, up to an hour.
 
         >>> jobs = kv.queue("jobs")
         >>> name = jobs.put({"page": 1})
@@ -181,7 +237,23 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         """
         from zkv.client.recipes.queues import WorkQueue
 
-        return WorkQueue(self, name, seconds(hide_s), tries)
+        return WorkQueue(self, name, seconds(hide_s), tries, backoff_s)
+
+    def ephemeral(self, key: Key, value: Any, *, ttl_s: Duration = 10.0) -> Ephemeral:
+        """Return a context manager that stores `value` under `key` for the duration of a block.
+
+        A background thread renews the key, which watches do not report. If the process dies, the key expires within
+        `ttl_s` seconds. A key that expired during a pause is written again, and one that was overwritten is left alone.
+
+        >>> with kv.ephemeral("service:web:1", "10.0.0.1:80", ttl_s=5):
+        ...     kv.keys("service:")
+        ['service:web:1']
+        >>> kv.keys("service:")
+        []
+        """
+        from zkv.client.recipes.ephemeral import Ephemeral
+
+        return Ephemeral(self, key, value, ttl_s)
 
     def mirror(self, prefix: str) -> Mirror:
         """Return a read-only local copy of the keys that begin with `prefix`.
@@ -277,17 +349,24 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
 
         Reconnect after a fork, an interrupt during a step, or the loss of the cluster.
         """
+        connection = self._connection
+        if (
+            connection is not None
+            and not (connection.leader or connection.failed or self._user.closed or sys.is_finalizing())
+            and connection.map.version
+            and connection.links.poller.pid == os.getpid()
+        ):
+            return connection  # the common case, without a further function call
         if self._user.closed:
             raise ClosedError("this client is closed")
         if sys.is_finalizing():
             raise ClosedError("cannot use a client during interpreter shutdown: call it from `atexit`, not a finalizer")
-        connection = self._connection
         if connection is None or (
             (connection.is_unusable or not connection.map.version) and not self._is_usable(connection)
         ):
             self._discover_cluster()
             connection = self._connection = self._connect()
-            self._stats_baseline = connection.core.counts.copy()
+            self._stats_baseline = connection.core.counts
         aside = 0
         # A signal handler or a finalizer may have interrupted this thread during a step. It then needs another
         # connection.
@@ -302,21 +381,33 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
         if kind is One or kind is Many or kind is FetchMap:
-            timeout_ms = self._timeout_ms(plan.timeout_s)
+            timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
                 connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
-                call = call_of(sent, start_ms, timeout_ms)
                 try:
-                    connection.perform(call, self._user)
+                    done = (
+                        connection.perform_fast(sent, self._user, start_ms, start_ms + timeout_ms)
+                        if kind is One
+                        else None
+                    )
+                    if type(done) is OpResult and self._on_call is None:
+                        return sent.finish(done, connection.map)
+                    call = done if isinstance(done, Call) else call_of(sent, start_ms, timeout_ms)
+                    if done is None:
+                        connection.perform(call, self._user)
+                    elif isinstance(done, OpResult):
+                        call.results[0], call.pending = done, 0
                     if self._on_call is not None:
                         with self._reporting(call):
                             return outcome_of(sent, call, connection.map, self.manager)
                     return outcome_of(sent, call, connection.map, self.manager)
                 except ConnectionRetired:
-                    if now_ms() >= call.deadline_ms:
+                    if now_ms() >= start_ms + timeout_ms:
                         raise
+        if kind is Invoke:
+            return plan.function()
         if kind is Pause:
             return time.sleep(plan.seconds)
         if kind is WaitAny:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
+from msgpack import ExtType
+
+from zkv.client.namespaces import user_key
 from zkv.client.plans import FetchMap, Many, One
+from zkv.client.results import CollectionInfo, Key
 from zkv.core import operations
 from zkv.core.client.calls import (
     ABSENT,
@@ -20,7 +25,10 @@ from zkv.core.client.calls import (
     Failure,
     OpResult,
 )
+from zkv.core.client.fast_path import single_call
+from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import KIND_NAMES, header_of, is_header
 from zkv.core.shardmap import ShardMap
 from zkv.core.units import exact_size
 from zkv.errors import (
@@ -38,6 +46,7 @@ from zkv.errors import (
     ZkvError,
     unreachable,
 )
+from zkv.values import Encoding
 from zkv.values.codes import short
 
 
@@ -65,21 +74,29 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
     return kind(failure.text, outcome_unknown=unknown, **where)  # type: ignore[arg-type]
 
 
+def call_error(call: Call, manager: str) -> ZkvError:
+    """Return the exception for a call in which some operations failed."""
+    failure = call.failure
+    assert failure is not None
+    error = error_of(failure, manager)
+    if 1 < call.count != len(call.failures):
+        error.add_note(f"{len(call.failures)} of {call.count} operations failed; the others were executed")
+    return error
+
+
+def replies_of(call: Call, manager: str) -> list[OpResult | ZkvError]:
+    """Return the result or the error of each operation of a finished call."""
+    return [
+        error_of(call.failures[at], manager) if at in call.failures else OpResult(status, version, value, source)
+        for at, (version, value, status, source) in enumerate(zip(*call.columns(), strict=True))
+    ]
+
+
 def call_of(plan: Any, now_ms: float, timeout_ms: float) -> Call:
     """Return the call for a plan. Its timeout starts at `now_ms`."""
     deadline_ms = now_ms + timeout_ms
     if type(plan) is One:
-        value, operand, ttl_ms = plan.value, plan.operand, plan.ttl_ms
-        return Call(
-            plan.op,
-            (plan.key,),
-            None if value is None else (value,),
-            now_ms,
-            deadline_ms,
-            plan.ack,
-            None if operand is None else (operand,),
-            (ttl_ms,) if ttl_ms else None,
-        )
+        return single_call(plan, now_ms, deadline_ms)
     if type(plan) is Many:
         return Call(
             plan.op, plan.keys, plan.values, now_ms, deadline_ms, plan.ack, plan.operands, plan.ttls, plan.shards
@@ -101,7 +118,19 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
     return plan.finish(call.results[0] if call.results else call.single_result(), shard_map)
 
 
-def check_status(reply: OpResult, key: str | bytes, shard_map: ShardMap) -> None:
+def listed_values(codec: Encoding, values: Sequence[Any]) -> list[Any]:
+    """Decode the values of listed entries, with a `CollectionInfo` for each header."""
+    if ExtType not in map(type, values) or not any(map(is_header, values)):
+        return codec.decode_column(values, None)
+    return [
+        CollectionInfo(KIND_NAMES.get(header.kind, "collection"), header.length)
+        if (header := header_of(value))
+        else codec.decode(value)
+        for value in values
+    ]
+
+
+def check_status(reply: OpResult, key: Key, shard_map: ShardMap) -> None:
     """Raise WrongType, TooLarge or OutOfMemory if the node rejected the write."""
     if reply.status:
         error = rejection_of(reply.status, reply.value, reply.source, key, shard_map)
@@ -109,11 +138,13 @@ def check_status(reply: OpResult, key: str | bytes, shard_map: ShardMap) -> None
             raise error
 
 
-def rejection_of(status: int, details: Any, source: int, key: str | bytes, shard_map: ShardMap) -> ZkvError | None:
+def rejection_of(status: int, details: Any, source: int, key: Key, shard_map: ShardMap) -> ZkvError | None:
     """Return the exception for a write that was rejected for its type, its size or lack of memory.
 
     Otherwise return None.
     """
+    if not isinstance(key, tuple):
+        key = user_key(key)  # the caller may only have the packed form of a tuple
     if status == wire.WRONG_TYPE:
         return WrongType(f"the value under {key!r} has the wrong type for this operation")
     if status == wire.TOO_LARGE:
@@ -121,12 +152,17 @@ def rejection_of(status: int, details: Any, source: int, key: str | bytes, shard
     return out_of_memory(details, source, shard_map) if status == wire.NO_ROOM else None
 
 
-def _too_large(details: Any, key: str | bytes) -> TooLarge:
+def _too_large(details: Any, key: Key) -> TooLarge:
     key_limit, value_limit, prefix_bytes = [*(details if isinstance(details, list) else ()), 0, 0, 0][:3]
-    length = len(key.encode() if isinstance(key, str) else key)
+    if isinstance(key, tuple):
+        length, encoded = len(pack_tuple(key)), " when encoded"
+        prefix_bytes += bool(prefix_bytes)  # the NUL in the prefix of a namespace is escaped
+    else:
+        length, encoded = len(key.encode() if isinstance(key, str) else key), ""
     if length + prefix_bytes > key_limit:
         return TooLarge(
-            f"the key {short(key)} has {length:,} bytes, but the cluster's limit (--key-limit-bytes) is {key_limit:,}"
+            f"the key {short(key)} has {length:,} bytes{encoded}, "
+            f"but the cluster's limit (--key-limit-bytes) is {key_limit:,}"
             + (f", of which the namespace uses {prefix_bytes}" if prefix_bytes else "")
         )
     return TooLarge(

@@ -20,9 +20,9 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from zkv.client.arguments import checked_key, warn_if_pattern
+from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.events import KINDS, Event, events_of, tokens_plan, watch_plan
-from zkv.client.namespaces import stored_key
+from zkv.client.namespaces import partition_shard, stored_key, user_key
 from zkv.client.plans import (
     Awaiting,
     Begin,
@@ -35,10 +35,12 @@ from zkv.client.plans import (
     bind_operations,
     operation,
 )
-from zkv.client.results import Key
-from zkv.client.translate import error_of
+from zkv.client.results import Key, StoredKey
+from zkv.client.translate import error_of, listed_values
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.durations import Duration, seconds
+from zkv.core.keys import is_tuple
+from zkv.core.namespaces import split
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, UsageError, WatchLost
@@ -91,10 +93,12 @@ class WatchOperations:
     """The implementation that `Watch` and `AsyncWatch` share."""
 
     def __init__(self, client: Any, prefix: Key, since: Mapping[str, Any] | None) -> None:
-        prefix = checked_key(prefix)
-        warn_if_pattern(prefix)
+        self._prefix = checked_prefix(prefix)
+        warn_if_pattern(self._prefix)
         self._client = client
-        self.prefix = prefix
+        self.prefix = user_key(self._prefix)
+        self._only_shard: int | None = None
+        """The shard of the partition that a tuple prefix names. The tokens of the other shards are not kept."""
         self._since = None if since is None else _checked_position(since)
         self._cluster = 0
         self._tokens: list[int] = []
@@ -146,7 +150,7 @@ class WatchOperations:
         'blue'
         """
         if self._tokens:
-            return _position(f"{self._cluster:016x}", self._delivered_up_to, self._client.namespace)
+            return _position(f"{self._cluster:016x}", self._delivered_up_to, self._client.namespace, self._only_shard)
         if self._since is None:
             raise UsageError("this watch has not started: enter it with `async with` or call poll() first")
         return self._since
@@ -230,15 +234,13 @@ class WatchOperations:
             return
         shard_map: ShardMap = yield FetchMap(None)
         count = len(shard_map.shards)
-        if self._client.namespace is not None:
-            # A subclass may select shards by key hash, which a namespace prefix changes. So watch all shards.
-            self._watched_shards = range  # type: ignore[method-assign,assignment]
+        self._only_shard = only = partition_shard(self._client.namespace, self._prefix, count)
         if self._since is None:
             shards = self._watched_shards(count)
             tokens = [0] * count
-            tokens[shards.start :: shards.step] = yield tokens_plan(
-                self._client.manager, [self.prefix] * len(shards), shards
-            )
+            current = yield tokens_plan(self._client.manager, self._prefixes_of(shards), shards)
+            for shard, token in zip(shards, current, strict=True):
+                tokens[shard] = token
         else:
             tokens = list(self._since["versions"])
             if (other := self._since.get("namespace")) != self._client.namespace:
@@ -248,18 +250,27 @@ class WatchOperations:
                 )
             if self._since["cluster"] != f"{shard_map.cluster:016x}" or len(tokens) != count:
                 raise WatchLost("since= is a position in a different cluster: start a new watch without since=")
+            if self._since.get("shard", only) != only:
+                raise UsageError(
+                    f"since= is the position of a watch of one partition, which does not cover {self.prefix!r}: "
+                    "keep a separate position for each prefix"
+                )
         self._cluster, self._map = shard_map.cluster, shard_map
         self._unpolled = set(self._watched_shards(count))
         self._delivered_up_to = list(tokens)
         self._tokens = tokens
 
-    def _watched_shards(self, shards: int) -> range:
-        return range(shards)
+    def _watched_shards(self, shards: int) -> Sequence[int]:
+        return range(shards) if self._only_shard is None else [self._only_shard]
+
+    def _prefixes_of(self, shards: Sequence[int]) -> list[StoredKey]:
+        """Return the prefix to request from each shard. A subclass can narrow them."""
+        return [self._prefix] * len(shards)
 
     # --- fetching --------------------------------------------------------------------------------------------------
 
-    def _fetch_steps(self, left_s: float, other_watches: Sequence[WatchOperations] = ()) -> Generator[Step, Any, None]:
-        """Poll the nodes that have no poll in flight, then wait for a reply to this watch or `other_watches`."""
+    def _fetch_steps(self, left_s: float) -> Generator[Step, Any, None]:
+        """Poll the nodes that have no poll in flight, then wait for a reply."""
         if self._lost_shard is not None:
             raise WatchLost(
                 (
@@ -276,8 +287,8 @@ class WatchOperations:
             if self._map.cluster != self._cluster:
                 raise WatchLost("the watched cluster was replaced by another one: start a new watch")
             yield from self._send_polls_steps(self._map)
-            polls = [poll.pending for watch in (self, *other_watches) for poll in watch._polls.values()]
-            self._map = yield WaitAny(polls, min(left_s, *(watch._max_wait_s() for watch in (self, *other_watches))))
+            polls = [poll.pending for poll in self._polls.values()]
+            self._map = yield WaitAny(polls, min(left_s, self._max_wait_s()))
         except (Unavailable, TimedOut) as error:
             # No node is reachable, or a fork or an interrupt closed the connection. The polls in flight are lost.
             self._polls.clear()
@@ -313,7 +324,7 @@ class WatchOperations:
                 yield Cancel([previous.pending])
             if group not in self._polls:
                 tokens = [self._tokens[shard] for shard in shards]
-                plan = watch_plan([self.prefix] * len(shards), tokens, shards, _return_call, POLL_TIMEOUT_S)
+                plan = watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, POLL_TIMEOUT_S)
                 if is_idle_poll := self._allow_idle_polls and group[0] in self._quiet and not self._backoff:
                     plan.ack, plan.timeout_s = wire.WATCH_IDLE_POLL, POLL_TIMEOUT_S + wire.IDLE_POLL_MS / 1000
                 self._quiet.discard(group[0])
@@ -404,11 +415,20 @@ class WatchOperations:
                     self._delivered_up_to[shard] = version
                 self._tokens[shard] = version
             return
-        events = events_of(value, stored_key(self._client.namespace, self.prefix))
+        events = self._events_of(value)
         fetched = [_Fetched(shard, at, (kind, key, what)) for at, kind, key, what in events if at > token]
         fetched.append(_Fetched(shard, max(version, token, *(one.version for one in fetched)), None))
         self._ready.extend(fetched)
         self._tokens[shard] = fetched[-1].version
+
+    def _events_of(self, value: Any) -> Sequence[tuple[int, int, Key, Any]]:
+        namespace = self._client.namespace
+        events = events_of(value, stored_key(namespace, self._prefix))
+        if not is_tuple(self._prefix):
+            return events
+        if self._only_shard is None:  # the nodes send the events of the tuple keys of all namespaces
+            events = [event for event in events if split(event[2])[0] == namespace]
+        return [(version, kind, user_key(key), what) for version, kind, key, what in events]
 
     # --- delivering ------------------------------------------------------------------------------------------------
 
@@ -422,7 +442,7 @@ class WatchOperations:
             elif version > reached[shard]:
                 kind, key, value = event
                 reached[shard] = version
-                return Event(KINDS[kind], key, self._client._codec.decode(value), version)
+                return Event(KINDS[kind], key, listed_values(self._client._codec, [value])[0], version)
         return None
 
     def __repr__(self) -> str:
@@ -431,13 +451,15 @@ class WatchOperations:
 
 def _shard_replies(call: Call) -> dict[int, _ShardReply]:
     """Return the replies that a call has received so far, by index of the operation."""
-    return {
-        place: _ShardReply(batch.versions[index], batch.values[index], batch.statuses[index])
+    answered = [
+        place
         for batch in call.batches
         if batch.remaining is not None
         for index, place in enumerate(batch.positions)
         if index not in batch.remaining
-    }
+    ]
+    versions, values, statuses, _ = call.columns()  # read last, because another thread may be adding replies
+    return {place: _ShardReply(versions[place], values[place], statuses[place]) for place in answered}
 
 
 def _return_call(call: Call, _: ShardMap) -> Call:
@@ -454,11 +476,12 @@ def _checked_position(since: Any) -> dict[str, Any]:
         or not isinstance(since.get("cluster"), str)
     ):
         raise UsageError("since= must be the `position` of an earlier watch")
-    return _position(since["cluster"], versions, since.get("namespace"))
+    return _position(since["cluster"], versions, since.get("namespace"), since.get("shard"))
 
 
-def _position(cluster: str, versions: Sequence[int], namespace: str | None) -> dict[str, Any]:
-    return {"cluster": cluster, "versions": list(versions)} | ({} if namespace is None else {"namespace": namespace})
+def _position(cluster: str, versions: Sequence[int], namespace: str | None, shard: int | None) -> dict[str, Any]:
+    fields = {"cluster": cluster, "versions": list(versions), "namespace": namespace, "shard": shard}
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 class Watch(WatchOperations, Blocking):

@@ -18,6 +18,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     features     features that are enabled once all members support them
     epochs       the first epoch and counter of a cluster, and counter exhaustion
     namespaces   the stored form of keys in a namespace
+    keys         the stored form of tuple keys and internal keys
     locations    parsing of cluster addresses and URLs
     units        parsing and formatting of byte sizes
     durations    conversion of `timedelta` arguments to seconds

@@ -4,9 +4,9 @@ Every node announces the features that it supports. The manager enables a featur
 (`zkv.core.manager.membership.feature_negotiation`), and no process uses a feature before that. Processes of different
 releases can therefore share a cluster during an upgrade.
 
-To add a feature, name it here, list it in `SUPPORTED` and in docs/PROTOCOL.md, and guard its use: a node checks the
-`features` of its link to the manager, and an operation names its feature in the table of `zkv.core.operations`. The
-names are stored and sent, so their meaning must never change.
+To add a feature, name it here, list it in `SUPPORTED` and in docs/internals/protocol.md, and guard its use: a node
+checks the `features` of its link to the manager, and an operation names its feature in the table of
+`zkv.core.operations`. The names are stored and sent, so their meaning must never change.
 """
 
 from __future__ import annotations
@@ -20,11 +20,20 @@ INCR_OPTIONS: Final = "incr-options"
 """Nodes execute the operations INCR_WITH_TTL and INCR_IF_PRESENT."""
 KEEP_TTL: Final = "keep-ttl"
 """Nodes execute the operation PUT_KEEPING_TTL."""
+APPEND_SUFFIX: Final = "append-suffix"
+"""Primaries send `SuffixesPart`, and nodes write it to a WAL of format 3."""
+TRANSACTIONS: Final = "transactions"
+"""Nodes store tuple keys, and execute RANGE and the steps of transactions."""
+COLLECTIONS: Final = "collections"
+"""Nodes store collections, and execute the operations on them."""
 
-SUPPORTED: Final = frozenset((KEEP_TTL, INCR_OPTIONS, WAL_3))
+SUPPORTED: Final = frozenset((APPEND_SUFFIX, COLLECTIONS, KEEP_TTL, INCR_OPTIONS, TRANSACTIONS, WAL_3))
 """The features of this release."""
 UNANNOUNCED_VERSION: Final = "0.1.0"
 """The only release that speaks protocol 9 and does not announce its version."""
+
+UNDECIDED: Final = "features_undecided"
+"""An entry in the settings of a WELCOME, present while the manager does not know whether it can enable more."""
 
 _SETTING: Final = "features"
 

@@ -2,8 +2,8 @@
 
 Even an authenticated peer can do harm, usually by accident: a program that speaks another protocol, a client that was
 suspended in the middle of a call, or a lossy network. Each limit applies to one connection unless it says otherwise,
-and is checked before data is copied. docs/SETTINGS.md lists these limits; docs/PROTOCOL.md lists those on single
-requests.
+and is checked before data is copied. docs/reference/settings.md lists these limits; docs/internals/protocol.md lists
+those on single requests.
 """
 
 from __future__ import annotations
@@ -71,12 +71,28 @@ NEW_SESSIONS: Final = 4
 """Client ids that a connection can start writing with at once; then one more per second. zkv's client uses one."""
 CONNECTIONS: Final = 10_000
 """Maximum number of connections of one process, if it has enough file descriptors."""
+DIRECT_CONNECTIONS: Final = 128
+"""Maximum number of direct connections to one node. Each makes every poll of that node slower."""
+DIRECT_IDLE_MS: Final = 10_000.0
+"""A node closes a direct connection that has delivered no frame for between one and two times this long."""
 RESERVED_DESCRIPTORS: Final = 256
 """File descriptors that a node or manager reserves for itself. Connections can use the others."""
+TTL_LIMIT_MS: Final = 2**42
+TRANSACTION_KEYS: Final = 4096
+"""Reads and writes of one transaction. Each entry that a range returns counts as a read."""
+TRANSACTION_RANGES: Final = 64
+TRANSACTION_BYTES: Final = 4 * MIB
+"""Size of the keys and written values of one transaction, and of the results of one of its steps."""
+OPEN_TRANSACTIONS: Final = 1024
+"""Records and intents in one shard."""
+OPEN_TRANSACTION_BYTES: Final = 128 * MIB
+"""Size of the records and intents on one node. The memory limit does not restrict their keys, because a transaction
+must be able to delete entries from a full node.
+"""
 
 
 class Limit(NamedTuple):
-    """A row of the table in docs/SETTINGS.md."""
+    """A row of the table in docs/reference/settings.md."""
 
     description: str
     maximum: float
@@ -130,5 +146,11 @@ TABLE: Final = (
     Limit(
         "Connections of one process", CONNECTIONS, "", "unauthenticated connections are closed; new clients are refused"
     ),
+    Limit("Direct connections of one node", DIRECT_CONNECTIONS, "", "further peers use only ZeroMQ"),
+    Limit("Reads and writes of a transaction", TRANSACTION_KEYS, "", "TooLarge"),
+    Limit("Ranges read by a transaction", TRANSACTION_RANGES, "", "TooLarge"),
+    Limit("Keys and written values of a transaction", TRANSACTION_BYTES, "bytes", "TooLarge"),
+    Limit("Open transactions in one shard", OPEN_TRANSACTIONS, "", "BUSY, with a retry delay"),
+    Limit("Open transactions on one node", OPEN_TRANSACTION_BYTES, "bytes", "BUSY, with a retry delay"),
     Limit("File descriptors reserved for other uses", RESERVED_DESCRIPTORS, "", "the newest connection is closed"),
 )

@@ -6,16 +6,23 @@ A bytes key has the same prefix, as bytes. Two invariants keep applications apar
    refuse keys that begin with MARKER.
 2. A scan or a watch selects keys of a namespace only if its own prefix begins with MARKER (`hidden_from`). The one
    exception is the frozen scan with an empty prefix, which a dump uses to read every key.
+
+The namespace with the empty name holds tuple keys and internal keys (`zkv.core.keys`). Only a tuple prefix selects the
+former, and nothing selects the latter. A tuple key has the prefix of its namespace before its partition, and the two
+invariants hold for partitions, except that the bare `keys.TUPLE_PREFIX` selects the tuple keys of all namespaces.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from zkv.core import keys
+
 MARKER: Final = "\0zkv:ns:"
 """ASCII, so that keys stay compact in memory. No command line can contain its NUL, and a random binary key begins with
 these eight bytes with a probability of 2**-64."""
 MARKER_BYTES: Final = MARKER.encode()
+_NAMESPACED_TUPLES: Final = tuple(keys.with_partition_prefix(start, MARKER_BYTES) for start in keys.PARTITION_TYPES)
 
 Key = str | bytes
 
@@ -31,9 +38,17 @@ def is_reserved(key: Key) -> bool:
 
 
 def split(stored: Key) -> tuple[str | None, Key]:
-    """Return the namespace of a stored key or prefix (None if it has none), and the rest of it."""
+    """Return the namespace of a stored key or prefix (None if it has none), and the rest of it.
+
+    The rest of a tuple key is the packed tuple without the namespace.
+    """
     if not is_reserved(stored):
         return None, stored
+    if isinstance(stored, bytes) and stored.startswith(keys.PREFIX):
+        if not stored.startswith(_NAMESPACED_TUPLES):
+            return None, stored
+        name = stored[len(_NAMESPACED_TUPLES[0]) :].partition(b":")[0].decode("latin-1")
+        return name, keys.without_partition_prefix(stored, prefix_of(name).encode())
     text = stored if isinstance(stored, str) else stored.decode("latin-1")
     end = text.find(":", len(MARKER))
     return (None, stored) if end < 0 else (text[len(MARKER) : end], stored[end + 1 :])
@@ -41,5 +56,10 @@ def split(stored: Key) -> tuple[str | None, Key]:
 
 def hidden_from(prefix: Key) -> tuple[Any, ...]:
     """Return the argument for `startswith` that matches the keys which begin with `prefix` but must be left out."""
-    marker: Any = MARKER if isinstance(prefix, str) else MARKER_BYTES
-    return (marker,) if len(prefix) < len(marker) and marker.startswith(prefix) else ()
+    if isinstance(prefix, str):
+        return (MARKER,) if len(prefix) < len(MARKER) and MARKER.startswith(prefix) else ()
+    if len(prefix) < len(MARKER_BYTES) and MARKER_BYTES.startswith(prefix):
+        return (MARKER_BYTES,)
+    if prefix in keys.PARTITION_TYPES:
+        return _NAMESPACED_TUPLES
+    return (keys.PREFIX,) if keys.PREFIX.startswith(prefix) or keys.is_internal(prefix) else ()

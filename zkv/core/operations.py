@@ -10,10 +10,11 @@ To add an operation on a single key:
 4. Add a command in zkv/cli/commands/keys.py, and list it in `COMMANDS` there.
 5. Have the simulator's clients issue it (zkv/sim/run.py). If none of the existing effects describes it, also extend
    the model in zkv/linearizability.py.
-6. Add it to the tables of operations and features in docs/PROTOCOL.md.
+6. Run `make reference`, and describe the new rows in the tables of docs/internals/protocol.md.
 
 The node needs no change: request validation, replication, deduplication of retries and the loading of spilled values
-all follow from the table. Only the replica reads and the shard reads have code of their own, in `zkv.core.node`.
+all follow from the table. Only replica reads, shard reads, RANGE and the steps of transactions have code of their own,
+in `zkv.core.node`.
 
 Evaluation functions are pure. Only the primary calls them, and it replicates their outcomes, so backups never see a
 condition or an increment (SAFETY 9). A reply whose status, version or result depends on the previous state waits until
@@ -26,8 +27,11 @@ from collections.abc import Callable
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple
 
+from msgpack import ExtType
+
 from zkv.core import features
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import is_header
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**64 - 1
@@ -73,6 +77,8 @@ Evaluation = Callable[[int, Any, int, Arguments], Outcome]
 """A function of the entry's version, value (None if missing) and expiry, and of the operation's arguments."""
 NO_EXPIRY: Final = -1
 """The result of `TTL` for an entry that does not expire."""
+RENEWED: Final = ExtType(19, b"")
+"""The result of `RENEW`. It is replicated with the write, and tells every replica that this is no event."""
 
 
 def _write(args: Arguments, result: Any = None) -> Outcome:
@@ -158,11 +164,20 @@ def _append(version: int, value: Any, expires_ms: int, args: Arguments) -> Outco
 
 
 def _getset(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
-    return _write(args, value)
+    return WRONG_TYPE if is_header(value) else _write(args, value)
 
 
 def _touch(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     return UNMET if value is None else Outcome(changes=True, value=value, expires_ms=args.expires_ms)
+
+
+def is_same_value(one: Any, other: Any) -> bool:
+    """Return whether two encoded values are identical. Unlike `==`, this tells 1 from 1.0, and NaN equals itself."""
+    return wire.pack(one) == wire.pack(other)
+
+
+def _renew(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    return _write(args, RENEWED) if is_same_value(value, args.value) else UNMET
 
 
 def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -175,14 +190,14 @@ Dependency = Literal["value", "metadata", "nothing"]
 
 
 class Operation(NamedTuple):
-    """A row of the operations table. docs/PROTOCOL.md has the same table for authors of clients."""
+    """A row of the operations table. docs/internals/protocol.md has the same table for authors of clients."""
 
     number: int
     """The operation's code on the wire."""
     name: str
-    """Its name in docs/PROTOCOL.md and in metrics, in lower case and with spaces."""
+    """Its name in docs/internals/protocol.md and in metrics, in lower case and with spaces."""
     effect: str
-    """Its effect on the key: get, put, delete, incr, append or touch. Every effect but get makes it a write."""
+    """Its effect on the key: get, put, delete, incr, append, touch or transact. All but get make it a write."""
     result: str
     """A description of what it returns in addition to a version, or "" for nothing."""
     reads: Dependency
@@ -324,6 +339,63 @@ PUT_KEEPING_TTL: Final = add(
     feature=features.KEEP_TTL,
 )
 """PUT_IF_VERSION that leaves the entry's expiry as it is."""
+RANGE: Final = add(22, "range", reads="metadata", value=True, result="a page", feature=features.TRANSACTIONS)
+"""Read tuple keys in order. The key is the lower bound, the value is the upper bound without the partition, and the
+operand is twice the maximum number of entries, plus 1 for descending order.
+"""
+
+
+def _add_step(number: int, name: str, *, value: bool = False, result: str = "") -> int:
+    return add(
+        number, name, effect="transact", reads="metadata", value=value, result=result, feature=features.TRANSACTIONS
+    )
+
+
+# The steps of a transaction (SAFETY 42 to 48). The key is the internal key of its record or intent in the shard, and
+# the value is a `zkv.core.protocol.steps.Step`.
+ATOMIC: Final = _add_step(23, "atomic", value=True, result="the step's result")
+"""Validate the reads and execute the operations."""
+LOCK: Final = _add_step(24, "lock", value=True)
+"""Wait for the locks that the step needs, and take them."""
+PREPARE: Final = _add_step(25, "prepare", value=True, result="the step's result")
+"""Validate the reads, evaluate the operations, and store their outcomes and locks."""
+COMMIT: Final = _add_step(26, "commit", result="the first version")
+"""Apply the home's writes and mark the record as committed, if it has the version in the operand."""
+FINISH: Final = _add_step(27, "finish", result="the first version")
+"""Apply and delete an intent, or delete a committed record."""
+ABORT: Final = _add_step(28, "abort")
+"""Delete an intent, or a record that is not committed."""
+STEPS: Final = frozenset((ATOMIC, LOCK, PREPARE, COMMIT, FINISH, ABORT))
+
+BARRIER: Final = add(29, "barrier", shard_read=True, result="the shard's state", feature=features.TRANSACTIONS)
+"""Read a shard's mark for a dump, and block new transactions for the milliseconds in the operand (SAFETY 49)."""
+RELEASE: Final = add(30, "release", shard_read=True, feature=features.TRANSACTIONS)
+"""End the block at the shard's primary, and keep the dump's copies only of the shards from the operand on."""
+DUMP_CONTROL: Final = frozenset((BARRIER, RELEASE))
+
+COLLECTION: Final = add(
+    31,
+    "collection",
+    effect="transact",
+    reads="metadata",
+    value=True,
+    result="the call's result",
+    feature=features.COLLECTIONS,
+)
+"""Execute a call on the collection under the key (`zkv.core.protocol.collections`). UNMET if it changes nothing."""
+EVALUATE: Final = add(
+    32, "evaluate", reads="metadata", value=True, result="the last result", feature=features.COLLECTIONS
+)
+"""Evaluate `[op, value, ttl_ms]` operations on the key without applying them. This is how collections are read."""
+AWAIT: Final = add(33, "await", reads="metadata", feature=features.COLLECTIONS)
+"""Long poll until the deque or queue under the key may have an item to pop."""
+RENEW: Final = add(
+    34, "renew", _renew, effect="touch", value=True, ttl=True, result="`RENEWED`", feature=features.COLLECTIONS
+)
+"""TOUCH on condition that the entry has the given value. Watches do not report it."""
+PACKED: Final = STEPS | {COLLECTION, EVALUATE}
+"""Operations whose values hold further operations."""
+LONG_POLLS: Final = frozenset((WATCH, AWAIT))
 
 
 def label_of(op: int) -> str:

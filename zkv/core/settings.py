@@ -1,8 +1,8 @@
 """Define every setting of zkv once.
 
 A setting is a field of one of the three dataclasses below. Its metadata (help, unit, bounds) generates the command-line
-flag, the environment variable, the constructor's checks, and the row in docs/SETTINGS.md (`python -m zkv.core.settings`
-prints that file). These four therefore always agree, and a new setting needs only a new field.
+flag, the environment variable, the constructor's checks, and the row in docs/reference/settings.md (`make settings`
+writes that file). These four therefore always agree, and a new setting needs only a new field.
 
 An instance of these classes is always valid: its constructor checks every bound and every constraint between settings,
 and raises `SettingError` with the names, the values and the violated constraint.
@@ -20,9 +20,7 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from zkv.core import limits
 from zkv.core.locations import parse_location
-from zkv.core.units import exact_size
 from zkv.errors import SettingError
 
 __all__ = [
@@ -40,7 +38,6 @@ __all__ = [
     "join_endpoint",
     "settings_of",
     "split_endpoint",
-    "to_markdown",
 ]
 
 DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
@@ -102,18 +99,18 @@ class Setting(NamedTuple):
                 raise SettingError(f"{self.name} must be a finite number, not {value}")
             if self.low is not None and value < self.low:
                 raise SettingError(
-                    f"{self.name} is {value} but must be at least {_format_number(self.low)} {self.unit}".rstrip()
+                    f"{self.name} is {value} but must be at least {format_number(self.low)} {self.unit}".rstrip()
                 )
             if self.high is not None and value > self.high:
                 raise SettingError(
-                    f"{self.name} is {value} but must be at most {_format_number(self.high)} {self.unit}".rstrip()
+                    f"{self.name} is {value} but must be at most {format_number(self.high)} {self.unit}".rstrip()
                 )
 
 
 _TYPE_NAMES: Final[dict[type, str]] = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
 
 
-def _format_number(value: float) -> str:
+def format_number(value: float) -> str:
     return str(int(value)) if value == int(value) else str(value)
 
 
@@ -190,7 +187,7 @@ class _Constraint(NamedTuple):
     holds: Callable[[ClusterSettings], bool]
 
 
-_CONSTRAINTS: Final = (
+CONSTRAINTS: Final = (
     _Constraint(
         "replicas <= nodes",
         ("replicas", "nodes"),
@@ -280,11 +277,7 @@ class ClusterSettings:
         high=4096,
     )
     heartbeat_ms: int = _setting(
-        "Interval between heartbeats and lease renewals. An idle cluster sends them less often.",
-        100,
-        unit="ms",
-        low=5,
-        high=60_000,
+        "Interval between heartbeats. An idle cluster sends them less often.", 100, unit="ms", low=5, high=60_000
     )
     round_trip_ms: int = _setting(
         (
@@ -402,9 +395,9 @@ class ClusterSettings:
     def check(self) -> None:
         """Raise SettingError if a bound or a constraint is violated."""
         _check_bounds(self)
-        for constraint in _CONSTRAINTS:
+        for constraint in CONSTRAINTS:
             if not constraint.holds(self):
-                values = ", ".join(f"{name} is {_format_number(getattr(self, name))}" for name in constraint.names)
+                values = ", ".join(f"{name} is {format_number(getattr(self, name))}" for name in constraint.names)
                 raise SettingError(f"{values}, but {constraint.text} must hold: {constraint.reason}")
 
     def amended(self, others: ClusterSettings) -> ClusterSettings:
@@ -449,7 +442,7 @@ class NodeConfig:
     manager: str = _setting(
         (
             "Manager endpoint, or several separated by commas. If not given, `zkv-node` finds it like the other "
-            "commands (see README.md)."
+            "commands (see docs/guide/commands.md)."
         ),
         DEFAULT_MANAGER,
     )
@@ -517,6 +510,13 @@ class NodeConfig:
         "process",
         choices=("process", "disk"),
         env="ZKV_NODE_DURABILITY",
+    )
+    no_direct: bool = _setting(
+        (
+            "Do not offer direct connections, which speed up small calls and need a second port. With a secret they "
+            "are always off."
+        ),
+        False,
     )
     secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
     insecure: bool = _setting(_INSECURE, False)
@@ -629,9 +629,9 @@ class ManagerConfig:
         if self.in_memory and self.state_dir is not None:
             raise SettingError(f"state_dir ({self.state_dir}) cannot be combined with in_memory: give only one of them")
         if self.state is not None and (self.in_memory or self.state_dir is not None):
-            raise SettingError("state cannot be combined with state_dir or in_memory: give only one of them")
+            raise SettingError("state must not be combined with state_dir or in_memory: give only one of them")
         if not (self.in_memory or self.state_dir or self.state):
-            raise SettingError("the manager has no state store: give state_dir, state or in_memory")
+            raise SettingError("the manager has no state store: give `state_dir`, `state` or `in_memory`")
         if self.advertise is not None:
             check_connectable("advertise", self.advertise)
 
@@ -658,74 +658,3 @@ def check_managers(text: str) -> None:
     """Raise SettingError unless `text` lists one or more valid manager endpoints."""
     for endpoint in managers_in(text):
         check_connectable("manager", endpoint)
-
-
-def to_markdown() -> str:
-    """Return the text of docs/SETTINGS.md."""
-    lines = [
-        "# Settings",
-        "",
-        "<!-- Generated by `python -m zkv.core.settings > docs/SETTINGS.md`; a test checks that it is current. -->",
-        "",
-        "Each setting has a flag, and most have an environment variable; the flag takes precedence. Bounds and",
-        "constraints are checked at startup. Sizes are numbers of bytes, or have a unit: `512MiB`, `2GB`.",
-    ]
-    for title, cls, introduction in (
-        (
-            "The cluster",
-            ClusterSettings,
-            "Flags of `zkv-manager`, which stores these settings and sends them to each node that joins.",
-        ),
-        ("The manager", ManagerConfig, "Flags of `zkv-manager`."),
-        ("A node", NodeConfig, "Flags of `zkv-node`."),
-    ):
-        lines += ["", f"## {title}", "", introduction, ""]
-        lines += ["| flag | environment | default | bounds | description |", "|---|---|---|---|---|"]
-        for entry in settings_of(cls):
-            bounds = ""
-            if entry.choices:
-                bounds = ", ".join(f"`{choice}`" for choice in entry.choices)
-            elif entry.low is not None and entry.kind is not bool:
-                show = _format_size if entry.unit == "bytes" else _format_number
-                bounds = f"{show(entry.low)} …" + (f" {show(entry.high)}" if entry.high is not None else "")
-            default = "required" if entry.default is ... else _format_default(entry)
-            unit = f" {entry.unit}" if entry.unit not in ("", "bytes") else ""
-            env = f"`{entry.env}`" if entry.env else ""
-            lines.append(f"| `{entry.flag}` | {env} | {default}{unit} | {bounds} | {entry.help} |")
-    lines += ["", "## Constraints between settings", "", "| relation | why |", "|---|---|"]
-    lines += [f"| `{constraint.text}` | {constraint.reason} |" for constraint in _CONSTRAINTS]
-    lines += [
-        "",
-        "## Fixed limits for each peer",
-        "",
-        "These limits cannot be configured. Each applies to one connection unless it says otherwise. A peer retries",
-        "a request whose frame or reply was dropped. PROTOCOL.md lists the limits on single requests.",
-        "",
-        "| limit | maximum | when exceeded |",
-        "|---|---|---|",
-    ]
-    for limit in limits.TABLE:
-        maximum = (
-            _format_size(limit.maximum)
-            if limit.unit == "bytes"
-            else f"{_format_number(limit.maximum)} {limit.unit}".strip()
-        )
-        lines.append(f"| {limit.description} | {maximum} | {limit.when_exceeded} |")
-    return "\n".join(lines) + "\n"
-
-
-def _format_default(entry: Setting) -> str:
-    default = entry.default
-    if default is None or default == "" or default is False:
-        return ""
-    if entry.unit == "bytes":
-        return _format_size(default)
-    return f"`{default}`" if isinstance(default, str) else str(default)
-
-
-def _format_size(value: float) -> str:
-    return exact_size(int(value))
-
-
-if __name__ == "__main__":
-    print(to_markdown(), end="")

@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 import xxhash
 from msgpack import ExtType
 
+from zkv.core.keys import PREFIX, any_special, is_internal, is_tuple, partition_bytes, split_internal
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u64
 
@@ -122,8 +123,17 @@ def is_large(nodes: int, shards: int) -> bool:
 
 
 def shard_of(key: str | bytes, shards: int) -> int:
-    """Return the shard of a key: the xxh3-64 hash of its bytes (UTF-8 for a str), modulo the number of shards."""
-    return xxhash.xxh3_64_intdigest(key.encode() if isinstance(key, str) else key) % shards
+    """Return the shard of a key: the xxh3-64 hash of its bytes (UTF-8 for a str), modulo the number of shards.
+
+    Of a tuple key, only the partition is hashed. An internal key names its shard (`zkv.core.keys`).
+    """
+    if isinstance(key, str):
+        key = key.encode()
+    elif key.startswith(PREFIX):
+        if is_internal(key):
+            return split_internal(key)[0] % shards
+        key = partition_bytes(key) if is_tuple(key) else key
+    return xxhash.xxh3_64_intdigest(key) % shards
 
 
 def shards_of(keys: Sequence[str | bytes], shards: int) -> list[int]:
@@ -132,7 +142,7 @@ def shards_of(keys: Sequence[str | bytes], shards: int) -> list[int]:
     kinds = set(map(type, keys))
     if kinds == {str}:
         return [digest(key) % shards for key in map(str.encode, keys)]  # type: ignore[arg-type]
-    if kinds == {bytes}:
+    if kinds == {bytes} and not any_special(keys):
         return [digest(key) % shards for key in keys]  # type: ignore[arg-type]
     return [shard_of(key, shards) for key in keys]
 

@@ -2,9 +2,13 @@
 
 format         the file format: reader and writer
 snapshots      decides which pages a dump fetches, and writes them (pure)
-dumping        runs `snapshots` through a client
+barrier        finds a moment at which no transaction is partly applied (pure)
+dumping        runs `barrier` and `snapshots` through a client
 load_batches   verifies a dump and splits it into batches of puts (pure)
 loading        sends those batches through a client
+sorting        assembles the collections of a dump from their members
+rebuilding     writes collections through their calls
+scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome
 atomic_file    an output file that appears only when it is complete
 """

@@ -1,27 +1,25 @@
-"""Dumps a cluster through a client, by fetching the pages that `zkv.dump.snapshots` requests."""
+"""Dumps a cluster: finds a cut with `zkv.dump.barrier`, and fetches the pages that `zkv.dump.snapshots` requests."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any
 
 from zkv import __version__
-from zkv.client.operations import call_error
-from zkv.client.plans import FetchMap, Many
+from zkv.client.plans import FetchMap, Step
 from zkv.core import operations
 from zkv.core.durations import Duration
+from zkv.dump.barrier import Barrier
 from zkv.dump.format import Head, Sink
-from zkv.dump.snapshots import ATTEMPTS, Dumped, SnapshotWriter
+from zkv.dump.snapshots import ATTEMPTS, CONCURRENT_SHARDS, Dumped, SnapshotWriter
+from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from zkv.client import Client
-    from zkv.core.client.calls import Call
     from zkv.core.shardmap import ShardMap
 
-__all__ = ["ATTEMPTS", "Dumped", "dump"]
+__all__ = ["ATTEMPTS", "Dumped", "dump", "dump_procedure"]
 
 
 def dump(
@@ -38,30 +36,37 @@ def dump(
     with the progress after each round of pages. Raises ZkvError, or any exception of `sink`; the output is then
     unusable.
     """
+    done: Dumped = kv._run(dump_procedure(kv.manager, sink, cluster_ms, show, timeout_s=timeout_s))
+    return done
 
-    def finish(call: Call, _: ShardMap) -> tuple[Sequence[int], Sequence[Any]]:
-        if call.failures:
-            raise call_error(call, kv.manager)
-        versions, pages, _statuses, _sources = call.columns()
-        call.batches.clear()  # break the reference cycle, so that the pages are freed at once
-        return versions, pages
 
-    shard_map: ShardMap = kv._run(FetchMap(timeout_s))
+def dump_procedure(
+    manager: str,
+    sink: Sink,
+    cluster_ms: int,
+    show: Callable[[Dumped], object],
+    *,
+    timeout_s: Duration | None = None,
+    clock: Callable[[], float] = now_ms,
+    new_scan_id: Callable[[int], int] = random.getrandbits,
+    concurrency: int = CONCURRENT_SHARDS,
+) -> Generator[Step, Any, Dumped]:
+    """Do what `dump` does, as a procedure (`zkv.client.plans`) that the simulator can run too."""
+    shard_map: ShardMap = yield FetchMap(timeout_s)
     head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}")
-    snapshots = SnapshotWriter(sink, head, random.getrandbits, attempts=ATTEMPTS)
-    show(snapshots.state)
-    while not snapshots.done:
-        request = snapshots.next_request()
-        plan = Many(
-            operations.SCAN,
-            request.prefixes,
-            finish,
-            values=request.values,
-            operands=request.operands,
-            shards=request.shards,
-            timeout_s=timeout_s,
-            stored=True,
-        )
-        snapshots.write_pages(*kv._run(plan))
+    barrier = Barrier(manager, shard_map, timeout_s, clock)
+    try:
+        cut = yield from barrier.find_cut(ATTEMPTS)
+        snapshots = SnapshotWriter(sink, head, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency)
         show(snapshots.state)
+        while not snapshots.done:
+            if snapshots.has_lost_cut:
+                snapshots.restart_all((yield from barrier.find_cut(ATTEMPTS)))
+            yield from barrier.renew(snapshots.first_needed)
+            snapshots.write_pages(*(yield barrier.plan(operations.SCAN, *snapshots.next_request())))
+            show(snapshots.state)
+    except Exception:
+        yield from barrier.release(head.shards)
+        raise
+    yield from barrier.release(head.shards)
     return snapshots.state

@@ -1,4 +1,4 @@
-"""Reads and writes the dump file format on byte streams. docs/DUMP.md specifies it byte by byte.
+"""Reads and writes the dump file format on byte streams. docs/internals/formats.md specifies it byte by byte.
 
 A dump is a signature and a format version, followed by blocks. The checksum of each block is seeded with that of the
 previous block. So a flipped bit is detected in the block that contains it, and so is a block that is missing, reordered
@@ -9,6 +9,10 @@ died, it restarts with the next *attempt* number, which voids the entries of ear
 instead would work only for files, and only with one shard in progress. Because a dump is append-only, it can be written
 to a pipe, with several shards in progress. The cost is that a reader learns which entries are valid only at the end of
 each shard, so it reads the dump twice.
+
+Format 2 adds tuple keys, which a release that knows only format 1 would load into the wrong shards, and collections. A
+collection is one entry, whose value is its header, and members in separate blocks. A dump without either keeps format
+1. If the first of them is stored while the dump is running, an upgrade block raises the format.
 """
 
 from __future__ import annotations
@@ -20,16 +24,19 @@ from typing import Any, Final, NamedTuple, Protocol
 import xxhash
 from msgpack import ExtType, Timestamp
 
+from zkv.core.keys import PREFIX, any_special, is_member, is_tuple, pack_tuple, split_member, unpack_tuple
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import KIND_NAMES, header_of, is_header
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
 
-__all__ = ["BLOCK_BYTES", "FORMAT", "BadDump", "Block", "End", "Entries", "Foot", "Head", "Reader", "Writer"]
+__all__ = ["BLOCK_BYTES", "FORMAT", "BadDump", "Block", "End", "Entries", "Foot", "Head", "Members", "Reader", "Writer"]
 
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
 """Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
-FORMAT: Final = 1
+FORMAT: Final = 2
+FORMAT_WITHOUT_TUPLES: Final = 1
 START: Final = struct.Struct("<8sI")
 """Signature, format version."""
 BLOCK: Final = struct.Struct("<IIQ")
@@ -41,6 +48,8 @@ HEAD: Final = 1
 ENTRIES: Final = 2
 END: Final = 3
 FOOT: Final = 4
+UPGRADE: Final = 5
+MEMBERS: Final = 6
 
 BLOCK_BYTES: Final = 2**20
 """Maximum body size of a block with more than one entry."""
@@ -89,6 +98,22 @@ class Entries(NamedTuple):
     """Packed: each entry's expiry in cluster time, in milliseconds since the Unix epoch; 0 means never."""
 
 
+class Members(NamedTuple):
+    """A block with some members of a shard's collections, as columns. They are not counted as entries."""
+
+    shard: int
+    attempt: int
+    generations: list[int]
+    """For each member, the generation in the header of its collection."""
+    suffixes: list[bytes]
+    values: list[Any]
+
+
+def has_headers(values: Sequence[Any]) -> bool:
+    """Return whether a column of values has the header of a collection."""
+    return ExtType in map(type, values) and any(map(is_header, values))
+
+
 class End(NamedTuple):
     """The block that marks a shard's snapshot as complete."""
 
@@ -111,13 +136,8 @@ class Foot(NamedTuple):
     """Number of entries in voided attempts."""
 
 
-Content = Head | Entries | End | Foot
-_BLOCK_TYPES: Final[dict[int, type[Head] | type[Entries] | type[End] | type[Foot]]] = {
-    HEAD: Head,
-    ENTRIES: Entries,
-    END: End,
-    FOOT: Foot,
-}
+Content = Head | Entries | Members | End | Foot
+_BLOCK_TYPES: Final[dict[int, type[Content]]] = {HEAD: Head, ENTRIES: Entries, MEMBERS: Members, END: End, FOOT: Foot}
 
 
 class Block(NamedTuple):
@@ -145,19 +165,20 @@ class Sink(Protocol):
 class Writer:
     """Writes one dump. Call `head`, then `entries` and `end` for each shard, which may be interleaved, then `foot`."""
 
-    def __init__(self, sink: Sink) -> None:
+    def __init__(self, sink: Sink, *, has_tuples: bool = False) -> None:
+        """`has_tuples` means that tuple keys or collections are known to follow."""
         self._sink = sink
+        self._format = FORMAT if has_tuples else FORMAT_WITHOUT_TUPLES
         self.bytes = 0
         """Number of bytes written so far."""
-        start = START.pack(SIGNATURE, FORMAT)
+        start = START.pack(SIGNATURE, self._format)
         self._checksum = xxhash.xxh3_64_intdigest(start)
         self._write(start)
         self._tracker = _BlockTracker()
 
-    @property
-    def records(self) -> int:
-        """Number of valid entries in the shards that are complete."""
-        return self._tracker.records
+    def records_of(self, shard: int, attempt: int) -> int:
+        """Return the number of entries so far in an attempt of a shard that has not ended."""
+        return self._tracker.records_of(shard, attempt)
 
     def head(self, head: Head) -> None:
         """Write the first block."""
@@ -165,13 +186,22 @@ class Writer:
         self._write_block(HEAD, list(head))
 
     def entries(self, entries: Entries) -> None:
-        """Write entries of a shard. This voids the shard's earlier attempts."""
+        """Write entries of a shard, which may include members of collections. This voids its earlier attempts."""
+        is_special = any_special(entries.keys)
+        if self._format < FORMAT and (is_special or has_headers(entries.values)):
+            self._format = FORMAT
+            self._write_block(UPGRADE, [FORMAT])
+        if is_special and any(map(is_member, entries.keys)):
+            entries, members = _split_members(entries)
+            self._tracker.check(members)
+            self._write_members(members)
         self._tracker.entries(entries)
-        self._write_entries(entries)
+        if entries.keys or not is_special:
+            self._write_entries(entries)
 
     def end(self, shard: int, attempt: int, position: int) -> None:
         """Mark a shard as complete."""
-        end = End(shard, attempt, position, self._tracker.records_of(shard, attempt))
+        end = End(shard, attempt, position, self.records_of(shard, attempt))
         self._tracker.end(end)
         self._write_block(END, list(end))
 
@@ -200,6 +230,15 @@ class Writer:
                 )
             )
 
+    def _write_members(self, members: Members) -> None:
+        body, count = wire.pack(list(members)), len(members.values)
+        if len(body) <= BLOCK_BYTES or count == 1:
+            self._write_packed(MEMBERS, body)
+            return
+        shard, attempt, generations, suffixes, values = members
+        for part in (slice(0, count // 2), slice(count // 2, count)):
+            self._write_members(Members(shard, attempt, generations[part], suffixes[part], values[part]))
+
     def _write_block(self, kind: int, fields: list[Any]) -> None:
         self._write_packed(kind, wire.pack(fields))
 
@@ -211,6 +250,27 @@ class Writer:
     def _write(self, data: bytes) -> None:
         self._sink.write(data)
         self.bytes += len(data)
+
+
+def _split_members(page: Entries) -> tuple[Entries, Members]:
+    """Separate the members of collections from the other entries of a page."""
+    members = Members(page.shard, page.attempt, [], [], [])
+    others = []
+    for at, key in enumerate(page.keys):
+        if isinstance(key, bytes) and is_member(key):
+            generation, suffix = split_member(key)
+            members.generations.append(generation)
+            members.suffixes.append(suffix)
+            members.values.append(page.values[at])
+        else:
+            others.append(at)
+    entries = page._replace(
+        keys=[page.keys[at] for at in others],
+        versions=b"".join(page.versions[8 * at : 8 * at + 8] for at in others),
+        values=[page.values[at] for at in others],
+        expiries=b"".join(page.expiries[8 * at : 8 * at + 8] for at in others),
+    )
+    return entries, members
 
 
 def _checksum(before: int, kind: int, body: bytes) -> int:
@@ -238,14 +298,7 @@ class Reader:
         if start[: len(SIGNATURE)] != SIGNATURE:
             raise BadDump("not a zkv dump: the signature is missing")
         self._checksum = xxhash.xxh3_64_intdigest(start)
-        version = START.unpack(start)[1]
-        if version != FORMAT:
-            if version < FORMAT:
-                raise _damaged("the format version", len(SIGNATURE))
-            raise BadDump(
-                f"the dump has format {version}, and this zkv reads format {FORMAT}: load it with a newer zkv",
-                len(SIGNATURE),
-            )
+        self._format = _checked_format(START.unpack(start)[1], len(SIGNATURE))
         self.offset = START.size
 
     def __iter__(self) -> Iterator[Block]:
@@ -254,8 +307,18 @@ class Reader:
             offset = self.offset
             kind, body = self._read()
             try:
-                content = _parse_block(kind, wire.decode_body(body, 0))
+                fields = wire.decode_body(body, 0)
+                if kind == UPGRADE:
+                    self._format = _checked_format(fields[0] if type(fields) is list and fields else 0, offset)
+                    continue
+                content = _parse_block(kind, fields)
+                if isinstance(content, Entries) and any_special(content.keys):
+                    _check_reserved_keys(content.keys, self._format)
+                if isinstance(content, Members) or (isinstance(content, Entries) and has_headers(content.values)):
+                    _check_collections(content, self._format)
                 tracker.check(content)
+            except BadDump:
+                raise
             except wire.UNPARSABLE as error:  # the checksum is valid, but a Writer did not produce this block
                 raise BadDump(f"the block at byte {offset} is invalid: {error}", offset) from None
             yield Block(offset, content)
@@ -283,6 +346,16 @@ class Reader:
         return kind, body
 
 
+def _checked_format(version: Any, offset: int) -> int:
+    if type(version) is not int or version < FORMAT_WITHOUT_TUPLES:
+        raise _damaged("the format version", offset)
+    if version > FORMAT:
+        raise BadDump(
+            f"the dump has format {version}, and this zkv reads format {FORMAT}: load it with a newer zkv", offset
+        )
+    return version
+
+
 def _damaged(what: str, offset: int) -> BadDump:
     return BadDump(f"the dump is damaged: {what} at byte {offset} is corrupt", offset)
 
@@ -301,6 +374,8 @@ def _parse_block(kind: int, fields: Any) -> Content:
     content = make(*fields[: len(make._fields)])  # a later release may add fields within this format version
     if isinstance(content, Entries):
         _check_columns(content)
+    elif isinstance(content, Members):
+        _check_members(content)
     else:
         texts = content[-1:] if kind == HEAD else ()
         _check_numbers(content[: len(content) - len(texts)])
@@ -327,6 +402,32 @@ def _check_columns(entries: Entries) -> None:
         raise wire.Malformed("a value has a type that clients do not store")
 
 
+def _check_members(members: Members) -> None:
+    if any(type(column) is not list or len(column) != len(members.values) for column in members[2:]):
+        raise wire.Malformed("the columns differ in length")
+    _check_numbers([*members[:2], *members.generations])
+    if not set(map(type, members.suffixes)) <= {bytes} or not set(map(type, members.values)) <= _WIRE_TYPES:
+        raise wire.Malformed("a member has a type that clients do not store")
+
+
+def _check_collections(block: Entries | Members, version: int) -> None:
+    if version < FORMAT:
+        raise wire.Malformed(f"it has a collection, which is not valid in format {version}")
+    for header in map(header_of, filter(is_header, block.values)):
+        if header is None or header.kind not in KIND_NAMES or isinstance(block, Members):
+            raise wire.Malformed("it has an invalid header of a collection")
+
+
+def _check_reserved_keys(keys: Sequence[str | bytes], version: int) -> None:
+    """Raise one of `wire.UNPARSABLE` if a key under the reserved prefix is not a tuple key that a client can store."""
+    for key in keys:
+        if isinstance(key, bytes) and key.startswith(PREFIX):
+            if not is_tuple(key):
+                raise wire.Malformed("it has an internal key")
+            if version < FORMAT or pack_tuple(unpack_tuple(key)) != key:
+                raise wire.Malformed(f"it has a tuple key that is not valid in format {version}")
+
+
 class _BlockTracker:
     """Tracks the attempts and entry counts of the blocks so far, and checks that each block is allowed next.
 
@@ -346,7 +447,7 @@ class _BlockTracker:
 
     def check(self, content: Content) -> None:
         """Check and count a block that was read."""
-        if isinstance(content, Entries):
+        if isinstance(content, Entries | Members):
             self.entries(content)
         elif isinstance(content, End):
             self.end(content)
@@ -360,7 +461,7 @@ class _BlockTracker:
             raise wire.Malformed("duplicate head block")
         self._shards = head.shards
 
-    def entries(self, entries: Entries) -> None:
+    def entries(self, entries: Entries | Members) -> None:
         shard, attempt = entries.shard, entries.attempt
         latest, records = self._latest(shard)
         if attempt < latest:
@@ -368,7 +469,7 @@ class _BlockTracker:
         if attempt > latest:
             self._void += records
             records = 0
-        self._in_progress[shard] = attempt, records + len(entries.keys)
+        self._in_progress[shard] = attempt, records + (len(entries.keys) if isinstance(entries, Entries) else 0)
 
     def records_of(self, shard: int, attempt: int) -> int:
         """Return the number of entries in an attempt; 0 unless it is the shard's latest."""

@@ -8,10 +8,14 @@ time to live, or skipped if it has expired. Loading a dump is idempotent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
+from msgpack import ExtType
+
+from zkv.core.keys import any_special, is_tuple, partitions_starting_with
 from zkv.core.protocol import wire
-from zkv.dump.format import End, Entries, Foot, Head, Reader, Source
+from zkv.core.protocol.collections import Header, header_of
+from zkv.dump.format import End, Entries, Foot, Head, Members, Reader, Source, has_headers
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
@@ -31,6 +35,30 @@ class Contents(NamedTuple):
     expiring: int
     """Number of keys that have an expiry."""
     bytes: int
+    has_tuples: bool
+    has_collections: bool = False
+
+
+class Loaded(NamedTuple):
+    """The numbers of keys by outcome, as returned by `load` and `count`."""
+
+    keys: int
+    """Keys that were written."""
+    expired: int
+    """Keys that were skipped because they had expired."""
+    kept: int
+    """Keys that already existed and were left unchanged (`if_absent`)."""
+    left_out: int
+    """Keys that do not start with the prefix."""
+
+
+def stored_size(item: Any) -> int:
+    """Return the size of a key or an encoded value in bytes, as nodes count it for their limits."""
+    if isinstance(item, str):
+        return len(item.encode())
+    if isinstance(item, bytes):
+        return len(item)
+    return len(item.data) if isinstance(item, ExtType) else 0
 
 
 def ignore_progress(done: int, total: int) -> None:
@@ -45,11 +73,13 @@ def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress)
     head: Head | None = None
     attempts: dict[int, int] = {}
     expiring: dict[int, tuple[int, int]] = {}
-    keys = 0
+    keys, has_tuples, has_collections = 0, False, False
     reader = Reader(source)
     for offset, content in reader:
         if isinstance(content, Entries):
             shard, attempt = content.shard, content.attempt
+            has_tuples = has_tuples or any_special(content.keys)
+            has_collections = has_collections or has_headers(content.values)
             latest, count = expiring.get(shard, (0, 0))
             count = count if attempt == latest else 0
             expiring[shard] = attempt, count + sum(map(bool, wire.unpack_u64(content.expiries)))
@@ -57,13 +87,13 @@ def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress)
             attempts[content.shard] = content.attempt
         elif isinstance(content, Foot):
             keys = content.records
-        else:
+        elif isinstance(content, Head):
             head = content
         show(offset, size)
     assert head is not None
     show(reader.offset, size or reader.offset)
     total = sum(count for shard, (attempt, count) in expiring.items() if attempts[shard] == attempt)
-    return Contents(head, attempts, keys, total, reader.offset)
+    return Contents(head, attempts, keys, total, reader.offset, has_tuples, has_collections)
 
 
 class Batch(NamedTuple):
@@ -74,10 +104,21 @@ class Batch(NamedTuple):
     expiries: list[int]
 
 
+class CollectionSink(Protocol):
+    """Receives the headers and the members of collections, in the order of the dump."""
+
+    def add_header(self, shard: int, key: str | bytes, header: Header, expires_ms: int) -> None: ...
+
+    def add_members(self, block: Members) -> None: ...
+
+
 class Batches:
     """Iterates over the valid entries of a dump whose keys start with a prefix, in batches.
 
-    A str prefix also selects bytes keys that start with its UTF-8 encoding.
+    A str prefix also selects bytes keys that start with its UTF-8 encoding. A tuple key is selected if its
+    partition is, or if the prefix is a stored tuple with which it starts.
+
+    Collections are added to `collections`. Without that, each is an entry whose value is its header.
     """
 
     def __init__(
@@ -88,10 +129,16 @@ class Batches:
         *,
         max_keys: int = BATCH_KEYS,
         max_bytes: int = BATCH_BYTES,
+        collections: CollectionSink | None = None,
     ) -> None:
+        self._collections = collections
         self._source = source
         self._attempts = contents.attempts
         self._prefix = prefix
+        encoded = prefix.encode() if isinstance(prefix, str) else prefix
+        self._bytes_prefixes = (
+            (encoded,) if is_tuple(prefix) else (encoded, *map(partitions_starting_with, (prefix, encoded)))
+        )
         self._max_keys = max_keys
         self._max_bytes = max_bytes
         self.left_out = 0
@@ -104,14 +151,17 @@ class Batches:
             # The size of a block is known only when the next one begins.
             size, last = size + offset - last, offset
             if len(batch.keys) >= self._max_keys or size >= self._max_bytes:
-                yield batch
+                if batch.keys:
+                    yield batch
                 batch, size = Batch([], [], []), 0
             if isinstance(content, Entries) and self._is_final_attempt(content):
                 self._add(batch, content)
+            elif isinstance(content, Members) and self._collections and self._is_final_attempt(content):
+                self._collections.add_members(content)
         if batch.keys:
             yield batch
 
-    def _is_final_attempt(self, entries: Entries) -> bool:
+    def _is_final_attempt(self, entries: Entries | Members) -> bool:
         """Return whether the entries belong to their shard's final attempt."""
         return self._attempts.get(entries.shard) == entries.attempt
 
@@ -123,6 +173,15 @@ class Batches:
             keys = [keys[index] for index in indexes]
             values = [values[index] for index in indexes]
             expiries = [expiries[index] for index in indexes]
+        if self._collections and has_headers(values):
+            for key, value, expires_ms in zip(keys, values, expiries, strict=True):
+                if header := header_of(value):
+                    self._collections.add_header(entries.shard, key, header, expires_ms)
+                else:
+                    batch.keys.append(key)
+                    batch.values.append(value)
+                    batch.expiries.append(expires_ms)
+            return
         batch.keys.extend(keys)
         batch.values.extend(values)
         batch.expiries.extend(expiries)
@@ -131,7 +190,7 @@ class Batches:
         start = self._prefix
         if isinstance(key, str):
             return isinstance(start, str) and key.startswith(start)
-        return key.startswith(start.encode() if isinstance(start, str) else start)
+        return key.startswith(self._bytes_prefixes)
 
 
 class Put(NamedTuple):

@@ -9,12 +9,11 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
-from msgpack import ExtType
-
+from zkv.client.namespaces import user_key
 from zkv.client.plans import Many
 from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
@@ -27,13 +26,18 @@ from zkv.dump.load_batches import (
     Batch,
     Batches,
     Contents,
+    Loaded,
     OffsetClock,
     OnProgress,
     count_expired,
     ignore_progress,
     prepare_put,
+    stored_size,
     verify,
 )
+from zkv.dump.rebuilding import Copy, Rebuilder, require_collections
+from zkv.dump.scratch import temporary_database
+from zkv.dump.sorting import SortedCollections
 from zkv.dump.tally import Counts, Tally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock
@@ -47,19 +51,6 @@ if TYPE_CHECKING:
 __all__ = ["BATCH_KEYS", "ClusterTime", "Contents", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
 
 CONCURRENT_CALLS: Final = 3
-
-
-class Loaded(NamedTuple):
-    """The numbers of keys by outcome, as returned by `load` and `count`."""
-
-    keys: int
-    """Keys that were written."""
-    expired: int
-    """Keys that were skipped because they had expired."""
-    kept: int
-    """Keys that already existed and were left unchanged (`if_absent`)."""
-    left_out: int
-    """Keys that do not start with the prefix."""
 
 
 class Spool:
@@ -114,33 +105,36 @@ def check_limits(
     show: OnProgress = ignore_progress,
 ) -> int:
     """Return the number of entries that `prefix` selects. Raises TooLarge if the cluster would refuse one of them."""
-    batches = Batches(source, contents, prefix)
     selected = 0
-    for batch in batches:
-        put = prepare_put(batch, now_ms)
-        for what, items, limit in (
-            ("key", put.keys, settings.key_limit_bytes),
-            ("value", put.values, settings.value_limit_bytes),
-        ):
-            sizes = list(map(_size, items))
-            if (size := max(sizes, default=0)) > limit:
-                raise TooLarge(
-                    f"the {what} of the entry {short(put.keys[sizes.index(size)])} has {size:,} bytes, and this "
-                    f"cluster's limit is {limit:,}: load into a cluster with a higher --{what}-limit-bytes, or select "
-                    "other keys with --prefix"
-                )
-        selected += len(batch.keys)
-        show(selected + batches.left_out, contents.keys)
+    with temporary_database() as db:
+        collections = SortedCollections(db, lambda: now_ms)
+        batches = Batches(source, contents, prefix, collections=collections)
+        for batch in batches:
+            put = prepare_put(batch, now_ms)
+            for what, items in ("key", put.keys), ("value", put.values):
+                if sizes := list(map(stored_size, items)):
+                    _check_size(settings, what, max(sizes), put.keys[sizes.index(max(sizes))])
+            selected += len(batch.keys)
+            show(selected + batches.left_out, contents.keys)
+        for copy in collections:
+            if not 0 < copy.expires_ms <= now_ms:
+                _check_size(settings, "key", stored_size(copy.key), copy.key)
+                for name, value, *_ in copy.items:
+                    _check_size(settings, "key", len(name), copy.key, "the name of an item")
+                    _check_size(settings, "value", stored_size(value), copy.key, "an item")
+            selected += 1
+            show(selected + batches.left_out, contents.keys)
     return selected
 
 
-def _size(item: Any) -> int:
-    """Return the size of a key or an encoded value in bytes, as nodes count it for their limits."""
-    if isinstance(item, str):
-        return len(item.encode())
-    if isinstance(item, bytes):
-        return len(item)
-    return len(item.data) if isinstance(item, ExtType) else 0
+def _check_size(settings: ClusterSettings, what: str, size: int, key: str | bytes, part: str = "") -> None:
+    limit = settings.key_limit_bytes if what == "key" else settings.value_limit_bytes
+    if size > limit:
+        raise TooLarge(
+            f"{part or f'the {what}'} of the entry {short(user_key(key))} has {size:,} bytes, and this "
+            f"cluster's limit is {limit:,}: load into a cluster with a higher --{what}-limit-bytes, or select "
+            "other keys with --prefix"
+        )
 
 
 # --- --- loading --- --------------------------------------------------------------------------------------------------
@@ -167,17 +161,49 @@ def load(
 ) -> Loaded:
     """Write the entries of a verified dump. `source` must be rewound; it is read to its end and is not closed.
 
-    `now_ms` returns the cluster time. With `if_absent`, existing keys are left unchanged. `prefix` selects the keys
-    that start with it; a str also selects bytes keys that start with its UTF-8 encoding. `timeout_s` applies to each
-    call.
+    `now_ms` returns the cluster time. With `if_absent`, existing keys are left unchanged. `prefix` selects keys as
+    described for `Batches`. `timeout_s` applies to each call.
 
     Raises ZkvError. `tally` then tells how many keys were written, and repeating the load writes the rest.
     """
-    batches = Batches(source, contents, prefix, max_keys=BATCH_KEYS)
+    if contents.has_tuples and not prefix:
+        kv.exists(("",), timeout_s=timeout_s)  # a cluster without tuple keys refuses this, and so gets no write
+    if contents.has_collections and not prefix:
+        require_collections(kv)
+    with temporary_database() as db:
+        collections = SortedCollections(db, now_ms)
+        batches = Batches(source, contents, prefix, max_keys=BATCH_KEYS, collections=collections)
+        loaded = write_batches(
+            kv,
+            batches,
+            now_ms,
+            if_absent=if_absent,
+            timeout_s=timeout_s,
+            show=lambda done: show(done + batches.left_out, contents.keys),
+            tally=tally or Tally(),
+            collections=collections,
+        )
+    return loaded._replace(left_out=batches.left_out)
+
+
+def write_batches(
+    kv: Client,
+    batches: Iterable[Batch],
+    now_ms: Callable[[], int],
+    *,
+    if_absent: bool,
+    timeout_s: Duration | None = None,
+    show: Callable[[int], object],
+    tally: Tally,
+    collections: Iterable[Copy] = (),
+) -> Loaded:
+    """Write batches of stored keys concurrently, and then `collections`, as described for `load`.
+
+    `show` receives the number of keys so far.
+    """
     put = _BatchWriter(kv, now_ms, operations.PUT_IF_ABSENT if if_absent else operations.PUT, timeout_s)
     pending: deque[tuple[int, Future[_Outcome]]] = deque()
     errors: list[ZkvError] = []
-    tally = tally or Tally()
     total = Loaded(0, 0, 0, 0)
 
     def collect_results(max_pending: int) -> None:
@@ -187,8 +213,8 @@ def load(
             loaded, unknown, error = future.result()
             tally.end(size, Counts(loaded.keys, unknown, loaded.expired + loaded.kept))
             errors.extend([error] if error else [])
-            total = Loaded(*map(sum, zip(total, loaded, strict=True)))._replace(left_out=batches.left_out)
-            show(sum(total), contents.keys)
+            total = Loaded(*map(sum, zip(total, loaded, strict=True)))
+            show(sum(total))
 
     pool = ThreadPoolExecutor(CONCURRENT_CALLS, thread_name_prefix="zkv-load")
     try:
@@ -206,10 +232,17 @@ def load(
     finally:
         # After Ctrl-C, do not wait for calls in flight. They finish when the client closes, or at their deadline.
         pool.shutdown(wait=False, cancel_futures=True)
+    if not errors:
+        try:
+            for loaded in Rebuilder(kv, now_ms, tally, if_absent=if_absent, timeout_s=timeout_s).write(collections):
+                total = Loaded(*map(sum, zip(total, loaded, strict=True)))
+                show(sum(total))
+        except ZkvError as error:
+            errors.append(error)
     if failure := main_error(errors):
         failure.outcome_unknown = bool(tally.counts.done or tally.counts.unknown)  # as for any call with many writes
         raise failure
-    return total._replace(left_out=batches.left_out)
+    return total
 
 
 class _Outcome(NamedTuple):

@@ -1,6 +1,6 @@
 """Takes a point-in-time snapshot of each shard: decides which pages to fetch, and writes them to the dump.
 
-This module is pure: `dumping` or the simulator fetches the pages.
+This module is pure: `dumping` fetches the pages.
 
 The pages of a shard come from a *frozen* scan. The primary retains the entries that it had when the scan began, and
 each page carries the shard's position at that time. A later page has a different position if another node has taken
@@ -9,6 +9,9 @@ restarts as the shard's next attempt.
 
 Several shards are in progress at once, to keep all nodes busy. Their number is small, because each frozen scan makes
 its node retain overwritten entries in memory. It is halved after a restart, and grows again as shards complete.
+
+A snapshot must also have the mark that its shard had in the dump's cut (SAFETY 49). If it has another, all shards
+restart from a new cut. The end blocks, after which a shard cannot restart, are therefore written last.
 """
 
 from __future__ import annotations
@@ -18,12 +21,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
+from zkv.dump.barrier import Cut
 from zkv.dump.format import Entries, Head, Sink, Writer
 from zkv.errors import ProtocolError, Unavailable
 
 CONCURRENT_SHARDS: Final = 16
 ATTEMPTS: Final = 10
-"""Maximum number of snapshot attempts for one shard."""
+"""Maximum number of snapshot attempts for one shard, and of cuts."""
 SCAN_ID_BITS: Final = 40
 """Width of the id that distinguishes the scans of one client."""
 
@@ -46,18 +50,14 @@ class PageRequest(NamedTuple):
     """A request for the next page of several shards, as the columns of one `operations.SCAN` call."""
 
     shards: list[int]
-    attempts: list[int]
-    """The snapshot attempt that each page belongs to."""
-    prefixes: list[str]
-    """All empty. In a frozen scan, the empty prefix selects both str and bytes keys."""
     values: list[int]
-    """For each shard, the scan id combined with the mode `wire.SCAN_FROZEN`."""
+    """For each shard, the scan id combined with `wire.SCAN_FROZEN` and `wire.FOR_DUMP`."""
     operands: list[int]
     """For each shard, the cursor of the page; 0 for the first page."""
 
 
 class _Shard:
-    """A shard whose snapshot is in progress."""
+    """A shard whose snapshot has begun."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -86,6 +86,7 @@ class SnapshotWriter:
         sink: Sink,
         head: Head,
         new_scan_id: Callable[[int], int],
+        cut: Cut,
         *,
         attempts: int = ATTEMPTS,
         concurrency: int = CONCURRENT_SHARDS,
@@ -93,12 +94,16 @@ class SnapshotWriter:
         self._new_scan_id = new_scan_id
         self._attempts = attempts
         self._max_concurrency = self._concurrency = concurrency
-        self._count = self._remaining = head.shards
-        self._waiting = deque(range(head.shards))
+        self._shards = list(map(_Shard, range(head.shards)))
+        self._remaining = head.shards
+        self._waiting = deque(self._shards)
         self._in_progress: list[_Shard] = []
         self._requested: list[_Shard] = []
-        self._restarts = 0
-        self._writer = Writer(sink)
+        self._restarts = self._keys = 0
+        self._marks, self._cuts = cut.marks, 1
+        self.has_lost_cut = False
+        """Whether a snapshot has had another mark than the cut. `restart_all` must then precede the next request."""
+        self._writer = Writer(sink, has_tuples=cut.has_tuples)
         self._writer.head(head)
 
     @property
@@ -109,21 +114,31 @@ class SnapshotWriter:
     @property
     def state(self) -> Dumped:
         """The progress so far."""
-        writer = self._writer
-        return Dumped(self._count - self._remaining, self._count, writer.records, writer.bytes, self._restarts)
+        count = len(self._shards)
+        return Dumped(count - self._remaining, count, self._keys, self._writer.bytes, self._restarts)
+
+    @property
+    def first_needed(self) -> int:
+        """The lowest shard that is not complete, unless the dump is `done`."""
+        return (self._in_progress or self._waiting)[0].number
+
+    def restart_all(self, cut: Cut) -> None:
+        """Void all snapshots, and continue from a new cut."""
+        self._restarts += len(self._shards) - len(self._waiting)
+        self._remaining, self._keys = len(self._shards), 0
+        self._waiting, self._in_progress = deque(self._shards), []
+        self._marks, self._cuts, self.has_lost_cut = cut.marks, self._cuts + 1, False
 
     def next_request(self) -> PageRequest:
         """Return the next pages to fetch."""
         while self._waiting and len(self._in_progress) < self._concurrency:
-            shard = _Shard(self._waiting.popleft())
+            shard = self._waiting.popleft()
             shard.begin(self._new_scan_id(SCAN_ID_BITS))
             self._in_progress.append(shard)
         requested = self._requested = self._in_progress[: self._concurrency]
         return PageRequest(
             [shard.number for shard in requested],
-            [shard.attempt for shard in requested],
-            [""] * len(requested),
-            [shard.scan_id << wire.SCAN_MODE_BITS | wire.SCAN_FROZEN for shard in requested],
+            [shard.scan_id << wire.SCAN_MODE_BITS | wire.SCAN_FROZEN | wire.FOR_DUMP for shard in requested],
             [shard.cursor for shard in requested],
         )
 
@@ -141,20 +156,24 @@ class SnapshotWriter:
         for shard in inconsistent:
             self._restart(shard)
         complete = {shard for shard, _, page in received if shard not in inconsistent and page[4] is None}
-        for shard in complete:
-            self._writer.end(shard.number, shard.attempt, shard.position or 0)
+        self._keys += sum(self._writer.records_of(shard.number, shard.attempt) for shard in complete)
         self._in_progress = [shard for shard in self._in_progress if shard not in complete]
         self._remaining -= len(complete)
         more = self._concurrency + len(complete)
         self._concurrency = max(1, self._concurrency // 2) if inconsistent else min(self._max_concurrency, more)
         if self.done:
+            for shard in self._shards:
+                self._writer.end(shard.number, shard.attempt, shard.position or 0)
             self._writer.foot()
 
     def _write_page(self, shard: _Shard, version: int, page: list[Any]) -> bool:
-        """Write a page. Return False if its position differs from that of the shard's earlier pages."""
-        keys, versions, values, expiries, cursor, _ = page
+        """Write a page. Return False if it does not fit the cut, or the position of the shard's earlier pages."""
+        keys, versions, values, expiries, cursor, mark = page
         if not keys and cursor == shard.cursor:
             return True  # the node had no time or space for this page, so its version is meaningless
+        if (mark or 0) != self._marks[shard.number]:  # a node of zkv 0.1 sends None
+            self.has_lost_cut = True
+            return False
         if shard.position is None:
             shard.position = version
         elif shard.position != version:
@@ -166,10 +185,11 @@ class SnapshotWriter:
         return True
 
     def _restart(self, shard: _Shard) -> None:
-        if shard.attempt >= self._attempts:
+        if max(shard.attempt, self._cuts if self.has_lost_cut else 0) >= self._attempts:
             raise Unavailable(
                 f"no consistent snapshot of shard {shard.number} after {self._attempts} attempts: its primary keeps "
                 "changing, or its pages are fetched too slowly; nothing was saved, retry when the cluster is stable"
             )
-        shard.begin(self._new_scan_id(SCAN_ID_BITS))
-        self._restarts += 1
+        if not self.has_lost_cut:
+            shard.begin(self._new_scan_id(SCAN_ID_BITS))
+            self._restarts += 1

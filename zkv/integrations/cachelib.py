@@ -1,7 +1,10 @@
-"""A cache backend for cachelib and Flask-Caching (see docs/RECIPES.md).
+"""A cache backend for cachelib and Flask-Caching (see docs/guide/recipes.md).
 
 Because the name of this module contains "cachelib", Flask-Caching passes only CACHE_OPTIONS to the class. It does not
 pass CACHE_KEY_PREFIX, and there may be no application context, so the cache reads that setting from its caller's frame.
+
+Keys of any type are converted to text. `clear()` deletes the keys of the current prefix, and of prefixes that continue
+it after a colon: `shop` includes `shop:eu`. A counter that `inc` creates does not expire.
 """
 
 from __future__ import annotations

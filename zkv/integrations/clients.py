@@ -13,10 +13,26 @@ from zkv.client import Client
 from zkv.core.durations import seconds
 from zkv.core.locations import parse_location
 from zkv.errors import UsageError
+from zkv.runtime.client.sync_connection import Connection
 
 OPTIONS = signature(Client).parameters.keys() - {"manager"}
 _clients: dict[object, Client] = {}
 """Safe to inherit through any fork: it has no lock, and each client compares the pid and reconnects by itself."""
+
+
+class _PollingClient(Client):
+    """A client that does not share its connection with ordinary clients."""
+
+    def _connect(self, *, aside: int = 0) -> Connection:
+        return super()._connect(aside=-1 - aside)
+
+
+def polling_client_at(location: str | None) -> Client:
+    """Return this process's client for long polls in background threads.
+
+    It has a connection of its own, because a poll in flight keeps the other calls of a connection off the fast path.
+    """
+    return _shared(_PollingClient, *client_arguments(location))
 
 
 def client_at(location: str | list[str] | None, **options: Any) -> Client:
@@ -25,9 +41,12 @@ def client_at(location: str | list[str] | None, **options: Any) -> Client:
     `location` is an address that `Client` accepts, such as `zkv://A:1,B:2/shop?secret=FILE`, or a list of such
     addresses. If it names no manager, the cluster is discovered as by `Client()`.
     """
-    managers, options = client_arguments(location, **options)
-    key = managers, frozenset(options.items())
-    return _clients.get(key) or _clients.setdefault(key, Client(managers, **options))
+    return _shared(Client, *client_arguments(location, **options))
+
+
+def _shared(kind: type[Client], managers: str | None, options: dict[str, Any]) -> Client:
+    key = kind, managers, frozenset(options.items())
+    return _clients.get(key) or _clients.setdefault(key, kind(managers, **options))
 
 
 def client_arguments(location: str | list[str] | None, **options: Any) -> tuple[str | None, dict[str, Any]]:

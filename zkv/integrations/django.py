@@ -1,7 +1,12 @@
-"""Cache and session backends for Django (see docs/RECIPES.md).
+"""Cache and session backends for Django (see docs/guide/recipes.md).
 
 Cached values are pickled, as in Django's own backends. Sessions are signed JSON and are stored separately from the
 cache.
+
+Changing the namespace, KEY_PREFIX, VERSION or KEY_FUNCTION of the session cache logs all users out. To clear two caches
+separately, give them different namespaces, as in `zkv:///pages` and `zkv:///api`. `incr` is one atomic operation that
+keeps the key's timeout and never creates a key. The options MAX_ENTRIES and CULL_FREQUENCY are errors, because the
+nodes' memory limit bounds the cache. While the cluster is unavailable, calls raise ZkvError.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
-"""The dogpile.cache backend "zkv" (see docs/RECIPES.md).
+"""The dogpile.cache backend "zkv" (see docs/guide/recipes.md).
 
 Its distributed mutex lets only one process compute a value.
+
+Regions share their keys unless they have different namespaces or a `key_mangler`, which may return text, bytes or a
+number.
 """
 
 from __future__ import annotations

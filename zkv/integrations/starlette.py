@@ -1,4 +1,8 @@
-"""Sessions and rate limits for Starlette and FastAPI, shared by all processes of a site (see docs/RECIPES.md)."""
+"""Sessions and rate limits for Starlette and FastAPI, shared by all processes of a site (see docs/guide/recipes.md).
+
+`secret_key` is optional. Reading a session does not save it; call `request.session.mark_modified()` to extend its life.
+While the cluster is unavailable, requests that use a session or a limit fail.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from inspect import isawaitable
-from math import ceil
+from math import ceil, inf
 from typing import Any, Final, Self
 
 from starlette.datastructures import MutableHeaders, Secret
@@ -20,6 +24,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zkv.client import AsyncClient
 from zkv.client.arguments import checked_ttl_ms
+from zkv.client.results import Key
+from zkv.client.transactions.interface import AsyncTransaction
 from zkv.core.durations import Duration, seconds
 from zkv.errors import UsageError
 from zkv.integrations.counters import incr_expiring
@@ -179,15 +185,23 @@ def _address(request: HTTPConnection) -> str:
 
 
 def rate_limit(
-    kv: AsyncClient, name: str, times: int, per_s: Duration, *, who: Callable[[HTTPConnection], object] = _address
+    kv: AsyncClient,
+    name: str,
+    times: int,
+    per_s: Duration,
+    *,
+    who: Callable[[HTTPConnection], object] = _address,
+    sliding: bool = False,
 ) -> Callable[[HTTPConnection], Awaitable[None]]:
     """Return a check that allows each caller `times` requests per window, and responds to further ones with status 429.
 
-    A window starts with the caller's first request and lasts `per_s` seconds. Pass the check to FastAPI's `Depends`, or
-    await it with the request.
+    A window starts with the caller's first request and lasts `per_s` seconds, so almost twice the limit can pass
+    around its end. With `sliding`, no period of `per_s` seconds has more than `times` accepted requests. That costs a
+    transaction for each request, and a key for each accepted one. Pass the check to FastAPI's `Depends`, or await it
+    with the request.
 
     `who` is a function or coroutine function that takes the request and identifies the caller; the default uses the
-    client's address. Limits share their counts only if `name`, `times` and `per_s` are all the same.
+    client's address. Limits share their counts only if `name`, `times`, `per_s` and `sliding` are all the same.
     """
     _check_async_client(kv)
     window_s = seconds(per_s)
@@ -208,7 +222,28 @@ def rate_limit(
         if count > times:
             raise HTTPException(429, headers={"Retry-After": str(ceil(min(await kv.ttl(key) or 0, window_s)))})
 
-    return check
+    async def check_sliding(request: HTTPConnection) -> None:
+        key = f"starlette:sliding:{name}:{times}:{window_ms}:{_hashed(await _caller(who, request))}"
+        if times == inf or request.scope.setdefault("zkv.rate_limits", {}).setdefault(key, check) is not check:
+            return
+        oldest = await kv.transact(_take_slot, key, int(times), window_s) if times >= 1 else (key,)
+        if oldest is not None:
+            raise HTTPException(429, headers={"Retry-After": str(ceil(await kv.ttl(oldest) or window_s * (times < 1)))})
+
+    return check_sliding if sliding else check
+
+
+async def _take_slot(tx: AsyncTransaction, key: str, slots: int, window_s: float) -> Key | None:
+    """Occupy the next of a ring of slots for one window. If it is still occupied, return its key instead.
+
+    The slots are used in turn, so the next one is that of the oldest request, and only the cluster's clock matters.
+    """
+    position = await tx.get(key, 0)
+    if await tx.exists((key, position)):
+        return key, position
+    tx.put((key, position), True, ttl_s=window_s)
+    tx.put(key, (position + 1) % slots, ttl_s=window_s)
+    return None
 
 
 async def _caller(who: Callable[[HTTPConnection], object], request: HTTPConnection) -> str:

@@ -2,6 +2,13 @@
 
 Wherever zkv is installed, torch loads this module during its own import. The module therefore defers its imports until
 the backend is selected.
+
+The id of a finished job stays closed. Use a new one, or run `zkv flush torchrun:ID:`.
+
+After a host fails, torch waits 15 s for heartbeats and 30 s for late agents before it starts new workers;
+`--rdzv-conf=keep_alive_interval=2,last_call_timeout=5` shortens that. If the host only stops responding, the workers
+first wait for the `timeout` of their process group. As with torch's own backends, an agent that dies between the end of
+a rendezvous and the start of its workers can end the job.
 """
 
 from __future__ import annotations

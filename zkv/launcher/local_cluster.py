@@ -16,7 +16,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from zkv.client.notebook import progress_bar, status_table, table
 from zkv.core.durations import Duration, seconds
 from zkv.core.units import as_bytes
 from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
@@ -28,6 +27,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, web_flags
 from zkv.runtime.clock import now_ms
 from zkv.runtime.partition_file import Partition
+from zkv.text.notebook import progress_bar, status_table, table
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -77,11 +77,11 @@ class LocalCluster:
     ) -> None:
         """Start the cluster.
 
-        `nodes` defaults to 5. `replicas` is the number of copies of each key; it defaults to 3, or to the number of
+        `nodes` defaults to 5. `replicas` is the number of replicas of each key; it defaults to 3, or to the number of
         nodes if that is lower. `zones` and `weights` are assigned to the nodes round-robin. `memory_limit` limits the
         entries of each node, in bytes or as text such as `"256MiB"`. `shard_map` names a JSON file that assigns shards
         to nodes; the cluster follows changes to the file, which also determines `nodes` and `replicas`. `settings` are
-        cluster settings by name (docs/SETTINGS.md), such as `shards=64`, `lease_ms=300` or `eviction="lru"`.
+        cluster settings by name (docs/reference/settings.md), such as `shards=64`, `lease_ms=300` or `eviction="lru"`.
 
         `port` is the manager's port; the default, 0, takes any free one. `manager_restart`, which is on by default,
         restarts a manager that dies. `respawn` replaces a node that dies with a new one of the same name. `autoscale`
@@ -95,9 +95,10 @@ class LocalCluster:
         survives: a crash of all processes ("process", the default) or a power failure ("disk"). `restore` confirms that
         `data_dir` is a copy or backup that this cluster should use. `fresh` deletes the data in it.
 
-        `secure` encrypts all connections and admits only peers that have the cluster's secret (docs/SECURITY.md). A
-        secret is generated unless `secret` names a file. `web` serves a live page at `dashboard`; `allow_changes` lets
-        the page edit keys, and `allow_faults` lets it inject faults (docs/MONITORING.md).
+        `secure` encrypts all connections and admits only peers that have the cluster's secret
+        (docs/operating/security.md). A secret is generated unless `secret` names a file. `web` serves a live page at
+        `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
+        (docs/operating/monitoring.md).
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
@@ -180,10 +181,13 @@ class LocalCluster:
         self.dashboard: str | None = launcher.status.get("web", {}).get("address")
         """Address of the web page; None without `web`."""
         self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
-        for note in resumed.notes:
-            warnings.warn(note, RuntimeWarning, stacklevel=2)
-        for name, why in launcher.status.get("warnings", {}).items():
-            warnings.warn(f"{name}: {why}", RuntimeWarning, stacklevel=2)
+        notes = [*resumed.notes, *(f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items())]
+        try:
+            for note in notes:
+                warnings.warn(note, RuntimeWarning, stacklevel=2)
+        except RuntimeWarning:  # warnings are errors in this program, so the caller never gets the cluster
+            self.close()
+            raise
 
     @property
     def run_dir(self) -> Path:

@@ -134,6 +134,8 @@ class ClusterSpec:
     """Whether connections are encrypted and require a secret."""
     secret: str = ""
     """Absolute path of the secret file; "" to let the launcher generate one."""
+    no_direct: bool = False
+    """Whether the nodes offer no direct connections. It is not stored."""
     remote: Remote | None = None
     """If set, the cluster runs on other machines, and `data_dir` holds only the launcher's own files."""
     web: Sequence[str] | None = None
@@ -190,9 +192,9 @@ class ClusterSpec:
 
     def _check_autoscale(self, bounds: Autoscale) -> None:
         if not self.resumes and not bounds.low <= self.nodes <= bounds.high:
-            raise SettingError(f"nodes must be within the autoscale range {bounds.low}:{bounds.high}, not {self.nodes}")
+            raise SettingError(f"nodes must be within `autoscale` {bounds.low}:{bounds.high}, not {self.nodes}")
         if self.shard_map is not None:
-            raise SettingError("autoscale cannot be combined with shard_map, which fixes the set of nodes: choose one")
+            raise SettingError("autoscale must not be combined with shard_map, which fixes the nodes: choose one")
 
     @property
     def secret_file(self) -> str:

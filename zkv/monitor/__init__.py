@@ -3,6 +3,7 @@
 observer       polls the manager and the nodes, and keeps a few minutes of history
 rates          throughput and latency percentiles from two reports of a node
 summaries      a one-line summary of the cluster's state, and a timeline of its events
+transactions   the totals of transactions, and the largest partitions
 canary         a small write load that detects lost writes, duplicated writes and stalls
 fault_guards   safety checks before a fault is injected on purpose
 """

@@ -1,8 +1,8 @@
 """Provide `select.poll` in programs that eventlet has patched.
 
 gevent replaces `select.poll` with a cooperative version. eventlet removes it and replaces only `select.select`. That
-replacement waits in eventlet's hub, so it accepts arbitrarily high descriptors, but it reports only one of those that
-are ready.
+replacement is unsafe for several descriptors: if two become ready together, it resumes the green thread twice, and the
+second time ends whatever the thread is waiting for by then. This module therefore waits in eventlet's hub itself.
 """
 
 from __future__ import annotations
@@ -48,8 +48,31 @@ class _EventletPoll:
     def poll(self, timeout_ms: float, /) -> list[tuple[int, int]]:
         if timeout_ms > 0:
             # Yield to the hub even if a descriptor is ready, so that a busy caller cannot starve other green threads.
-            select.select(list(self._descriptors), [], [], timeout_ms / 1000)
+            self._wait_in_hub(timeout_ms / 1000)
         return self._system.poll(0)
+
+    def _wait_in_hub(self, timeout_s: float) -> None:
+        hub, current = sys.modules["eventlet.hubs"].get_hub(), sys.modules["eventlet"].getcurrent()
+        is_waiting, listeners = True, []
+
+        def resume(*_: object) -> None:
+            if is_waiting:
+                current.switch()
+
+        def resume_after_next_poll() -> None:
+            timers.append(hub.schedule_call_global(0, resume))  # a short timeout must not starve other sockets
+
+        timers = [hub.schedule_call_global(timeout_s, resume_after_next_poll)]
+        try:
+            for descriptor in list(self._descriptors):
+                listeners.append(hub.add(hub.READ, descriptor, resume, current.throw, lambda: None))  # noqa: PERF401
+            hub.switch()
+        finally:
+            is_waiting = False
+            for listener in listeners:
+                hub.remove(listener)
+            for timer in timers:
+                timer.cancel()
 
 
 def _descriptor_of(file: Any) -> int:

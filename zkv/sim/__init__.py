@@ -8,10 +8,12 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `cluster`: the simulated cluster, which connects the processes, the network and the checks.
 - `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
 - `network`: virtual time, and a network that loses, delays and duplicates frames.
+- `direct`: direct connections, which stall and break independently of that network.
 - `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.
 - `scan_watch_clients`: clients that scan and watch all keys.
 - `checks`: the safety checks. `zkv.linearizability` checks the clients' history at the end.
 - `faults`: fault injection.
-- `variants`: runs that add dumps, disks, standby managers or rate limiters.
+- `transactions`: a workload of transactions, and its checks.
+- `variants`: runs that add dumps, disks, standby managers, rate limiters or transactions.
 - `mutations`: deliberate bugs that test the checks.
 """

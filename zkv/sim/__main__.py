@@ -9,11 +9,12 @@
     python -m zkv.sim --disks --seeds 300 --jobs 2            all nodes crash and recover from disk
     python -m zkv.sim --standbys --seeds 300 --jobs 2         standby managers, unreliable state store
     python -m zkv.sim --limiters --seeds 300 --jobs 2         expiring counters, puts that keep a TTL
+    python -m zkv.sim --transactions --seeds 300 --jobs 2     transactions, whose clients die and pause
     python -m zkv.sim --hunt --seeds 300                      seeds needed to detect each mutation
     python -m zkv.sim --seeds 200 --cover 30                  30 seeds that cover every rare event
 
-The summary lists simulated hours, operations, faults, and the safety rules (docs/SAFETY.md) that were exercised. Ctrl-C
-stops the run and prints a summary of the seeds that have finished.
+The summary lists simulated hours, operations, faults, and the safety rules (docs/internals/safety.md) that were
+exercised. Ctrl-C stops the run and prints a summary of the seeds that have finished.
 
 The exit status is 1 if there was a violation, or if a required event never occurred in a run of 100 seeds or more.
 """
@@ -44,21 +45,22 @@ from zkv.core import operations
 from zkv.runtime.system import die_with
 from zkv.sim.checks.in_step import FAST_PATH_COUNTERS
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
+from zkv.sim.direct import DIRECT_COUNTERS
 from zkv.sim.faults.injector import FAULTS
 from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.catalog import REQUIRED_VARIANT, mutated
 from zkv.sim.mutations.search import covering_seeds, search_mutations
 from zkv.sim.processes import op_counter
 from zkv.sim.run import SimRun
-from zkv.sim.variants import limiter_run
+from zkv.sim.variants import dump_transaction_run, limiter_run, transaction_run
 from zkv.sim.variants.disk_run import DiskRun
-from zkv.sim.variants.dump_run import DumpRun
 from zkv.sim.variants.standby_run import StandbyRun
 from zkv.violations import Violation, kind_of
 
 REQUIRED_COUNTERS: Final = (
     "calls that went alone",
     *FAST_PATH_COUNTERS.values(),
+    *DIRECT_COUNTERS,
     "overtaken operations",
     "stale reads",
     "scans",
@@ -100,7 +102,7 @@ REQUIRED_COUNTERS: Final = (
     "writes refused for want of memory",
     "events told",
     "watches lost",
-    "frozen walks begun anew",
+    "frozen scans restarted",
     "rests ended by clients",
     "leases lapsed",
     "read leases returned",
@@ -118,20 +120,25 @@ REQUIRED_COUNTERS: Final = (
     "second managers",
     "work turned away",
     "nodes silent for good",
-    *(op_counter(op) for op in operations.TABLE if op not in limiter_run.OPS),
+    *(
+        op_counter(op)
+        for op in operations.TABLE
+        if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
+    ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""
 DUMP_COUNTERS: Final = (
     "dumps",
     "dumps killed",
     "dumps and loads struck",
-    "pictures begun anew",
+    "dump snapshots restarted",
     "loads",
     "loads killed",
     "loads repeated",
     "entries loaded that expire",
     "entries that expired before they were loaded",
     "entries kept",
+    *RULE_COUNTERS[49],
 )
 """Additional required counters for runs with dumps."""
 DISK_COUNTERS: Final = (
@@ -142,6 +149,8 @@ DISK_COUNTERS: Final = (
     "segments dropped",
     "values read from disks",
     "chunks made of remnants",
+    "appends sent whole for overflow",
+    *RULE_COUNTERS[41],
 )
 """Required counters for runs in which all nodes crash and recover from disk."""
 STANDBY_COUNTERS: Final = (
@@ -151,6 +160,18 @@ STANDBY_COUNTERS: Final = (
     "managers stopped between effects",
 )
 LIMITER_COUNTERS: Final = tuple(map(op_counter, limiter_run.OPS))
+TRANSACTION_COUNTERS: Final = (
+    *(name for rule in (*range(42, 49), *range(50, 54)) for name in RULE_COUNTERS[rule]),
+    *map(op_counter, transaction_run.OPS),
+    "clients killed in a transaction",
+    "clients paused in a transaction",
+    "bank totals checked",
+    "watches beside transactions",
+    "entries evicted",
+    "full stops",
+    "values read from disks",
+    "leaders elected",
+)
 
 
 class Variant(NamedTuple):
@@ -164,10 +185,11 @@ class Variant(NamedTuple):
 
 VARIANTS: Final = {
     "": Variant(SimRun, REQUIRED_COUNTERS),
-    "dumps": Variant(DumpRun, REQUIRED_COUNTERS + DUMP_COUNTERS),
+    "dumps": Variant(dump_transaction_run.choose_run, REQUIRED_COUNTERS + DUMP_COUNTERS),
     "disks": Variant(DiskRun, DISK_COUNTERS, 6),
     "standbys": Variant(StandbyRun, STANDBY_COUNTERS, 3),
     "limiters": Variant(limiter_run.LimiterRun, LIMITER_COUNTERS, 8),
+    "transactions": Variant(transaction_run.choose_run, TRANSACTION_COUNTERS, 4),
 }
 MANY_SEEDS: Final = 100
 """The default number of seeds, which is enough to raise every required counter."""
@@ -317,6 +339,7 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @_variant_option("--disks", "Crash all nodes at once and recover them from their disks")
 @_variant_option("--limiters", "Add expiring counters and conditional puts that keep the TTL")
 @_variant_option("--standbys", "Run several managers on a state store that times out and replies late")
+@_variant_option("--transactions", "Add transactions and ranges; some of these seeds have disks or standbys")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
 @click.option("--cover", type=int, help="List this many seeds that together cover every required event.")
 @click.option("--hunt", "hunting", is_flag=True, help="Run each mutation until it is detected, for at most --seeds.")

@@ -62,20 +62,27 @@ class ThrottledNetwork(Network):
             self._sending.add(sender)
             self._send_quantum(sender)
 
-    def _send_quantum(self, sender: str) -> None:
-        """Send up to `QUANTUM_BYTES` of the next connection's first frame, then move on to the following connection."""
+    def _send_quantum(self, sender: str, turn_bytes: int = QUANTUM_BYTES) -> None:
+        """Send up to `turn_bytes` of the next connection's first frame.
+
+        A turn lasts for `QUANTUM_BYTES`, however many frames that is, so that small frames get their share.
+        """
         if not self._flows[sender]:
             self._sending.discard(sender)
             return
         name = self._flows[sender].popleft()
         waiting = self._waiting[name]
-        quantum = min(waiting[0][0], QUANTUM_BYTES)
+        quantum = min(waiting[0][0], turn_bytes)
 
         def sent() -> None:
             waiting[0][0] -= quantum
             if not waiting[0][0]:
                 _, link, message, delay_ms, in_order = waiting.popleft()
                 super(ThrottledNetwork, self)._transmit(link, message, delay_ms, in_order=in_order)
+            if waiting and quantum < turn_bytes:
+                self._flows[sender].appendleft(name)
+                self._send_quantum(sender, turn_bytes - quantum)
+                return
             if waiting:
                 self._flows[sender].append(name)
             else:

@@ -20,17 +20,19 @@ from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, PUBLISH
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute
 from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
 from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
 from zkv.sim.checks.after_step import StepChecker
 from zkv.sim.checks.committed_state import CommitChecker
+from zkv.sim.checks.connection_order import OrderChecker
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
 from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.checks.replies import ReplyChecker
 from zkv.sim.checks.write_ledger import WriteLedger
+from zkv.sim.direct import DirectNetwork
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process, SimDisk
@@ -96,9 +98,11 @@ class SimCluster:
         self.by_boot: dict[int, NodeProcess] = {}
         self.lease_checker = LeaseChecker(self.by_boot, settings.lease_ms, self.clock_rates[0])
         self.commit_checker = CommitChecker(self.by_boot, settings.shards)
-        self.reply_checker = ReplyChecker(self.commit_checker)
+        self.reply_checker = ReplyChecker(self.commit_checker, self.lease_checker)
         self.step_checker = StepChecker(self, self.lease_checker, self.commit_checker, self.reply_checker)
         self.counters: Counter[str] = Counter()
+        self.order_checker = OrderChecker(self.counters)
+        self.direct = DirectNetwork(self, self._deliver)
         self.supervised = True
         """Whether a supervisor reports crashed nodes. Otherwise the manager relies on probes and missed heartbeats."""
         self.broadcast_lag_ms = 0.0
@@ -113,6 +117,8 @@ class SimCluster:
         """Probability that a node's reply to a client is lost."""
         self.interceptor: Interceptor | None = None
         """Called before each frame is delivered, and for each counter of a node that has grown."""
+        self.node_observers: list[Callable[[NodeProcess, list[WritesPart]], None]] = []
+        """Each is called after a node's step, with the writes that the node has applied."""
         self.rival: ManagerProcess | None = None
         self.misled = ""
         """The node that is connected to the rival manager instead of the real one."""
@@ -200,6 +206,7 @@ class SimCluster:
         self.collect_counters(process)
         process.kill()
         self._disconnect_clients(process.boot)
+        self.direct.on_exit(process)
         self.counters["node crashes"] += 1
         if self.supervised:
             self.clock.after(self.rng.uniform(*EXIT_REPORT_MS), lambda: self._report_dead(process))
@@ -210,6 +217,7 @@ class SimCluster:
         self.collect_counters(process)
         process.kill()
         self._disconnect_clients(process.boot)
+        self.direct.on_exit(process)
         self._report_dead(process)
 
     def _report_dead(self, process: NodeProcess) -> None:
@@ -254,6 +262,8 @@ class SimCluster:
 
         All frames in the simulation come from correct processes, so the node must not have counted any as malformed.
         """
+        if process.core.state.counters["suffixes without a base"]:
+            raise Violation("replica-divergence", f"{process.pid} was sent a suffix of a value it lacks (SAFETY 41)")
         refused = process.core.state.counters["malformed frames"]
         if refused:
             raise Violation(
@@ -273,7 +283,9 @@ class SimCluster:
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Send a node's frame: a reply on a route, a heartbeat, or a request to a peer or the manager."""
         self.check_frame(process, address, frame)
-        if isinstance(address, bytes):
+        if isinstance(address, DirectRoute):
+            self.direct.reply(address, frame)
+        elif isinstance(address, bytes):
             # A reply from a ROUTER arrives at the DEALER of that link, with the sender's address as its source.
             self.network.send(process.pid, address.decode(), (process.boot, frame))
         elif address == PUBLISH:
@@ -292,6 +304,13 @@ class SimCluster:
 
     def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
         peer = self.by_boot.get(address)
+        if peer is not None and self.direct.is_enabled:
+            if frame[3] == wire.REQUEST:
+                self.order_checker.check_request(process.pid, address, frame)
+            elif frame[3] == wire.BATCH and isinstance(process, NodeProcess):
+                self.order_checker.check_batch(process, address, frame)
+            if self.direct.send(process, peer, address, frame):
+                return
         target = self._manager_of(process, frame) if address == MANAGER else peer.pid if peer is not None else None
         if target is not None:
             self.network.send(process.pid, target, (process.pid.encode(), frame))
@@ -342,6 +361,7 @@ class SimCluster:
         """Break the connection between two processes."""
         self.network.reset((one, other))
         self.network.reset((other, one))
+        self.direct.reset(one, other)
         ends = self.processes[one], self.processes[other]
         for client, peer in (ends, ends[::-1]):
             if isinstance(client, ClientProcess) and not isinstance(peer, ClientProcess):
@@ -366,22 +386,26 @@ class SimCluster:
 
         self.clock.after(self.rng.uniform(*PROBE_MS), notify)
 
-    def _deliver(self, sender: str, receiver: str, message: Any) -> None:
+    def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
+        """Pass an arriving frame to its receiver, and return whether that happened."""
         process = self.processes.get(receiver)
         if process is None:
-            return
+            return False
         if process is self.manager and not process.alive and message[0]:
             waiting = self._outboxes.setdefault(sender, [])
             if len(waiting) < OUTBOX_FRAMES:
                 waiting.append(message)
-            return
+            return False
         if self.reply_loss and message[1][3] == wire.REPLY and self.rng.random() < self.reply_loss:
-            return
+            return False
         if self.interceptor is not None and self.interceptor(
             message[1][3], self.processes.get(sender), process, message
         ):
-            return
+            return False
+        if self.direct.is_enabled and message[1][3] in (wire.REPLY, wire.REFUSED, wire.FRAGMENT):
+            self.order_checker.record_reply(receiver, message[0], message[1])
         process.receive(*message)
+        return True
 
     # --- Steps and checks ---------------------------------------------------------------------------------------------
 
@@ -399,6 +423,8 @@ class SimCluster:
             applied_now = self._record_applied(process)
             check_node(process.core)
             self.step_checker.check_node(process, applied_now)
+            for observer in self.node_observers:
+                observer(process, applied_now)
         elif isinstance(process, ClientProcess):
             self.step_checker.check_client(process)
         elif isinstance(process, ManagerProcess) and process.alive:
@@ -416,7 +442,7 @@ class SimCluster:
                 self.ledger.record_applied(part, self.clock.now_ms)
             if part.client == SYSTEM:
                 for key, version in zip(part.keys, part.versions, strict=True):
-                    if (key, version) not in self._removed:
+                    if isinstance(key, str) and (key, version) not in self._removed:
                         self._removed.add((key, version))
                         expired = part.batch == wire.EXPIRE_EVENT
                         self.history.record_removal(key, version, self.clock.now_ms, expired=expired)

@@ -50,7 +50,7 @@ class VirtualClock:
 class Network:
     """The links between all processes. `deliver(sender, receiver, message)` is called when a frame arrives."""
 
-    def __init__(self, clock: VirtualClock, rng: random.Random, deliver: Callable[[Pid, Pid, object], None]) -> None:
+    def __init__(self, clock: VirtualClock, rng: random.Random, deliver: Callable[[Pid, Pid, object], object]) -> None:
         self.clock = clock
         self.rng = rng
         self.deliver = deliver

@@ -21,7 +21,7 @@ from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
-from zkv.core.node.events import DiskReport, Event, ValuesRead
+from zkv.core.node.events import DirectChanged, DiskReport, Event, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.node.replication.takeover import Takeover
 from zkv.core.node.storage.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
@@ -83,6 +83,8 @@ class Process:
         self.offset_ms = sim.rng.uniform(0.0, 1e6)
         self.born_ms = sim.clock.now_ms
         self.inbox: list[tuple[Any, bytes]] = []
+        self.direct_changes: list[DirectChanged] = []
+        """The direct connections that have become usable or have been closed since the last step."""
         self.alive = True
         self.died_ms = float("inf")
         """The true time at which the process died."""
@@ -104,6 +106,11 @@ class Process:
         if self.alive:
             self.inbox.append((source, frame))
             self.wake_in(self.sim.rng.uniform(*STEP_DELAY_MS))
+
+    def on_direct_changed(self, peer: int, is_up: bool) -> None:
+        """Schedule a step that tells the core about a change of its direct connection to `peer`."""
+        self.direct_changes.append(DirectChanged(peer, is_up))
+        self.wake_in(0.0)
 
     def wake_in(self, delay_ms: float) -> None:
         """Schedule a step within `delay_ms`."""
@@ -210,6 +217,8 @@ class NodeProcess(Process):
         """The clock by which the core measures its step. It stands still unless `cpu_model` replaces it."""
         self.crash_in_batches = False
         """Whether to crash in the middle of the next step that sends several batches."""
+        self.loses_power_before_sync = False
+        """Whether the power fails in the next step that may send batches before its WAL records are synced."""
         self.drive = sim.drives.setdefault(name, SimDisk()) if sim.drives is not None else None
         """The node's disk, or None if it has none."""
         self._read: list[tuple[bytes, bytes | None]] = []
@@ -238,7 +247,9 @@ class NodeProcess(Process):
                 newest=newest,
                 whole=whole and not self._disk_state,
                 is_incomplete=bool(self._disk_state),
+                read=lambda place: written[place.segment][2][place.begin : place.begin + place.length],
             )
+            self.core.wal.allow_suffixes()
             self.drive.segments.append(len(self.drive))
             self.drive.append(self.core.wal.segment_header())
             self.synced = len(self.drive)
@@ -249,7 +260,8 @@ class NodeProcess(Process):
         now_ms = self.now_ms()
         clock = count(now_ms, self.sim.work_ms).__next__ if self.sim.work_ms else self.clock
         found, self._read = self._read, []
-        events: list[Event] = [ValuesRead(found)]
+        events: list[Event] = [ValuesRead(found), *self.direct_changes]
+        self.direct_changes.clear()
         if self.core.state.storage.overflow.max_bytes:
             self.core.state.storage.overflow.max_bytes = self.sim.spill_bytes
         frames = self.drain()
@@ -262,7 +274,11 @@ class NodeProcess(Process):
         if any(address is forged_frames.ROUTE for address, _ in out):
             raise Violation("forged-frame", f"{self.pid} granted a lease to a client (SAFETY 38)")
         if self.drive is not None:
-            self._do_disk_io(self.drive)
+            records = self.core.wal.take_records()
+            if self.loses_power_before_sync and records and self.core.wal.may_send_before_sync:
+                self._lose_power_after_batches(out)
+                return
+            self._do_disk_io(self.drive, records)
             out = self.core.wal.sendable(out)
         die_at = len(out)
         if self.crash_in_batches:
@@ -279,10 +295,17 @@ class NodeProcess(Process):
         else:
             self.wake_at(self.core.next_wake_ms)
 
-    def _do_disk_io(self, drive: SimDisk) -> None:
+    def _lose_power_after_batches(self, out: Sequence[tuple[int | bytes, bytes]]) -> None:
+        """Send only the batches of a step, and crash without having stored its WAL records (SAFETY 34)."""
+        for address, frame in out:
+            if frame[3] == wire.BATCH:
+                self.sim.counters["batches sent before a lost sync"] += 1
+                self.sim.from_node(self, address, frame)
+        self.sim.crash_node(self.name)
+
+    def _do_disk_io(self, drive: SimDisk, records: bytes | None) -> None:
         """Append this step's WAL records, advance compaction, and start reads of spilled values."""
         core, sim = self.core, self.sim
-        records = core.wal.take_records()
         if records and (drive.is_failing or self._disk_state == FAILED):
             core.wal.on_appended(None)
             self._disk_state, self._rewriting = FAILED, None
@@ -520,27 +543,35 @@ class ClientProcess(Process):
         """
         now_ms, ack = self.now_ms(), wire.ACK_PRIMARY if early else wire.ACK_DEFAULT
         call = Call(op, keys, values, now_ms, now_ms + timeout_ms, ack, operands, ttls, shards)
+        self.start_call(call, context)
+        return call
+
+    def start_call(self, call: Call, context: Any) -> None:
+        """Pass a new call to the core."""
+        op, now_ms = call.op, call.started_ms
         self.sim.counters.update(op_counter(number) for number in (op if isinstance(op, bytes) else (op,)))
         self.calls[call] = context
-        if self.fast_path_rng.random() < 0.5 and (fast := self.core.send_fast(call, now_ms)) is not None:
+        if self.fast_path_rng.random() < 0.8 and (fast := self.core.send_fast(call, now_ms)) is not None:
             self.sim.counters["calls that went alone"] += 1
             self.sim.from_client(self, *fast)
             self.wake_at(self.core.next_wake_ms)
         else:
             self.core.submit(call)
             self.wake_in(0.0)
-        return call
 
     def step(self) -> None:
         core = self.stepped_core = self.core
         broken, self.broken = self.broken, []
         probe_results, self.probe_results = self.probe_results, []
         frames = self.drain()
+        changes, self.direct_changes = self.direct_changes, []
+        for change in changes:
+            core.on_direct_changed(*change)
         for peer in broken:
             core.disconnected(peer)
         for peer, error in probe_results:
             core.on_probe_result(peer, error)
-        if len(frames) != 1 or not core.receive_fast(frames[0][1]):
+        if changes or len(frames) != 1 or not core.receive_fast(frames[0][1]):
             for address, frame in core.step(frames, self.now_ms()):
                 self.sim.from_client(self, address, frame)
         for peer in core.pending_peers.to_probe:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
+from zkv.core.node.storage.sizes import size_of
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.linearizability import COUNTER, EXPIRING, LOG, OK
@@ -38,7 +39,9 @@ FORM_MS: Final = 3000.0
 MAX_SETTLING_CHANGES: Final = 20
 """How many map changes for rebalancing are accepted once every shard has all its replicas."""
 HEAL_MS: Final = 60_000.0
-"""Time limit after the last fault for every shard to regain all its replicas. Suspicions have to expire first."""
+"""Time limit after the last fault for every shard to regain all its replicas. Suspicions have to expire first.
+The time that the data needs at the run's bandwidth is added (`SimRun._transfer_ms`).
+"""
 RECOVERY_MS: Final = 6000.0
 """Time limit after the last fault for the cluster to serve again."""
 STABLE_MS: Final = 2000.0
@@ -47,14 +50,24 @@ WATCH_PROGRESS_MS: Final = 3 * POLL_MS
 """A lagging watch must make progress within this time. It may need several polls, because the size of a reply is
 limited. A poll that includes a lost shard lasts until its timeout, and only the next poll returns events.
 """
+SINGLE_PAUSE_MS: Final = 15.0
+"""The longest mean pause between the calls of a client that makes single calls."""
 WHEN_POLL_MS: Final = 10.0
 """How often `SimRun.when` evaluates its condition."""
 WAIT_POLL_MS: Final = 50.0
 """How often `SimRun._wait` evaluates its condition."""
 
+APPEND_PADDING: Final = " " * 400
+"""Precedes each appended word, so that a log is soon long enough to be sent as suffixes (SAFETY 41).
+
+Runs on a `ThrottledNetwork` use one space: a padded log would occupy their links for longer than `dead_ms`.
+"""
+
 
 class SimRun:
     """One simulation run. The seed chooses the settings, the workload and the faults."""
+
+    stable_ms = STABLE_MS
 
     def __init__(self, seed: int, cluster_class: type[SimCluster] = SimCluster) -> None:
         self.rng = random.Random(seed ^ 0x5EED)
@@ -139,6 +152,8 @@ class SimRun:
         network.duplicate = rng.choice((0.0, 0.005, 0.02, 0.2))
         shortest_ms = 0.05 if rng.random() < 0.85 else rng.choice((0.05, 0.1)) * sim.settings.lease_ms
         network.latency_ms = (shortest_ms, shortest_ms + rng.choice((0.5, 0.5, 2.0, 15.0)))
+        if sim.seed % 5:
+            sim.direct.enable_at_random()
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
         """Return the randomly drawn settings, adjusted for this variant."""
@@ -166,7 +181,7 @@ class SimRun:
             client = ClientProcess(sim, f"client{number + 1}", subscribed=self.rng.random() < 0.8)
             sim.processes[client.pid] = client
             self.clients.append(client)
-            for _ in range(self.rng.choice(self.workload.callers)):
+            for _ in range(1 if self._calls_singly(client) else self.rng.choice(self.workload.callers)):
                 self._next_call(client)
         for number in range(self.rng.choice((0, 0, 1, 2))):
             client = ClientProcess(sim, f"client-w{number + 1}", subscribed=self.rng.random() < 0.8)
@@ -195,6 +210,10 @@ class SimRun:
 
     # --- Workload -----------------------------------------------------------------------------------------------------
 
+    def _calls_singly(self, client: ClientProcess) -> bool:
+        """Return whether a client makes one call at a time, on one key. Only such calls take a direct connection."""
+        return self.sim.direct.is_enabled and client.pid == "client2"
+
     def _next_call(self, client: ClientProcess) -> None:
         """Start the client's next call after a short pause, unless the fault phase is over."""
 
@@ -205,7 +224,10 @@ class SimRun:
                 else:
                     self._call(client)
 
-        self.sim.clock.after(self.rng.expovariate(1 / self.workload.pause_ms), start)
+        pause_ms = (
+            min(self.workload.pause_ms, SINGLE_PAUSE_MS) if self._calls_singly(client) else self.workload.pause_ms
+        )
+        self.sim.clock.after(self.rng.expovariate(1 / pause_ms), start)
 
     def _kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
         """Return a function for each kind of call. `zkv.sim.workload` has names for some of the indexes."""
@@ -226,7 +248,9 @@ class SimRun:
     def _call(self, client: ClientProcess) -> None:
         rng, all_keys = self.rng, self.workload.keys
         keys = rng.sample(all_keys, min(len(all_keys), rng.choice((1, 1, 1, 2, len(all_keys)))))
-        if rng.random() < 0.3:
+        if self._calls_singly(client):
+            del keys[1:]
+        if rng.random() < (0.8 if self._calls_singly(client) else 0.3):
             (self._read if rng.random() < 0.5 else self._write)(client, keys)  # every run has reads and writes
         else:
             self._kinds()[rng.choice(self.workload.kinds)](client, keys)
@@ -318,7 +342,8 @@ class SimRun:
         if operations.TABLE[op].effect == "incr":
             return 1
         self.values += 1
-        return f" v{self.values}" if op == operations.APPEND else f"v{self.values}"
+        padding = " " if isinstance(self.sim.network, ThrottledNetwork) else APPEND_PADDING
+        return f"{padding}v{self.values}" if op == operations.APPEND else f"v{self.values}"
 
     def _known_version(self, key: str) -> int:
         """Return a version for a conditional write, usually one that a client has seen recently."""
@@ -345,7 +370,7 @@ class SimRun:
         self.in_fault_phase = False
         self.faults.end()
         sim.network.heal()
-        sim.network.drop = sim.network.duplicate = 0.0
+        sim.network.drop = sim.network.duplicate = sim.direct.fault_rate = 0.0
         sim.set_reconfig_rates(0.0, 0.0, 0.0)
         sim.broadcast_lag_ms = sim.reply_loss = 0.0
         sim.stop_rival()
@@ -492,7 +517,8 @@ class SimRun:
             horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS / 2
             for shard in process.core.primary.active if process.alive else ():
                 for key, entry in local.storage.store.unpacked(shard).items():
-                    if 0 < entry[2] < horizon_ms and entry[1] is not None:
+                    is_locked = local.storage.store.locks.is_pinned(shard, key)  # its home may be lost
+                    if 0 < entry[2] < horizon_ms and entry[1] is not None and not is_locked:
                         raise Violation(
                             "late-expiry", f"{process.pid} still has {key!r}, which expired long ago: {entry}"
                         )
@@ -528,7 +554,7 @@ class SimRun:
     def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
         """Check that surviving shards regain their replicas and accept writes, and that the map stabilises."""
         sim = self.sim
-        if not self._wait(self._is_fully_replicated, HEAL_MS):
+        if not self._wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms()):
             raise Violation("no-convergence", f"shards do not regain their replicas: {self._describe_cluster()}")
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards, needed = sim.map.shards, sim.settings.min_in_sync
@@ -539,11 +565,28 @@ class SimRun:
                 "no-convergence", f"{self._lagging_nodes()} do not follow the manager's map: {self._describe_cluster()}"
             )
         changes = sim.changes
-        sim.run(sim.clock.now_ms + STABLE_MS)
+        sim.run(sim.clock.now_ms + self.stable_ms)
         if sim.changes > changes + MAX_SETTLING_CHANGES:
             raise Violation(
-                "no-convergence", f"the map does not stabilise: {sim.changes - changes} changes in {STABLE_MS} ms"
+                "no-convergence", f"the map does not stabilise: {sim.changes - changes} changes in {self.stable_ms} ms"
             )
+
+    def _transfer_ms(self) -> float:
+        """Return how long the backfills need for the watch history, at the rate limit or the network's bandwidth.
+
+        The history has a log's whole value for each append, so it can reach megabytes. Other data is negligible.
+        """
+        sim = self.sim
+        bytes_per_ms = sim.settings.fill_bytes_per_s / 1000
+        if isinstance(sim.network, ThrottledNetwork):
+            bytes_per_ms = min(bytes_per_ms, sim.network.bytes_per_ms)
+        total_bytes = 0
+        for shard, entry in enumerate(sim.map.shards):
+            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive:
+                exported = primary.core.state.storage.history.export([shard])
+                copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
+                total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
+        return total_bytes / bytes_per_ms
 
     def _lagging_nodes(self) -> list[str]:
         """Return the live nodes that do not follow the manager's current map."""
@@ -585,7 +628,7 @@ class SimRun:
 
 
 def _recorded_value(kind: str, value: Any) -> Any:
-    """Return a written value as the history records it: an appended word loses its leading space."""
+    """Return a written value as the history records it: an appended word loses its padding."""
     return value.strip() if kind == "append" else value
 
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.client.calls import Call
+from zkv.core.keys import is_internal, is_member
 from zkv.core.protocol import wire
 from zkv.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
 from zkv.sim.cluster import SimCluster
@@ -95,7 +96,7 @@ class Scanner:
         call: Call = self.client.submit(
             operations.SCAN,
             [""] * len(shards),
-            [self.number] * len(shards),
+            [self.number | wire.FOR_DUMP * (self.mode == wire.SCAN_FROZEN)] * len(shards),
             PAGE_MS,
             ([], on_pages),
             operands=list(self.cursors.values()),
@@ -116,7 +117,7 @@ class Scanner:
         """Record a page. Return False if it belongs to a different snapshot, which aborts the scan."""
         keys, *_, cursor, _ = page
         if keys and self.mode == wire.SCAN_FROZEN and self.positions.setdefault(shard, version) != version:
-            self.sim.counters["frozen walks begun anew"] += 1
+            self.sim.counters["frozen scans restarted"] += 1
             return False
         self._record_page(page, self.scan.start_ms if self.mode == wire.SCAN_FROZEN else began_ms)
         if cursor is None:
@@ -127,10 +128,15 @@ class Scanner:
 
     def _record_page(self, page: list[Any], start_ms: float) -> None:
         keys, versions, values, *_ = page
-        self.scan.seen.extend(keys or ())
+        has_members = self.mode == wire.SCAN_FROZEN  # a dump needs them
+        if any(is_internal(key) and not (has_members and is_member(key)) for key in keys or ()):
+            raise Violation("wrong-scan", f"a scan returned an internal key: {keys}")
+        # A frozen scan also returns the bytes keys of `zkv.sim.transactions`, which have a history of their own.
+        self.scan.seen.extend(key for key in keys or () if isinstance(key, str))
         if values is not None:
             for key, shown, value in zip(keys, wire.unpack_u64(versions), values, strict=True):
-                self._read(key, shown, value, start_ms)
+                if isinstance(key, str):
+                    self._read(key, shown, value, start_ms)
 
     def _read(self, key: str, version: int, value: Any, start_ms: float) -> None:
         """Record an entry of a page as a read."""

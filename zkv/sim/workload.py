@@ -36,6 +36,7 @@ WRITE: Final = 2
 PIPELINE: Final = 5
 EXPIRE: Final = 6
 COUNT: Final = 7
+APPEND: Final = 8
 SCAN: Final = 10
 """Some of the kinds of calls, as indexes into `SimRun._kinds()`."""
 

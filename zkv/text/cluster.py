@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.core.text import one_line
 from zkv.errors import UsageError
+from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
 
 if TYPE_CHECKING:
@@ -27,9 +28,9 @@ _DURABILITY_TEXT: Final = {
 # --- status -------------------------------------------------------------------------------------------------------
 
 
-def status_text(status: Mapping[str, Any]) -> str:
-    """Format the output of `zkv-admin status`."""
-    lines = [headline(status), *remarks(status)]
+def status_text(status: Mapping[str, Any], respell: Callable[[str], str] = str) -> str:
+    """Format the output of `zkv-admin status`. `respell` is applied to the lines that may name commands."""
+    lines = [headline(status), *map(respell, remarks(status))]
     if status["nodes"]:
         lines += ["", table(*node_table(status))]
     return "\n".join(lines)
@@ -45,8 +46,8 @@ def headline(status: Mapping[str, Any]) -> str:
 
 
 def remarks(status: Mapping[str, Any]) -> list[str]:
-    """Return the lines between the headline and the node table: problems, work in progress, and configuration."""
-    return list(map(one_line, _remarks(status)))
+    """Return the lines between the headline and the node table: problems, progress, configuration and advice."""
+    return list(map(one_line, (*_remarks(status), *next_steps(status))))
 
 
 def _remarks(status: Mapping[str, Any]) -> list[str]:
@@ -62,7 +63,6 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     inactive, short = status["inactive_shards"] - lost, status["short_shards"] - lost
     if lost:
         lines.append(f"{_shards(lost)} LOST: no replica is up (zkv-admin map shows the last replicas)")
-        lines += _lost_shard_advice(status)
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
         lines.append(f"{_shards(withheld)} withheld: the shard map file assigns no node")
     if inactive > 0 and status["health"] != "healthy":  # in a healthy cluster they are only being handed over
@@ -77,10 +77,19 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     if status["resets"]:
         lines.append(f"{counted(status['resets'], 'shard')} reset to empty since the cluster formed")
     lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
-    lines += _memory(status) + _disk(status) + _access(status) + _versions(status)
+    lines += _transactions(status) + _memory(status) + _disk(status) + _access(status) + _versions(status)
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
+
+
+def _transactions(status: Mapping[str, Any]) -> list[str]:
+    """Return a line about transactions, if there have been any."""
+    totals = status.get("transactions", {})
+    if not any(totals.values()):
+        return []
+    line = f"transactions: {counted(totals['commits'], 'commit')}, {counted(totals['conflicts'], 'conflict')}"
+    return [f"{line}; the oldest open one has waited {totals['oldest_ms']} ms" if totals["open"] else line]
 
 
 def _foreign_nodes(status: Mapping[str, Any]) -> list[str]:
@@ -133,26 +142,6 @@ def _versions(status: Mapping[str, Any]) -> list[str]:
         pending, blocking = ", ".join(features["pending"]), join_names(features["blocked_by"])
         lines.append(f"features not enabled yet: {pending} (waiting for an upgrade of {blocking})")
     return lines
-
-
-def _lost_shard_advice(status: Mapping[str, Any]) -> list[str]:
-    """Return advice on recovering lost shards, or nothing while the manager is still locating their data."""
-    from zkv.core.manager.shards.lost_shards import describe_awaited
-
-    if status["awaited"]:
-        return [describe_awaited(one["name"] for one in status["awaited"])]
-    if status["recovery"]:
-        return []
-    held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
-    if names := sorted({node["name"] for node in held if node["disk"]}):
-        return [
-            (
-                f"their data is on the disks of {', '.join(names)}: restart these nodes (zkv-launch restart NAME); "
-                "if one is already running, its log says why it did not use its data"
-            ),
-            "only if those disks are lost for good: zkv-admin reset-shards --all-lost recreates the shards empty",
-        ]
-    return ["all their replicas are dead: zkv-admin reset-shards --all-lost recreates the shards empty"]
 
 
 def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -242,7 +231,7 @@ def _shards(count: int) -> str:
 
 def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[object, ...]]]:
     """Return the header and rows of the node table. Optional columns appear only if some node has a value for them."""
-    nodes = status["nodes"]
+    nodes = _without_former_boots(status["nodes"])
     weights = any(node["weight"] != 1 for node in nodes)
     backfilling = any(node["fill_left_keys"] for node in nodes)
     limited = any(node["limit_bytes"] for node in nodes)
@@ -260,6 +249,13 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
         row += (*((node["fill_left_keys"],) if backfilling else ()), f"{node['busy_permille'] / 10:.0f} %")
         rows.append(row)
     return head, rows
+
+
+def _without_former_boots(nodes: list[Any]) -> list[Any]:
+    """Keep only one row for each dead node that holds no shards. The map lists every start of a node."""
+    empty = [node for node in nodes if node["state"] == "dead" and not node["primaries"] + node["backups"]]
+    last = {node["name"]: node for node in empty}
+    return [node for node in nodes if node not in empty or node is last[node["name"]]]
 
 
 def _limit(node: Mapping[str, Any]) -> str:

@@ -2,7 +2,8 @@ r"""Format keys for line-oriented output, and parse such lines.
 
 Invariant: `parse_key(key_text(key)) == key` for every string key, and the text contains no line break of any kind. A
 plain key is printed unchanged. Any other string is quoted as in bash, `$'a\nb'`, and any other bytes key as in Python,
-`b'\xff'`. Spaces and quotes within the quotes are escaped, so that `xargs` never splits a quoted key.
+`b'\xff'`. Spaces and quotes within the quotes are escaped, so that `xargs` never splits a quoted key. A tuple key is
+printed as a Python literal, which `zkv.text.tuple_keys` parses.
 """
 
 from __future__ import annotations
@@ -11,17 +12,23 @@ import re
 import sys
 from typing import Final
 
+from zkv.core.keys import TupleKey
 from zkv.core.text import decode_text
 from zkv.errors import UsageError
 from zkv.text.render import encoding_of
+from zkv.text.tuple_keys import parse_tuple, tuple_from_json
+
+Key = str | bytes | TupleKey
 
 _QUOTED: Final = re.compile(r"([$b])'((?:[^\\']|\\[\\nrt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4}|\\U[0-9a-f]{8})*)'")
 _SHORT_ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
-def key_text(key: str | bytes) -> str:
+def key_text(key: Key) -> str:
     """Return the key as one line. Different keys of the same type give different lines."""
     encoding = encoding_of(sys.stdout)
+    if isinstance(key, tuple):
+        return repr(key) if _is_visible(repr(key), encoding) else ascii(key)
     text = key if isinstance(key, str) else key.decode(errors="surrogateescape")
     if text and text == text.strip() and _is_visible(text, encoding) and not _QUOTED.fullmatch(text):
         return text
@@ -56,29 +63,32 @@ def is_quoted(text: str) -> bool:
     return ("\\" in text or text[1:] == "''") and _QUOTED.fullmatch(text) is not None
 
 
-def keys_in(data: bytes, *, is_json: bool) -> list[str | bytes]:
+def keys_in(data: bytes, *, is_json: bool, of_tuples: bool = False) -> list[Key]:
     """Parse the output of `zkv-client keys`, skipping empty lines. Raises UsageError."""
     try:
         encoding = encoding_of(sys.stdin)  # `keys` writes in the same encoding
         text = decode_text(data) if encoding in ("utf-8", "ascii") else data.decode(encoding)
     except UnicodeDecodeError as error:
         raise UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
-    keys = []
+    keys: list[Key] = []
+    parse = _key_of_json if is_json else parse_tuple if of_tuples else parse_key
     for number, line in enumerate(re.split("\r?\n", text), 1):
         try:
             if line:
-                keys.append(_key_of_json(line) if is_json else parse_key(line))
-        except (ValueError, TypeError, KeyError, RecursionError):
-            source = "zkv-client keys" + " --json" * is_json
+                keys.append(parse(line))
+        except (ValueError, TypeError, KeyError, RecursionError, UsageError):
+            source = "zkv-client keys" + " --tuple" * of_tuples + " --json" * is_json
             raise UsageError(
                 f"invalid key on line {number} of standard input, {line[:60]!r}: use the format of `{source}`"
             ) from None
     return keys
 
 
-def _key_of_json(line: str) -> str | bytes:
+def _key_of_json(line: str) -> Key:
     import base64
     import json
 
     key = json.loads(line)["key"]
+    if isinstance(key, list):
+        return tuple_from_json(key)
     return key if isinstance(key, str) else base64.b64decode(key["base64"], validate=True)

@@ -13,7 +13,17 @@ from typing import Any, Final
 
 from zkv.core.text import CONTROLS, one_line
 
-__all__ = ["DIGITS_LIMIT", "as_json", "as_raw", "as_text", "byte_count", "counted", "encoding_of", "table"]
+__all__ = [
+    "DIGITS_LIMIT",
+    "as_json",
+    "as_raw",
+    "as_text",
+    "byte_count",
+    "collection_text",
+    "counted",
+    "encoding_of",
+    "table",
+]
 
 DIGITS_LIMIT: Final = 100_000
 """Longer integers are printed in hexadecimal, because conversion to decimal takes quadratic time."""
@@ -117,6 +127,11 @@ def byte_count(count: int) -> str:
             break
         size /= 1024
     return f"{count} B" if unit == "B" else f"{size:.1f} {unit}"
+
+
+def collection_text(kind: str, length: int) -> str:
+    """Describe a collection: 'deque of 3 items'."""
+    return f"{kind} of {counted(length, 'job' if kind == 'queue' else 'item')}"
 
 
 def counted(number: int, one: str, many: str = "") -> str:

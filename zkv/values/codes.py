@@ -1,10 +1,14 @@
-"""The extension type codes of values (listed in docs/PROTOCOL.md), and helpers that show values in error messages."""
+"""The extension type codes of values (listed in docs/internals/protocol.md), and helpers that show values in error
+messages."""
 
 from __future__ import annotations
 
 from typing import Any, Final, TypeAlias
 
 from msgpack import ExtType
+
+from zkv.core.protocol import collections
+from zkv.errors import WrongType
 
 Wire: TypeAlias = bytes | str | int | float | bool | ExtType
 """The wire form of a value."""
@@ -35,6 +39,15 @@ CODE_TIME: Final = 14
 CODE_TIMEDELTA: Final = 15
 CODE_CODEC: Final = 16
 """Bytes produced by the codec of `Client(codec=…)`."""
+CODE_COLLECTION: Final = collections.CODE_COLLECTION
+"""The header of a collection, which only nodes create."""
+
+
+def not_a_value(data: bytes) -> WrongType:
+    """Return the error for a read of a key that holds the header of a collection, whose data is given."""
+    header = collections.header_of(ExtType(CODE_COLLECTION, data))
+    kind = "collection" if header is None else collections.KIND_NAMES.get(header.kind, "collection")
+    return WrongType(f"the key holds a {kind}, not a value: open it with {kind.replace(' ', '_')}(name)")
 
 
 def name_of(kind: type) -> str:
@@ -43,9 +56,9 @@ def name_of(kind: type) -> str:
 
 
 def short(value: Any) -> str:
-    """Return an abbreviated ASCII representation of a value for use in an error message."""
+    """Return an abbreviated `repr` of a value for use in an error message."""
     try:
-        text = ascii(value)
+        text = repr(value)
     except Exception:  # noqa: BLE001 - str() of an int of 4301 digits is a ValueError, a __repr__ may raise anything
         return f"a very large {name_of(type(value))}"
     return text if len(text) <= 60 else text[:50] + "…"

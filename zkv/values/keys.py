@@ -1,4 +1,4 @@
-"""Validate keys: str or bytes, within the largest limit that a cluster can have. Nodes enforce the configured limit."""
+"""Validate str and bytes keys against the largest limit that a cluster can have. Nodes enforce the configured limit."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def check_keys(keys: Sequence[Any], limit_bytes: int = MAX_KEY_BYTES) -> Sequenc
         elif isinstance(key, bytes):
             length = len(key)
         else:
-            raise UsageError(f"a key must be str or bytes, not {name_of(type(key))}: {short(key)}")
+            raise UsageError(f"a key must be str, bytes or a tuple, not {name_of(type(key))}: {short(key)}")
         if length > limit_bytes:
             raise TooLarge(f"the key {short(key)} has {length} bytes, but the limit is {limit_bytes}")
     return keys if kinds <= {str, bytes} else list(map(plain, keys))

@@ -9,7 +9,7 @@ from msgpack import ExtType
 
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError, WrongType
-from zkv.values.codes import CODE_ARRAY, CODE_CODEC, CODE_PACKED, name_of
+from zkv.values.codes import CODE_ARRAY, CODE_CODEC, CODE_COLLECTION, CODE_PACKED, name_of, not_a_value
 from zkv.values.typed import check_size
 
 
@@ -51,6 +51,8 @@ def decode_raw(wire: Any, default: Any = None) -> Any:
         return wire
     if wire is None:
         return default
+    if type(wire) is ExtType and wire.code == CODE_COLLECTION:
+        raise not_a_value(wire.data)
     raise WrongType(
         f"a raw client can read only bytes, but the value was stored as {_stored_type(wire)}: "
         "read it without raw=True, or store it as bytes"

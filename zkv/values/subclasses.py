@@ -2,6 +2,9 @@
 
 These forms apply only to types that have no form in `zkv.values.forms`, and only after the client's codec has rejected
 the value. A value that does not equal its base value, such as a pandas Timestamp with nanoseconds, is rejected.
+
+Subclasses of `str`, `bytes`, `int` and `float` are always stored as their base type. A codec is required for subclasses
+of numpy arrays, and for a hashable subclass of `dict`, `list` or `set` that is used in a dict key or a set member.
 """
 
 from __future__ import annotations

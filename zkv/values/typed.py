@@ -16,6 +16,7 @@ from zkv.values.arrays import array_from_wire
 from zkv.values.codes import (
     CODE_ARRAY,
     CODE_CODEC,
+    CODE_COLLECTION,
     CODE_FROZENSET,
     CODE_MEMBER,
     CODE_PACKED,
@@ -24,6 +25,7 @@ from zkv.values.codes import (
     CODE_TUPLE,
     Wire,
     name_of,
+    not_a_value,
     short,
 )
 from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
@@ -228,6 +230,8 @@ class Typed:
             return marker
         if code == CODE_ARRAY:
             return array_from_wire(data)
+        if code == CODE_COLLECTION:
+            raise not_a_value(data)
         if code == CODE_CODEC:
             return self._decode_by_codec(data)
         try:

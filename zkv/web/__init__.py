@@ -1,5 +1,7 @@
 """The live page and /metrics endpoint of `zkv-web`. They display data from `zkv.monitor`, and need the extra `web`.
 
+The page uses NiceGUI rather than Bokeh, which streams plots better, because most of it is text, forms and dialogs.
+
 server    the web server and the observer thread
 access    token authentication, and protection against other sites
 page      the layout of the page, and its refresh timer

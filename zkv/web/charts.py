@@ -160,15 +160,18 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     for place in (0, -1):
         series[place]["markLine"] = {"symbol": "none", "silent": True, "label": {"show": not place}, "data": marks}
     words = {"color": grey, "hideOverlap": True}
-    times = {"type": "time", "min": first_ms, "max": last_ms, "splitNumber": 4}
+    times = {"type": "time", "min": first_ms, "max": last_ms, "splitNumber": 4, "axisTick": {"show": False}}
+    times["splitLine"] = {"show": True, "lineStyle": {"color": f"{grey}30"}}
     values = {"axisLabel": words, "splitLine": {"lineStyle": {"color": f"{grey}30"}}, "splitNumber": 3, "nameGap": 12}
     values["nameTextStyle"] = {"color": grey, "align": "right"}
+    # By default ECharts shrinks each plot until its own labels fit, which shifts one time axis against the other.
+    margins = {"left": 66, "right": 28, "outerBoundsMode": "none"}
     return {
         "animation": False,
         "tooltip": {"trigger": "axis", "confine": True},
         "axisPointer": {"link": [{"xAxisIndex": "all"}]},
         "legend": {"bottom": 0, "itemWidth": 16, "itemGap": 6, "textStyle": words, "itemStyle": {"opacity": 0}},
-        "grid": [{"left": 56, "right": 12, "top": top, "height": 78} for top in (38, 148)],
+        "grid": [margins | {"top": top, "height": 78} for top in (38, 148)],
         "xAxis": [
             times | {"axisLabel": {"show": False}},
             times | {"gridIndex": 1, "axisLabel": words | {"formatter": "{HH}:{mm}:{ss}"}},

@@ -33,6 +33,10 @@ NODE_METRICS: Final = (
     ("filled_bytes_total", "fill_bytes", 1, "Bytes sent for backfills."),
     ("expired_keys_total", "expired", 1, "Entries that have expired."),
     ("evicted_keys_total", "evicted", 1, "Entries that were evicted."),
+    ("transaction_commits_total", "committed_transactions", 1, "Transactions that were committed on the node."),
+    ("transaction_conflicts_total", "conflicts", 1, "Steps of transactions that failed because of another write."),
+    ("open_transactions", "open_transactions", 1, "Open transactions, counted once for each of the node's shards."),
+    ("oldest_transaction_seconds", "oldest_transaction_ms", 0.001, "Time since the last step of the oldest of them."),
 )
 _BOUNDS: Final = (*(str(bound / 1000) for bound in BOUNDS_MS), "+Inf")
 

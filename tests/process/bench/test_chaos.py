@@ -29,7 +29,7 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux to inspect processes"),
 ]
 
-BENCH = Path(__file__).resolve().parents[3] / "docs" / "BENCH.md"
+FORMATS = Path(__file__).resolve().parents[3] / "docs/internals/formats.md"
 SHARDS = 4
 PLAIN, TTL, COUNT = "plain-0001-7", "ttl-0001-7", "count-0001-7"
 
@@ -78,7 +78,7 @@ def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
 
 def check_history(lines: list[dict[str, Any]]) -> None:
     """Check that the lines have the documented fields, and that those suffice to check the order of versions."""
-    described = BENCH.read_text().partition("## The history of a ")[2]
+    described = FORMATS.read_text().partition("## The history of a ")[2]
     fields = re.findall(r"^\| `(\w+)` \|", described, re.MULTILINE)
     assert lines
     assert all(list(line) == fields for line in lines)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import pickle
 import resource
 import shutil
@@ -20,6 +21,7 @@ from tests.support.wording import check_wording, raises
 from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SettingError
 from zkv.core.protocol.messages import Hello, Welcome
 from zkv.core.settings import split_endpoint
+from zkv.dump.dumping import dump
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.diagnose import FULL, diagnose
@@ -58,6 +60,7 @@ def test_each_secret_role_grants_only_its_access(tmp_path: Path) -> None:
                 with denied() as refused:
                     write()
                 assert not refused.value.outcome_unknown
+            assert dump(view, io.BytesIO()).keys == 1
             with pickle.loads(pickle.dumps(view)) as copy:
                 assert copy.exists("key")
             done = run("admin", "drain", "server1", "--manager", cluster.manager, "--secret", writer)

@@ -22,6 +22,12 @@ from zkv.monitor.canary import PREFIX, Canary
 from zkv.monitor.fault_guards import fault_lock
 
 pytestmark = pytest.mark.process
+TIME_AXES_ARE_ALIGNED = """() => {
+    const {chart} = Object.values(mounted_app.$refs).find(component => component?.chart);
+    const {min, max} = chart.getOption().xAxis[0];
+    const pixel = (xAxisIndex, time) => chart.convertToPixel({xAxisIndex}, time);
+    return chart.getWidth() < 360 && [min, max].every(time => pixel(0, time) === pixel(1, time));
+}"""
 in_browser = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 
 
@@ -70,11 +76,20 @@ def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
         page.locator(".chart").get_by_text("incr").wait_for()
         press("Stop the load")
 
-        evil = "user:<img src=x onerror=alert(1)>"
-        kv.mput({f"user:{number:02}": number for number in range(20)} | {evil: 1, "other": 0}, ttl_s=600)
+        evil, long = "user:<img src=x onerror=alert(1)>", "long:" + 'a" title="b ' * 300 + "end"
+        kv.deque("recent").extend([evil, *range(30)])
+        page.get_by_label("Key prefix").fill("recent")
+        press("List")
+        assert len(page.locator(".value", has_text=evil).inner_text().splitlines()) == 21
+        assert not page.get_by_role("button", name="Edit", exact=True).is_visible()
+        kv.delete("recent")
+        kv.mput({f"user:{number:02}": number for number in range(12)} | {evil: 1, "other": 0}, ttl_s=600)
         page.get_by_label("Key prefix").fill("user:")
         press("List")
-        check_text(page.locator("small.grow", has_text=re.compile(r"\b1\D+18$")))
+        check_text(page.locator("small.grow", has_text=re.compile(r"\b1\D+10$")))
+        cells = page.locator(".keys tr", has_text="user:03").locator("td")
+        cells.filter(has_text=re.compile(r"^\d+ min$")).wait_for()
+        assert cells.all_text_contents()[:3] == ["user:03", "int", "1 B"]
         press("Next")
         press(evil)
         check_text(page.get_by_text(f"{evil}: int · 1 B · "))
@@ -92,9 +107,9 @@ def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
         assert 0 < (kv.ttl(evil) or 0) <= 600
         page.get_by_role("dialog").wait_for(state="detached")
 
-        kv.put("user:19", 10**1_000_000)
-        press("user:19")
-        check_text(page.get_by_text(re.compile("^user:19: .* KiB")))
+        kv.put("user:11", 10**1_000_000)
+        press("user:11")
+        check_text(page.get_by_text(re.compile("^user:11: .* KiB")))
 
         with cluster.client(namespace="shop", timeout_s=WAIT_S) as shop:
             shop.put("other", "in the shop")
@@ -107,9 +122,35 @@ def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
             eventually(lambda: not shop.exists("other"), "it is deleted")
             assert kv.exists("other")
 
+            shop.put(("events", evil), 1)
+            page.get_by_label("Key prefix").fill("eve")
+            press("List")
+            press(f"[shop] ('events', '{evil}')")
+            page.locator(".details", has_text="int · ").wait_for()
+            page.get_by_label("Key prefix").fill("('events', 2)")
+            press("List")
+            page.locator(".details", has_text="('events', 2): ").wait_for()
+            page.get_by_role("dialog").wait_for(state="detached")
+            press("Edit")
+            page.get_by_label("Value (Python literal)").fill("'new'")
+            press("Save")
+            eventually(lambda: kv.get(("events", 2)) == "new", "it is created")
+            page.get_by_role("dialog").wait_for(state="detached")
+
+        kv.put(long, "text")
+        page.get_by_label("Key prefix").fill("long:")
+        press("List")
+        page.locator(".total", has_text=re.compile(rf"^{kv._count_all():,} ")).wait_for()
+        link = page.locator(".keys button", has_text="long:")
+        assert link.get_attribute("title") == link.text_content() == long
+        link.click()
+        page.locator(".details", has_text=long).wait_for()
+
         page.set_viewport_size({"width": 360, "height": 740})
         page.emulate_media(color_scheme="dark")
         page.wait_for_function("document.documentElement.scrollWidth <= 360 && document.body.matches('.body--dark')")
+        assert link.evaluate("link => link.offsetHeight < 2 * parseFloat(getComputedStyle(link).fontSize)")
+        page.wait_for_function(TIME_AXES_ARE_ALIGNED)
         assert errors == []
 
 
@@ -161,7 +202,9 @@ def test_metrics_are_public_and_page_requires_token() -> None:
         eventually(lambda: total("zkv_operations_total", op="get") >= 100, "the gets are counted")
         assert 2 <= total("zkv_request_duration_seconds_bucket", op="get", le="+Inf") < 100
         assert total("zkv_refusals_total", reason="no_room") >= 1
-        used = "".join(path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), ROOT / "docs/MONITORING.md"])
+        used = "".join(
+            path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), ROOT / "docs/operating/monitoring.md"]
+        )
         assert set(re.findall(r"\bzkv_\w+", used)) <= {
             name for one in samples() for name in (one.name, one.name.removesuffix("_sum"))
         }

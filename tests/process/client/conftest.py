@@ -70,7 +70,7 @@ def setup_client(cluster: LocalCluster) -> Iterator[Client]:
 @pytest.fixture
 def kv(front_end: FrontEnd, cluster: LocalCluster, setup_client: Client) -> Iterator[Client]:
     """The client under test, connected to an empty cluster."""
-    for prefix in ("", b""):
+    for prefix in ("", b"", ()):
         setup_client.mdelete(setup_client.keys(prefix))
     with front_end.open(cluster.manager, timeout_s=30.0) as client:
         yield client

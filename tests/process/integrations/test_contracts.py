@@ -1,5 +1,6 @@
 """Tests that the adapters either apply or reject their frameworks' settings."""
 
+import asyncio
 import ctypes
 import os
 import signal
@@ -304,3 +305,22 @@ def test_rate_limits_with_one_name_count_a_request_once_each(url, times, per_s):
 def test_rate_limit_with_an_unusable_argument_raises(url, wrong):
     with pytest.raises(UsageError):
         with_async_client(url, lambda kv: passes(rate_limit(kv, "home", **{"times": 3, "per_s": 60, **wrong})))
+
+
+@pytest.mark.parametrize(("times", "expected"), [(0, 0), (3, 3), (2.5, 2), (float("inf"), 8)])
+def test_sliding_rate_limit_accepts_exactly_its_number_of_concurrent_requests(url, times, expected):
+    async def main(kv):
+        limits = [rate_limit(kv, "home", times, HOUR, sliding=True) for _ in range(2)]
+        return sum(await asyncio.gather(*(passes(*limits) for _ in range(8))))
+
+    assert with_async_client(url, main) == expected
+
+
+def test_sliding_rate_limit_frees_one_request_when_the_oldest_leaves_the_window(url):
+    async def main(kv):
+        limit = rate_limit(kv, "ring", 2, HOUR, sliding=True)
+        passed = [await passes(limit) for _ in range(3)]
+        await kv.delete(((await kv.keys("starlette:sliding:ring:"))[0], 0))  # as if it had expired
+        return passed + [await passes(limit) for _ in range(2)]
+
+    assert with_async_client(url, main) == [True, True, False, True, False]

@@ -3,52 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import pickle
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from math import inf
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
-from celery import Celery
 from django.conf import settings
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache import caches
 from django.test import override_settings
 from dogpile.cache import make_region
-from kombu import Connection, Exchange, Queue
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
-from tests.process.support import WAIT_S, environment, eventually
+from tests.process.support import eventually
 from zkv import AsyncClient, Client, LocalCluster
 from zkv.integrations.cachelib import ZkvCache
 from zkv.integrations.clients import client_at, close_all
 from zkv.integrations.django import SessionStore
-from zkv.integrations.kombu import QUEUES
 from zkv.integrations.starlette import SessionMiddleware, rate_limit, renew_session
 
 pytestmark = pytest.mark.process
-
-WORKER: Final = """
-import zkv.integrations.kombu
-from celery import Celery
-
-app = Celery(broker={url!r}, backend={url!r}, broker_transport_options=dict(hide_s=3))
-
-@app.task(name="work", acks_late=True)
-def work():
-    tries = app.backend.kv.incr("tries")
-    app.backend.kv.wait(["go on"], timeout_s=100)
-    return tries
-"""
 
 
 @pytest.fixture(scope="module")
@@ -165,80 +142,3 @@ def test_dogpile_mutex_of_expired_holder_is_acquired_without_waiting(url: str) -
     eventually(lambda: other.acquire(False), "the mutex is free")
     late.release()
     assert not late.acquire(False)
-
-
-def test_celery_backend_is_picklable_and_results_expire(url: str, kv: Client) -> None:
-    with Celery(backend=url, set_as_current=False) as app:
-        pickle.loads(pickle.dumps(app.backend)).mark_as_done("id", 7)
-        assert (app.AsyncResult("id").get(), app.backend.as_uri()) == (7, url)
-    assert inf not in map(kv.ttl, kv.keys())
-
-
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_kombu_message_is_requeued_by_holder_and_not_by_forked_child(url: str) -> None:
-    with Connection(url) as other:
-        with Connection(url) as holder:
-            holder.SimpleQueue("jobs").put(1)
-            assert not holder.SimpleQueue("jobs").get(timeout=WAIT_S).delivery_info["redelivered"]
-            if not (child := os.fork()):
-                try:
-                    holder.SimpleQueue("jobs").put(2)
-                    holder.close()
-                finally:
-                    os._exit(0)
-            os.waitpid(child, 0)
-            assert other.default_channel.queue_purge("jobs") == 1
-        message = other.default_channel.basic_get("jobs")
-        assert (message.payload, message.delivery_info["redelivered"]) == (1, True)
-
-
-def test_kombu_message_stays_held_during_cluster_restart(tmp_path: Path) -> None:
-    with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as first, ThreadPoolExecutor() as threads:
-        port = int(first.manager.rpartition(":")[2])
-        with Connection(f"zkv://127.0.0.1:{port}", transport_options={"hide_s": 600}) as connection:
-            jobs = connection.SimpleQueue("jobs")
-            jobs.put(1)
-            held = jobs.get(timeout=WAIT_S)
-            first.close()
-            waiting = threads.submit(jobs.get, timeout=WAIT_S)
-            with LocalCluster(1, 1, shards=4, data_dir=tmp_path, port=port):
-                jobs.put(2)
-                assert waiting.result().payload == 2
-                held.ack()
-                waiting.result().ack()
-                assert not connection.transport.kv.keys("zkv:queue:")
-
-
-def test_kombu_broadcasts_to_expired_queue_are_removed(url: str, kv: Client) -> None:
-    news = Exchange("news", "fanout")
-    with Connection(url) as stays:
-        with Connection(url, transport_options={"hide_s": 0.05}) as goes:
-            Queue("stays", news, auto_delete=True)(stays).declare()
-            Queue("goes", news, auto_delete=True)(goes).declare()
-            stays.Producer(exchange=news).publish(1)
-        eventually(lambda: not kv.exists(QUEUES + "goes"), "the queue expires")
-        stays.Producer(exchange=news).publish(2)
-        assert [stays.default_channel.basic_get("stays", no_ack=True).payload for _ in range(2)] == [1, 2]
-        assert not kv.keys("zkv:queue:")
-
-
-@pytest.mark.slow
-def test_celery_task_is_redelivered_only_after_worker_crash(url: str, kv: Client, tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(WORKER.format(url=url))
-    command = [sys.executable, "-m", "celery", "-A", "shop", "worker", "--concurrency", "2"]
-    variables = environment() | {"TMPDIR": str(tmp_path)}  # a killed worker cannot clean up
-    with Celery(broker=url, backend=url, set_as_current=False) as app:
-        result = app.send_task("work")
-        for is_first in (True, False):
-            with subprocess.Popen(command, cwd=tmp_path, env=variables, start_new_session=True) as worker:
-                try:
-                    if is_first:
-                        kv.wait(["tries"], timeout_s=WAIT_S)
-                        assert kv.queue("kombu.celery").take(timeout_s=7) is None
-                        assert app.control.ping(timeout=WAIT_S, limit=1)
-                    else:
-                        kv.put("go on", True)
-                        assert result.get(timeout=WAIT_S) == 2
-                finally:
-                    os.killpg(worker.pid, signal.SIGKILL)
-        app.pool.force_close_all()

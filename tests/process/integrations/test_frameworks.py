@@ -1,4 +1,4 @@
-"""Run each framework example of docs/RECIPES.md in its own process, and kill a node in the middle."""
+"""Run each framework example of the manual in its own process, and kill a node in the middle."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from tests.docs.pages import ROOT, blocks_of, run_program
 from tests.process.support import environment
 from zkv import LocalCluster
 
-PAGE: Final = "docs/RECIPES.md"
 DEATH: Final = "# a node may die here"
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("framework", ["django", "fastapi", "flask", "dogpile", "celery"])
 def test_framework_recipe_survives_node_crash(framework: str, tmp_path: Path) -> None:
-    (line,) = (block.line for block in blocks_of(PAGE) if DEATH in block.text and f"from {framework}" in block.text)
-    command = [sys.executable, "-m", "tests.process.integrations.test_frameworks", str(line)]
+    page = "docs/guide/celery.md" if framework == "celery" else "docs/guide/recipes.md"
+    (line,) = (block.line for block in blocks_of(page) if DEATH in block.text and f"from {framework}" in block.text)
+    command = [sys.executable, "-m", "tests.process.integrations.test_frameworks", page, str(line)]
     subprocess.run(command, cwd=tmp_path, env=environment() | {"PYTHONPATH": str(ROOT)}, check=True, timeout=100)
 
 
-def play(line: int) -> None:
+def play(page: str, line: int) -> None:
     """Run the example that starts at `line`, and kill the node that is the primary of the most keys."""
-    block = next(block for block in blocks_of(PAGE) if block.line == line)
+    block = next(block for block in blocks_of(page) if block.line == line)
     with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client() as kv:
         os.environ["ZKV_MANAGER"] = cluster.manager
         vars(builtins)["kill_a_node"] = lambda: cluster.kill(statistics.mode(entry.server for entry in kv.scan()))
-        assert not run_program(PAGE, block._replace(text=block.text.replace(DEATH, "kill_a_node()")))
+        assert not run_program(page, block._replace(text=block.text.replace(DEATH, "kill_a_node()")))
         assert cluster.disturbed
 
 
 if __name__ == "__main__":
-    play(int(sys.argv[1]))
+    play(sys.argv[1], int(sys.argv[2]))

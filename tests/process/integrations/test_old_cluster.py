@@ -8,13 +8,16 @@ from concurrent.futures import ThreadPoolExecutor
 from math import inf
 
 import pytest
+from celery import chord
 from dogpile.cache import make_region
 
 from tests.compat.releases import ROOT, extract, is_available
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.integrations.support import django_site, flask_cache, log_in, passes, visit, with_async_client
 from tests.process.support import environment
+from tests.support.celery_workers import Deployment
 from zkv import TimedOut, TooLarge, Unsupported, WrongType
+from zkv.client.recipes.queues import wait_for_any
 from zkv.integrations.clients import client_at, close_all
 from zkv.integrations.counters import incr_existing
 from zkv.integrations.django import SessionStore
@@ -45,6 +48,8 @@ with LocalCluster(nodes=1, replicas=1, shards=4) as cluster:
     flask_cache(url, {"key_prefix": "shop"}, CACHE_KEY_PREFIX="shop").set("page", "shop")
     make_region().configure("zkv", arguments={"manager": url}).set("page", "dogpile")
     with_async_client(url, lambda kv: passes(rate_limit(kv, "old", 2, 600)))
+    from zkv import Client
+    Client(url).queue("jobs").put_many(["old", "long" * 100])
     token = visit(url, view=log_in, domain="shop.test")[1]
     print(json.dumps({"url": url, "django": session.session_key, "starlette": token}), flush=True)
     sys.stdin.read()
@@ -76,6 +81,22 @@ def test_caches_read_what_the_last_release_stored(old):
     assert flask_cache(url).get("page") == "flask"
     assert flask_cache(url, {"key_prefix": "shop"}, CACHE_KEY_PREFIX="shop").get("page") == "shop"
     assert make_region().configure("zkv", arguments={"manager": url}).get("page") == "dogpile"
+
+
+def test_queue_on_an_old_cluster_uses_the_old_format(kv):
+    jobs = kv.queue("jobs", tries=2)
+    urgent, _ = jobs.put("urgent", priority=3), jobs.put("later", delay_s=600)
+    assert wait_for_any([kv.queue("empty"), jobs], 0)
+    first, *others = jobs.take_many(5, 0)
+    assert (first.id, [job.value for job in others]) == (urgent, ["old", "long" * 100])
+    assert (jobs.extend(*others), jobs.done(*others), jobs.done(*others), jobs.release(first)) == (2, 2, 0, 1)
+    with pytest.raises(KeyError), jobs.take(0):
+        raise KeyError
+    assert (jobs.counts(), jobs.take(0.01)) == ({"ready": 0, "delayed": 1, "taken": 0, "dead": 1}, None)
+    assert jobs.revive(*jobs.dead()) == 1
+    with jobs.take(0) as job:
+        assert (job.id, job.tries) == (urgent, 1)
+    assert (wait_for_any([jobs], 0), jobs.clear(), kv.keys("zkv:queue:")) == ([], 1, [])
 
 
 def test_sessions_of_the_last_release_stay_logged_in(old):
@@ -121,3 +142,11 @@ def test_incr_existing_on_an_old_cluster_raises_as_the_nodes_would(kv, value, er
     kv.put("count", value)
     with pytest.raises(error):
         incr_existing(kv, "count", 1)
+
+
+def test_celery_runs_chords_and_commands_without_collections(old):
+    with Deployment(old["url"].replace("tcp", "zkv")) as deployment:
+        deployment.start_worker("a", "--concurrency=1", "--without-mingle")
+        echo = deployment.tasks["echo"]
+        assert chord([echo.s(1), echo.s(2)], echo.s())().get(timeout=60) == [1, 2]
+        assert deployment.app.control.ping(timeout=60, limit=1)

@@ -1,4 +1,4 @@
-"""Clusters on a real sshd and a real Slurm, in five network namespaces, started as in docs/OPERATIONS.md."""
+"""Clusters on a real sshd and a real Slurm, in five network namespaces, started as in docs/operating/deploy.md."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def site(request: pytest.FixtureRequest, namespaces: Any) -> Iterator[Site]:
 
 
 def run_manual_block(site: Site, mark: str) -> None:
-    (block,) = (block for block in blocks_of("docs/OPERATIONS.md") if mark in (block.not_run or ""))
+    (block,) = (block for block in blocks_of("docs/operating/deploy.md") if mark in (block.not_run or ""))
     for _, command, shown in block.commands:
         printed = site.run(command)
         assert Comparison().same(shown, printed), printed

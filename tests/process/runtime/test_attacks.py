@@ -1,4 +1,4 @@
-"""The attacks of docs/SECURITY.md, against real processes."""
+"""The attacks of docs/operating/security.md, against real processes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COUNTED_AS = {
 
 @pytest.mark.parametrize("name", ATTACKERS)
 def test_cluster_keeps_serving_under_attack(name: str) -> None:
-    assert f"`{name}`" in (Path(__file__).parents[3] / "docs" / "SECURITY.md").read_text()
+    assert f"`{name}`" in (Path(__file__).parents[3] / "docs/operating/security.md").read_text()
     with LocalCluster(2, 2, shards=16, secure=True) as cluster:
         figures = run_attack(cluster, name, 0.7, calm_s=0.01, until=COUNTED_AS.get(name, ""))
         assert (figures["errors"], figures["let_in"]) == (0, False)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
+import time
 
 import pytest
 from click.testing import CliRunner
@@ -122,3 +124,27 @@ def test_start_on_a_recovered_only_copy_reports_that_data_may_be_missing(tmp_pat
         assert cluster.status()["warnings"]["manager"] == doubt
         for view in ("status", "events"):
             assert doubt.split(":")[0] in str(succeed("admin", view, "--manager", cluster.manager))
+
+
+def test_node_that_stops_just_after_a_rewrite_resumes_without_a_warning(tmp_path) -> None:
+    node = tmp_path / "server1"
+    with LocalCluster(1, shards=4, data_dir=tmp_path) as cluster, cluster.client() as kv:
+        kv.mput(DATA)
+        pid, deadline = cluster.status()["nodes"][0]["pid"], time.monotonic() + 30
+        shutil.rmtree(node)
+        while not node_directory.has_segments(node) or (node / "incomplete").exists():  # no pause: the window is short
+            assert time.monotonic() < deadline
+        os.kill(pid, signal.SIGTERM)
+    with LocalCluster(data_dir=tmp_path) as cluster, cluster.client() as kv:
+        assert kv.mget(DATA) == list(DATA.values())
+
+
+def test_start_warning_that_is_an_error_stops_the_cluster(tmp_path) -> None:
+    with LocalCluster(1, shards=4, data_dir=tmp_path) as cluster, cluster.client() as kv:
+        kv.mput(DATA)
+    corrupt(tmp_path / "server1", b"key17")
+    assert command(recover, tmp_path)[0] == 0
+    with pytest.raises(RuntimeWarning) as raised:  # its traceback keeps the cluster from being collected
+        LocalCluster(data_dir=tmp_path)
+    node_directory.check_unused(tmp_path / "server1")
+    assert raised.traceback

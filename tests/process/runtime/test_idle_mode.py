@@ -1,4 +1,5 @@
-"""An unused cluster enters idle mode (see docs/PROTOCOL.md), and leaves it when a client connects or a node dies."""
+"""An unused cluster enters idle mode (see docs/internals/protocol.md), and leaves it when a client connects or a node
+dies."""
 
 from __future__ import annotations
 

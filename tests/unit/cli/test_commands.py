@@ -87,9 +87,12 @@ CLIENT_COMMANDS = (
     "mdelete",
     "keys",
     "scan",
+    "range",
     "count",
     "flush",
     "watch",
+    "export",
+    "import",
     "wait",
     "lock",
 )

@@ -32,6 +32,10 @@ def help_lines(name, cmd, seen):
         yield from help_lines(f"{name} {child_name}", child, seen)
 
 
+def test_help_of_zkv_matches_golden_file():
+    check_golden(GOLDEN / "zkv.txt", "\n".join(help_lines("zkv", command("main"), set())).replace("\n\n\n", "\n\n"))
+
+
 @pytest.mark.parametrize("name", COMMANDS)
 def test_help_matches_golden_file(name):
     text = "\n".join(help_lines(f"zkv-{name}", command(name), set()))

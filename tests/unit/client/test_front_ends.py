@@ -29,8 +29,10 @@ def methods(front_end: type) -> dict[str, Callable[..., Any]]:
     return {name: getattr(front_end, name) for name in names if callable(getattr(front_end, name))}
 
 
-def parameters(method: Callable[..., Any]) -> list[inspect.Parameter]:
-    return list(inspect.signature(method).parameters.values())
+def parameters(method: Callable[..., Any]) -> list[str]:
+    """Return the parameters as text. A callback that the asyncio client awaits counts as a blocking one."""
+    found = inspect.signature(method).parameters.values()
+    return [f"{one.kind}: {one}".replace("Awaitable[T]", "T") for one in found]
 
 
 @pytest.mark.parametrize(("blocking", "awaiting"), PAIRS)

@@ -44,7 +44,7 @@ class ScanHarness:
 
     def step(self, values_by_node: dict[int, list[Any]]) -> list[Any]:
         """Run one step and return the keys that it finds."""
-        pages = self.front_end.run(self.scan.steps("tcp://m:1"), lambda: self.reply(values_by_node))
+        pages = self.front_end.run(self.scan.steps("tcp://m:1", None), lambda: self.reply(values_by_node))
         return [key for page in pages for key in page.keys]
 
 
@@ -79,7 +79,7 @@ def test_omitted_shard_is_requested_again_and_then_paged() -> None:
 def test_scan_resumes_after_timeout() -> None:
     scanner = ScanHarness(t=(A, B))
     with pytest.raises(TimedOut):
-        scanner.front_end.run(scanner.scan.steps("tcp://m:1"), lambda: scanner.harness.wait(6000))
+        scanner.front_end.run(scanner.scan.steps("tcp://m:1", None), lambda: scanner.harness.wait(6000))
     assert len(scanner.harness.requests()) == 1
     assert scanner.step({A: [scan_reply(S, T)]}) == [S, T]
     assert scanner.scan.done
@@ -89,6 +89,7 @@ def test_flush_reports_progress() -> None:
     harness = ClientHarness((A, B), (A, B))
 
     class Scanner(ScanOperations):
+        namespace = None
         manager = "tcp://m:1"
 
     def multi_shard(*values: Any) -> None:

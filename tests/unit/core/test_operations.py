@@ -154,7 +154,8 @@ def test_ttl_returns_remaining_time(value: Any, expires_ms: int, left: int | Non
 
 
 def test_every_operation_except_replica_and_shard_reads_has_evaluation() -> None:
-    assert EVALUATIONS.keys() == operations.TABLE.keys() - operations.REPLICA_READS - operations.SHARD_READS
+    others = operations.REPLICA_READS | operations.SHARD_READS | operations.PACKED | operations.DUMP_CONTROL
+    assert EVALUATIONS.keys() == operations.TABLE.keys() - others - {operations.RANGE, operations.AWAIT}
     assert BLIND_WRITES <= operations.WRITES
 
 
@@ -168,13 +169,13 @@ def test_only_writes_that_take_ttl_set_expiry() -> None:
 # --- indexes of the table ---------------------------------------------------------------------------------------------
 
 STORED = ("old", b"old", 5, PACKED)
-ARGUMENTS = [Arguments(given, operand, 3000, LIMIT_BYTES, NOW_MS) for given in ("v", 1) for operand in (0, 7)]
+ARGUMENTS = [Arguments(given, operand, 3000, LIMIT_BYTES, NOW_MS) for given in ("old", 1) for operand in (0, 7)]
 
 
 @pytest.mark.parametrize("op", EVALUATIONS, ids=operations.label_of)
 def test_needs_value_holds_exactly_the_operations_that_depend_on_the_value(op):
     """The node passes a placeholder for a spilled value to all other operations, so they must not look at it."""
-    evaluate, placeholder = EVALUATIONS[op], object()
+    evaluate, placeholder = EVALUATIONS[op], ["spilled"]
     depends = any(
         evaluate(7, value, 2000, args) != evaluate(7, placeholder, 2000, args) for value in STORED for args in ARGUMENTS
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,18 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.wording import raises
-from zkv.core.settings import (
-    ClusterSettings,
-    ManagerConfig,
-    NodeConfig,
-    SettingError,
-    settings_of,
-    split_endpoint,
-    to_markdown,
-)
+from zkv.core.settings import ClusterSettings, ManagerConfig, NodeConfig, SettingError, settings_of, split_endpoint
 from zkv.errors import UsageError
-
-REPOSITORY = Path(__file__).resolve().parents[3]
 
 
 def test_defaults_are_valid() -> None:
@@ -155,7 +144,3 @@ def test_every_default_lies_within_its_bounds() -> None:
             assert setting.help.endswith(".")
             if setting.default is not ...:
                 setting.check(setting.default)
-
-
-def test_settings_document_is_current() -> None:
-    assert (REPOSITORY / "docs" / "SETTINGS.md").read_text() == to_markdown(), "run `make settings`"

@@ -18,7 +18,10 @@ from hypothesis import strategies as st
 from msgpack import ExtType
 
 from tests.support.wording import check_wording, raises
+from zkv.core.keys import PREFIX, TUPLE_PREFIX, internal_key, pack_tuple
+from zkv.core.namespaces import MARKER
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import CODE_COLLECTION
 from zkv.dump.atomic_file import AtomicFile
 from zkv.dump.format import (
     BLOCK,
@@ -29,6 +32,7 @@ from zkv.dump.format import (
     FORMAT,
     HEAD,
     START,
+    UPGRADE,
     BadDump,
     End,
     Entries,
@@ -133,7 +137,7 @@ def test_bytes_match_documented_example() -> None:
     writer.entries(Entries(0, 1, ["a"], wire.pack_u64([5]), [1], wire.pack_u64([0])))
     writer.end(0, 1, 5)
     writer.foot()
-    shown = (Path(__file__).parents[3] / "docs" / "DUMP.md").read_text().partition("<!-- the example -->")[2]
+    shown = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text().partition("<!-- the example -->")[2]
     lines = [line.partition("  ")[0] for line in shown.split("```")[1].splitlines()[1:]]
     assert bytes.fromhex("".join(lines)) == sink.getvalue()
 
@@ -146,7 +150,7 @@ def test_bytes_match_documented_example() -> None:
             st.integers(-(2**63), 2**64 - 1),
             st.floats(allow_nan=False),
             st.booleans(),
-            st.builds(ExtType, st.integers(0, 127), st.binary()),
+            st.builds(ExtType, st.integers(0, 127).filter(lambda code: code != CODE_COLLECTION), st.binary()),
         ),
         min_size=1,
     ),
@@ -154,7 +158,8 @@ def test_bytes_match_documented_example() -> None:
 )
 def test_arbitrary_keys_and_values_round_trip(values: list[Any], data: st.DataObject) -> None:
     number = len(values)
-    keys = data.draw(st.lists(st.one_of(st.text(), st.binary()), min_size=number, max_size=number))
+    plain = st.one_of(st.text(), st.binary().filter(lambda key: not key.startswith(PREFIX)))
+    keys = data.draw(st.lists(plain, min_size=number, max_size=number))
     u64s = st.lists(st.integers(0, 2**64 - 1), min_size=number, max_size=number)
     written = Entries(0, 3, keys, wire.pack_u64(data.draw(u64s)), values, wire.pack_u64(data.draw(u64s)))
     sink = io.BytesIO()
@@ -272,6 +277,47 @@ def test_newer_format_is_not_reported_as_damage() -> None:
     error = read_error(newer)
     assert re.findall(r"\d+", str(error)) == [str(FORMAT + 1), str(FORMAT)]
     check_wording(error)
+
+
+def dump_of(keys: list[Any], *, has_tuples: bool = False) -> bytes:
+    sink = io.BytesIO()
+    writer = Writer(sink, has_tuples=has_tuples)
+    writer.head(Head(1, 1, 0, ""))
+    for key in keys:
+        writer.entries(entries(0, 1, [key]))
+    writer.end(0, 1, 9)
+    writer.foot()
+    return sink.getvalue()
+
+
+def test_late_tuple_key_is_preceded_by_an_upgrade_block() -> None:
+    keys = ["plain", pack_tuple(("p", 1)), pack_tuple(("p", 2))]
+    late, known = dump_of(keys), dump_of(keys, has_tuples=True)
+    assert [START.unpack_from(dump)[1] for dump in (late, known)] == [1, 2]
+    assert len(late) - len(known) == BLOCK.size + len(wire.pack([2]))
+    assert contents_of(late) == contents_of(known)
+
+
+@pytest.mark.parametrize("fields", [[FORMAT + 1], [0], ["2"], [], 2])
+def test_upgrade_to_an_unknown_format_is_refused(fields: Any) -> None:
+    assert read_error(assemble((UPGRADE, fields))).offset == START.size
+
+
+@pytest.mark.parametrize(
+    "key", [internal_key(0, b"id"), PREFIX, TUPLE_PREFIX, TUPLE_PREFIX + b"\2open", pack_tuple(("p", 1))[:-1]]
+)
+def test_internal_and_malformed_tuple_keys_are_refused(key: bytes) -> None:
+    assert read_error(dump_of(["plain", key], has_tuples=True)).offset > START.size
+
+
+@pytest.mark.parametrize(
+    ("prefix", "selected"),
+    [("", 7), ("cart:", 5), (b"cart:", 1), ("cart:1", 3), (pack_tuple(("cart:1",)), 2), (pack_tuple(("cart:1", 2)), 1)],
+)
+def test_prefix_selects_partitions_outside_namespaces(prefix: str | bytes, selected: int) -> None:
+    tuples = [("cart:1", 1), ("cart:1", 2), ("cart:10",), (b"cart:2",), ("other", "cart:"), (f"{MARKER}n:cart:1", 2)]
+    dump = dump_of(["cart:", *map(pack_tuple, tuples)])
+    assert count(io.BytesIO(dump), verify(io.BytesIO(dump)), prefix=prefix).keys == selected
 
 
 def test_corrupt_length_causes_no_large_read() -> None:

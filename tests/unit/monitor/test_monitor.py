@@ -10,6 +10,7 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.support.wording import check_wording
+from zkv.core.keys import pack_tuple
 from zkv.core.node.latency_stats import SLOWEST, LatencyStats
 from zkv.core.operations import GET, PUT, WATCH
 from zkv.core.protocol import wire
@@ -39,6 +40,13 @@ def test_latency_reports_give_rates_and_expire_slow_requests() -> None:
     assert (rate.per_s, rate.percentile_ms(0.5), rate.percentile_ms(0.99)) == (492, 1.51, 100)
     assert combine_rates(rates_between(after, after).values()).percentile_ms(0.5) is None
     assert stats.report(302_000)["slow"] == []
+
+
+def test_slow_request_shows_a_tuple_key_unpacked() -> None:
+    stats = LatencyStats()
+    stats.replied = [(PUT, 1, pack_tuple(("a", 1)), 0, 0, None), (PUT, 1, pack_tuple(("a", 1))[:-1], 1, 1, None)]
+    stats.record_sent(1000)
+    assert [one["key"] for one in stats.report(1000)["slow"]] == ["('a', 1)", "(…)"]
 
 
 @pytest.mark.parametrize(("how", "least_ms", "most_ms"), [("crash", 0, 100), ("pause", 800, 999)])

@@ -10,13 +10,14 @@ from typing import Any
 import msgpack
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from msgpack import ExtType
 
-from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType
+from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
 from zkv.values import DEPTH_LIMIT, RAW, TYPED, Encoding, check_keys
+from zkv.values.codes import CODE_CODEC, CODE_COLLECTION, CODE_MEMBER, CODE_RECORD
 
 encode, encode_column, decode, decode_column = TYPED
 encode_raw, encode_raw_column, decode_raw, decode_raw_column = RAW
@@ -207,11 +208,15 @@ heads = st.tuples(
 
 
 @given(random_extensions | st.builds(array_wire, heads, st.binary(max_size=40)))
-def test_random_data_decodes_or_raises_protocol_error(wire: Any) -> None:
+@example(ExtType(1, b"\xd4\x10\x00"))
+@example(ExtType(1, b"\xd4\x11\x00"))
+def test_random_data_decodes_or_raises_a_documented_error(wire: Any) -> None:
     try:
         decode(wire)
     except ProtocolError:
         pass
+    except ZkvError:  # the bytes form a valid reference to a codec, a collection or a class
+        assert {wire.code, *wire.data} & {CODE_CODEC, CODE_COLLECTION, CODE_MEMBER, CODE_RECORD}
 
 
 # --- numpy

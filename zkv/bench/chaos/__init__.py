@@ -4,6 +4,7 @@
 - `nemesis`: injects the faults.
 - `processes`: runs each worker in a process of its own.
 - `load`, `bulk`, `scans_and_locks`, `watch`, `dump`: the workers.
+- `bank`, `teller`, `bank_check`: run transactions in clients that are killed and paused, and check them.
 - `recorder`: writes every operation to files.
 - `check`: finds violations in those files.
 - `outages`: measures how long each kind of fault made clients wait.

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zkv.bench.chaos.processes import TIMEOUT_S, Worker
 from zkv.bench.chaos.recorder import group_of, history_value, text_of
+from zkv.bench.chaos.teller import ACCOUNTS, describe_wrong_balances
 from zkv.client import Client
 from zkv.core.protocol import wire
 from zkv.dump.atomic_file import SUFFIX, AtomicFile
@@ -133,7 +134,9 @@ class Dumper(Worker):
         return contents.head.cluster, held
 
     def _record_dump(self, held: DumpEntries, began_ms: float, ended_ms: float) -> None:
-        """Record a dump as a scan, and its entries as reads."""
+        """Record a dump as a scan, and its entries as reads. Check that it has no part of a transfer."""
+        if wrong := describe_wrong_balances([held[key][1] if key in held else None for key in ACCOUNTS]):
+            self.recorder.violation("wrong-total", f"in a dump, {wrong}")
         for key, (version, value, _) in held.items():
             self.recorder.read(text_of(key), began_ms, ended_ms, version, value)
         self.report.counts["entries dumped"] += len(held)

@@ -1,6 +1,7 @@
 """Export the history of a chaos test as JSON lines, one per operation, for checkers that are independent of zkv.
 
-The operations on each key are consecutive, in the order in which they started. docs/BENCH.md describes the fields.
+The operations on each key are consecutive, in the order in which they started. docs/internals/formats.md describes
+the fields.
 """
 
 from __future__ import annotations

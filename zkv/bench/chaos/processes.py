@@ -13,6 +13,7 @@ import threading
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -161,6 +162,7 @@ class WorkerPool:
 
     def __init__(self) -> None:
         self._workers: dict[str, tuple[Any, Connection]] = {}
+        self._ready: set[str] = set()
 
     def start(self, kind: type[Worker], job: Job) -> None:
         """Start a worker in a new process."""
@@ -173,13 +175,40 @@ class WorkerPool:
 
     def wait_ready(self) -> None:
         """Wait until all workers have started."""
-        for name, (_, end) in self._workers.items():
-            if not end.poll(EXIT_TIMEOUT_S) or end.recv() != READY:
+        for name in self._workers:
+            if not self.is_ready(name, EXIT_TIMEOUT_S):
                 raise RuntimeError(f"worker {name} did not start")
+
+    def is_ready(self, name: str, timeout_s: float = 0.0) -> bool:
+        """Return whether a worker has started, after waiting up to `timeout_s` for it."""
+        end = self._workers[name][1]
+        with suppress(EOFError, OSError):  # the process has exited
+            if name not in self._ready and end.poll(timeout_s) and end.recv() == READY:
+                self._ready.add(name)
+        return name in self._ready
+
+    def send_signal(self, name: str, number: int) -> None:
+        """Send a signal to a worker, unless it has exited."""
+        process = self._workers[name][0]
+        if process.is_alive():
+            os.kill(process.pid, number)
+
+    def kill(self, name: str) -> None:
+        """Kill a worker and forget it."""
+        process, end = self._workers.pop(name)
+        self._ready.discard(name)
+        process.kill()
+        process.join()
+        process.close()
+        end.close()
 
     def exited(self) -> list[str]:
         """Return the names of the workers that have stopped without being told to, which indicates a failure."""
-        return [name for name, (process, end) in self._workers.items() if end.poll(0) or not process.is_alive()]
+        return [
+            name
+            for name, (process, end) in self._workers.items()
+            if (self.is_ready(name) and end.poll(0)) or not process.is_alive()
+        ]
 
     def stop(self, names: list[str], message: Any = None) -> list[Report]:
         """Tell workers to stop, and return their reports."""
@@ -191,6 +220,7 @@ class WorkerPool:
         return [self._report_of(name) for name in names]
 
     def _report_of(self, name: str) -> Report:
+        self.is_ready(name, EXIT_TIMEOUT_S)  # a worker that has just been started sends `READY` first
         process, end = self._workers.pop(name)
         try:
             if end.poll(EXIT_TIMEOUT_S):

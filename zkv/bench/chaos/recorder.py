@@ -27,7 +27,8 @@ import msgpack
 
 from zkv.client import AsyncClient, Client
 from zkv.core import operations
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.fast_path import SingleOp, single_call
 from zkv.core.protocol import wire
 from zkv.linearizability import NOT_DONE, NOT_REPORTED, OK, UNKNOWN, replaced_value
 from zkv.runtime.client.async_connection import AsyncConnection
@@ -134,9 +135,9 @@ def group_of(key: str) -> str:
     return group if group.partition("-")[0] in KEY_KINDS else ""
 
 
-def text_of(key: str | bytes) -> str:
+def text_of(key: object) -> str:
     """Return a key as the records store it, which is always a str."""
-    return key.decode() if isinstance(key, bytes) else key
+    return key.decode() if isinstance(key, bytes) else str(key)
 
 
 def history_value(key: str, value: Any) -> Any:
@@ -168,7 +169,7 @@ class Recorder:
 
     def note(self, what: str, **fields: Any) -> None:
         """Write a record that belongs to no single group."""
-        self._write("", {"what": what, "client": self.client, **fields})
+        self.write_now("", {"what": what, "client": self.client, **fields})
 
     def violation(self, kind: str, text: str) -> None:
         """Record a violation. `kind` is a key of `zkv.violations.KINDS`."""
@@ -207,6 +208,10 @@ class Recorder:
         group = group_of(row.key)
         if group and group not in self.closed_groups:
             self._write(group, row)
+
+    def write_now(self, group: str, content: Any) -> None:
+        """Write a record without buffering, so that it survives if this process is killed."""
+        self._write(group, content, flush=True)
 
     def close(self) -> None:
         """Write all buffered rows to their files."""
@@ -312,12 +317,12 @@ class Recorder:
 
     # --- Files --------------------------------------------------------------------------------------------------------
 
-    def _write(self, group: str, content: Any) -> None:
+    def _write(self, group: str, content: Any, *, flush: bool = False) -> None:
         packed = msgpack.packb(content)
         with self._lock:
             buffer = self._buffers[group]
             buffer += packed
-            if len(buffer) >= FLUSH_BYTES or not group:
+            if len(buffer) >= FLUSH_BYTES or flush:
                 self._flush(group)
 
     def _flush(self, group: str) -> None:
@@ -353,6 +358,24 @@ class RecordingConnection(Connection):
             self.recorder.record_abandoned(call, start_ms)
             raise
         self.recorder.record_call(call, start_ms)
+
+    def perform_fast(
+        self, one: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
+    ) -> OpResult | Call | None:
+        """Run one operation on the fast path, and record it if it qualified."""
+        start_ms, call = self.recorder.now_ms(), single_call(one, time_ms, deadline_ms)
+        try:
+            done = super().perform_fast(one, user, time_ms, deadline_ms)
+        except ConnectionRetired:
+            raise  # the call had no effect, and the client repeats it
+        except BaseException:
+            self.recorder.record_abandoned(call, start_ms)
+            raise
+        if isinstance(done, OpResult):
+            call.results[0], call.pending = done, 0
+        if done is not None:
+            self.recorder.record_call(done if isinstance(done, Call) else call, start_ms)
+        return done
 
 
 class RecordingClient(Client):

@@ -4,7 +4,7 @@ Blocking, threaded and asynchronous clients use a cluster of 5 nodes with 3 repl
 single, multi-key and bulk calls, conditional writes, counters, appends, TTLs, pipelines, all read modes, locks, waits,
 scans, counts, flushes, watches and dumps. Each dump is loaded into a second cluster and compared. Meanwhile `nemesis`
 injects faults into the nodes, the manager and the manager's state. A third, small cluster is an evicting cache whose
-nodes are killed.
+nodes are killed. The main cluster also holds a bank, whose clients run transactions and are killed and paused.
 
 Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
 
@@ -12,6 +12,7 @@ Every operation is recorded with its start and end times, and the history is che
 - Scans and dumps include every key that exists throughout.
 - Watches deliver every event once and in order, also when they are resumed.
 - Entries expire on time, and no two clients hold a lock at once.
+- Transactions are strictly serializable, keep the total of the accounts, and leave no key locked.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
+from zkv.bench.chaos.bank import Bank
+from zkv.bench.chaos.bank_check import BANK_BREACHES, check_bank
 from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.check import BREACHES, OTHER, ClusterRecords, breach_of, check, totals
 from zkv.bench.chaos.dump import OTHER_LIMIT_BYTES, Dumper
@@ -33,6 +36,7 @@ from zkv.bench.chaos.outages import Fault, outages
 from zkv.bench.chaos.processes import TIMEOUT_S, Job, Report, WorkerPool
 from zkv.bench.chaos.recorder import Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
+from zkv.bench.chaos.teller import TellerJob
 from zkv.bench.chaos.watch import WatchWorker
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
@@ -49,6 +53,8 @@ CACHE_SHARDS: Final = 16
 CACHE_LIMIT: Final = "512KiB"
 KINDS: Final = {"plain": 60, "raw": 16, "ttl": 40, "count": 10, "log": 40}
 CACHE_KINDS: Final = {"plain": 300, "ttl": 100}
+TELLER_SHARE: Final = 0.1
+"""The rate of each teller, as a fraction of the rate of calls."""
 REPORTED_WAITS: Final = 5
 """How many of the slowest calls the report lists."""
 
@@ -66,6 +72,8 @@ class ChaosTest:
             "main": ClusterRecords(directory / "main", SHARDS, evicts=False),
             "cache": ClusterRecords(directory / "cache", CACHE_SHARDS, evicts=True),
         }
+        self.bank_records = ClusterRecords(directory / "bank", SHARDS, evicts=False)
+        self.teller_faults: Counter[str] = Counter()
         self.began_ns = 0
         self.counts: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
@@ -90,6 +98,8 @@ class ChaosTest:
             main, other, cache = self._clusters(stack)
             self.began_ns = time.monotonic_ns()
             processes = stack.enter_context(WorkerPool())
+            bank = Bank(processes, self._teller_job(main))
+            bank.open()
             busy, watching = self._start(processes, main, other, cache)
             processes.wait_ready()
             nemeses = [
@@ -100,9 +110,11 @@ class ChaosTest:
             while (now_s := time.monotonic()) < began_s + self.seconds and not processes.exited() and not ended():
                 for nemesis in nemeses:
                     nemesis.step()
+                bank.step()
                 show(int(now_s - began_s) // step_s * step_s, int(self.seconds))
                 time.sleep(TICK_S)  # the interval between steps of the nemeses
             self.seconds = round(now_s - began_s, 1)
+            bank.resume_tellers()
             for nemesis in nemeses:
                 try:
                     nemesis.heal()
@@ -116,6 +128,10 @@ class ChaosTest:
             self.cache_kills = len(nemeses[1].faults)
             for report in processes.stop(busy):
                 self._merge_report(report)
+            self.run_violations += bank.close()
+            self.run_violations += bank.check_final_state()
+            self.teller_faults = bank.counts
+            self.fault_log += bank.log
             for name, cluster in (("main", main), ("cache", cache)):
                 for report in processes.stop([watching[name]], self._read_everything(name, cluster)):
                     self._merge_report(report)
@@ -130,6 +146,12 @@ class ChaosTest:
             started("other", 2, 1, shards=8, memory_limit=OTHER_LIMIT_BYTES),
             started("cache", 3, 2, shards=CACHE_SHARDS, memory_limit=CACHE_LIMIT, eviction="lru"),
         ]
+
+    def _teller_job(self, main: LocalCluster) -> TellerJob:
+        directory, per_s = self.bank_records.directory, TELLER_SHARE * self.per_s
+        return TellerJob(
+            "teller", main.manager, directory, self.began_ns, self.seed, self.generation_s, {}, per_s, _id_of(main)
+        )
 
     def _start(
         self, processes: WorkerPool, main: LocalCluster, other: LocalCluster, cache: LocalCluster
@@ -184,7 +206,7 @@ class ChaosTest:
                 for prefix in ("", b""):
                     start_ms = recorder.now_ms()
                     seen = [entry.key for entry in kv.scan(prefix)]
-                    texts = [key if isinstance(key, str) else key.decode() for key in seen]
+                    texts = [key.decode() if isinstance(key, bytes) else str(key) for key in seen]
                     recorder.note(
                         "scan",
                         prefix=prefix,
@@ -232,6 +254,11 @@ class ChaosTest:
             checked[name] = totals(found)
             violations += [*notes.violations, *(violation for one in found for violation in one.violations)]
             remarks += notes.remarks
+        with bar("checking transactions", "groups of keys") as show:
+            bank, bank_violations = check_bank(self.bank_records, show)
+        violations += bank_violations
+        bank |= {"clients_killed": self.teller_faults["killed"], "clients_paused": self.teller_faults["paused"]}
+        bank |= {name: sum(one.kind in kinds for one in violations) for name, kinds in BANK_BREACHES.items()}
         breaches = Counter(map(breach_of, violations))
         return {
             "seed": self.seed,
@@ -244,6 +271,7 @@ class ChaosTest:
             "cache_kills": self.cache_kills,
             "outages": outages(self.faults, self.slots),
             "checked": checked,
+            "bank": bank,
             "calls": _counts(self.counts, "call: "),
             "events": _counts(self.counts, "event: "),
             "counts": _counts(self.counts),

@@ -38,7 +38,7 @@ The test starts three clusters with ten nodes in total on this machine. It needs
 or SIGTERM stops it early, and the history so far is still checked and reported. A second signal aborts it.
 
 --history writes one line of JSON per operation on the main cluster, for external checkers. The fields (client,
-kind, key, value, begin_ms, end_ms, outcome, version and others) are described in docs/BENCH.md.
+kind, key, value, begin_ms, end_ms, outcome, version and others) are described in docs/internals/formats.md.
 
 Exit status: 0 no guarantee was violated; 1 a guarantee was violated, and the report says which one and where the
 records and logs are; 2 usage error; 3 the history could not be written; 130 aborted by Ctrl-C, 143 by SIGTERM.
@@ -67,7 +67,7 @@ def campaign(minutes: float, seed: int | None, per_s: float, history: Path | Non
     """Run a chaos test: kill, pause and partition processes under load, and check all guarantees.
 
     The report counts operations, faults, acknowledged writes that were lost or applied twice, and stale reads. It also
-    shows how long clients had to wait.
+    shows how long clients had to wait, and the results of a bank whose clients are killed during their transactions.
     """
     figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))
@@ -139,6 +139,8 @@ def format_report(figures: Mapping[str, Any]) -> str:
         f"{figures['other']:>8,}  other violations",
         f"{figures['unknown']:>8,}  writes reported to the client as having an unknown outcome",
         "",
+        *_bank_lines(figures["bank"]),
+        "",
         _outage_table(figures["outages"]),
         "",
         "Client wait per fault: the longest small call during the fault or the following second. Only faults that",
@@ -151,6 +153,20 @@ def format_report(figures: Mapping[str, Any]) -> str:
     for text in figures["violations"][:VIOLATIONS_SHOWN]:
         lines += ["", text]
     return "\n".join(lines)
+
+
+def _bank_lines(bank: Mapping[str, Any]) -> list[str]:
+    return [
+        f"{bank['transactions']:,} transactions committed: {bank['transfers']:,} transfers, {bank['audits']:,} audits, "
+        f"{bank['list_transactions']:,} on lists",
+        f"{bank['clients_killed']:,} of their clients killed, {bank['clients_paused']:,} paused",
+        "",
+        f"{bank['wrong_totals']:>8,}  wrong totals",
+        f"{bank['cycles']:>8,}  dependency cycles or partly applied transactions",
+        f"{bank['locks_left']:>8,}  locks left behind",
+        f"{bank['conflicts']:>8,}  conflicts, after which a transaction ran again",
+        f"{bank['unknown']:>8,}  transactions with an unknown outcome ({bank['interrupted']:,} in killed clients)",
+    ]
 
 
 def _outage_table(outages: Mapping[str, Mapping[str, Any]]) -> str:

@@ -10,6 +10,7 @@ import click
 
 from zkv.cli.common.options import CONTEXT, Command, UserPath
 from zkv.cli.common.output import echo
+from zkv.cli.common.spelling import as_typed
 from zkv.errors import UsageError
 from zkv.text.render import as_json, byte_count, counted
 
@@ -40,7 +41,7 @@ def verify(path: Path, json_: bool) -> None:
     result = _check_directory(path) if path.is_dir() else _check_dump(path)
     lines = _describe(result)
     if result["faults"] and result["kind"] != "dump":
-        lines.append(f"To recover the readable data: zkv-admin recover {shlex.quote(str(path))}")
+        lines.append(as_typed("To recover the readable data: zkv-admin recover ") + shlex.quote(str(path)))
     echo(as_json(result) if json_ else "\n".join(lines))
     if result["faults"]:
         raise click.exceptions.Exit(EXIT_FAULTS)

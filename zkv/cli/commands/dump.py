@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.common.admin_context import slow_admin_options
-from zkv.cli.common.client_context import decode_argument
+from zkv.cli.common.client_context import decode_argument, decode_tuple, tuple_option
 from zkv.cli.common.options import (
     CONTEXT,
     Command,
@@ -52,8 +52,9 @@ MANAGER_TIMEOUT_S: Final = 5.0
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-The dump has a snapshot of each shard, including value types and TTLs. The snapshots of different shards are taken
-at different times during the dump. The cluster keeps serving requests.
+The dump has a snapshot of each shard, including value types, TTLs and collections. The snapshots of different shards
+are taken at different times during the dump, but each transaction is in the dump entirely or not at all. The cluster
+keeps serving requests; new transactions across shards wait briefly at the start.
 
 The dump is written to FILE.partial, which replaces FILE once it is complete and synced to disk. If the command
 fails or is interrupted, FILE is unchanged. FILE exposes all keys and values, so it is created with mode 0600.
@@ -149,6 +150,7 @@ Examples:
   zkv-admin load backup.zkv --dry-run                verify and summarize the file; needs no cluster
   zkv-admin load backup.zkv --if-absent              load only keys that do not exist
   zkv-admin load backup.zkv --prefix user:           load only keys that start with user:
+  zkv-admin load backup.zkv --tuple --prefix cart:7  load only the tuple keys of the partition cart:7
   zstd -dc backup.zkv.zst | zkv-admin load -
 """,
 )
@@ -159,25 +161,35 @@ Examples:
     default="",
     metavar="PREFIX",
     help=(
-        "Load only str and bytes keys that have this prefix and no namespace. If empty, load all keys of all "
+        "Load only the keys and partitions that have this prefix and no namespace. If empty, load all keys of all "
         "namespaces."
     ),
 )
+@tuple_option
 @click.option("--dry-run", is_flag=True, help="Verify the file and count its keys, without loading them.")
 @yes_option
 @slow_admin_options
 def load(
-    file: str, if_absent: bool, prefix: str, dry_run: bool, yes: bool, manager: str | None, timeout: float, json_: bool
+    file: str,
+    if_absent: bool,
+    prefix: str,
+    of_tuples: bool,
+    dry_run: bool,
+    yes: bool,
+    manager: str | None,
+    timeout: float,
+    json_: bool,
 ) -> None:
     """Load the keys from FILE, or from standard input (-)."""
-    from zkv.client.arguments import warn_if_pattern
+    from zkv.client.arguments import checked_prefix, warn_if_pattern
     from zkv.dump.loading import Spool, check_limits, count, verify
 
     started_s = time.monotonic()
     tally = Tally()
     report = partial(describe_tally, tally, "key", "loaded", "repeat the command to load the rest")
-    start = decode_argument(prefix)
-    warn_if_pattern(start)
+    start = checked_prefix(decode_tuple(prefix)) if of_tuples else decode_argument(prefix)
+    if not of_tuples:
+        warn_if_pattern(start)
     with ExitStack() as stack:
         stack.enter_context(report_on_failure(report, json=json_, about=[{"file": file, "dry_run": dry_run}]))
         to = "" if dry_run else resolve_manager(manager, changes_keys=True)
@@ -235,9 +247,9 @@ def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **opt
 
 
 def _wait_for_cluster_time(manager: str, timeout_s: float, contents: Contents) -> int:
-    """Return the cluster time. If the dump has keys with a TTL, wait until the manager knows the time."""
+    """Return the cluster time. If the dump has TTLs or collections (for delays), wait until the manager knows it."""
     deadline_ms = now_ms() + 1000 * timeout_s
-    while not (cluster_ms := _cluster_ms(manager, timeout_s)) and contents.expiring:
+    while not (cluster_ms := _cluster_ms(manager, timeout_s)) and (contents.expiring or contents.has_collections):
         if now_ms() >= deadline_ms:
             why = "check `zkv-admin status`"
             raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
 from zkv.cli.common.client_context import (
     ClientContext,
     ack_option,
-    decode_argument,
     exit_missing,
+    key_argument,
     operation,
     parse_value,
     raw_option,
@@ -20,19 +21,26 @@ from zkv.cli.common.client_context import (
     read_value,
     truncated_repr,
     ttl_option,
+    tuple_option,
     type_option,
     version_option,
 )
 from zkv.cli.common.output import echo
+from zkv.core.protocol.collections import KIND_NAMES, Header, header_of
 from zkv.errors import WrongType, ZkvError
-from zkv.text.key_lines import is_quoted, key_text, keys_in
-from zkv.text.render import as_text
+from zkv.text.key_lines import Key, is_quoted, key_text, keys_in
+from zkv.text.render import as_text, collection_text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from zkv.client import DeleteResult, Entry, PutResult
+    from zkv.client import Client, DeleteResult, Entry, PutResult
 
 _MISSING: Final = object()
+_ITEM_CHARS: Final = 200
+"""The text of an item of a collection is shortened to this length."""
+_PAIR: Final = re.compile(r"([^=]*)=(.*)", re.DOTALL)
+_TUPLE_PAIR: Final = re.compile(r"""(\s*[(\[](?:[^='"]|'(?:[^\\']|\\.)*'|"(?:[^\\"]|\\.)*")*)=(.*)""", re.DOTALL)
+"""A tuple ends at the first = that is not in quotes."""
 
 _verbose_option = click.option("-v", "--verbose", is_flag=True, help="Also print the value's type and version.")
 
@@ -64,11 +72,12 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
   zkv-client put leader host1 --if-absent        exit status 5 if the key exists
   zkv-client put key1 new --if-version 567453553048682497
   zkv-client put session:7 ada --ttl 60          expire the key after a minute
+  zkv-client put --tuple "('events:ada', 17)" login
   zkv-client put photo - < photo.png             store standard input, byte for byte
   make report | zkv-client put report -
   zkv-client put key1 -- --value                 store a value that starts with a dash
 """)
-@click.argument("key")
+@key_argument
 @click.argument("value")
 @click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
 @click.option("--if-present", is_flag=True, help="Write only if the key exists.")
@@ -95,7 +104,8 @@ def put(
     """
     if if_absent + if_present + (if_version is not None) > 1:
         raise click.UsageError("only one of --if-absent, --if-present and --if-version can be used")
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         result = kv.put(
             name,
@@ -124,7 +134,7 @@ def put(
 
 Versions exceed 2^53, so jq and JavaScript round the number `version`. Use the string `version_str`.
 """)
-@click.argument("key")
+@key_argument
 @click.argument("value")
 @version_option("--version", required=True, help="The version that the key must have.")
 @_put_ttl_option
@@ -142,7 +152,8 @@ def cas(
     **options: Any,
 ) -> None:
     """Compare-and-swap: store VALUE if KEY has the given version."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         result = kv.cas(name, read_value(value, kind), version=if_version, ttl_s=ttl_s, ack=ack)
     if result is None:
@@ -150,7 +161,7 @@ def cas(
     _show_written(context, name, result)
 
 
-def _show_written(context: ClientContext, key: str | bytes, result: PutResult) -> None:
+def _show_written(context: ClientContext, key: Key, result: PutResult) -> None:
     context.show(f"OK, {result.server}", key=key, ok=True, server=result.server, version=result.version)
 
 
@@ -165,16 +176,19 @@ def _version_mismatch(version: int | None) -> str:
   zkv-client get photo --raw > photo.png         print only the value, byte for byte
   if color=$(zkv-client get color --raw); then   exit status 1 if the key does not exist
 """)
-@click.argument("key")
+@key_argument
 @_verbose_option
 @raw_option
 @read_option
 def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **options: Any) -> None:
-    """Print KEY, its value, and the server."""
+    """Print KEY, its value, and the server.
+
+    For a collection, print its kind, its length and its first items.
+    """
     context = ClientContext(ctx, options)
     if context.raw and verbose:
         raise click.UsageError("--raw and --verbose cannot be used together")
-    _get(context, [decode_argument(key)], verbose, read)
+    _get(context, [context.key(key)], verbose, read)
 
 
 @operation("""\
@@ -182,7 +196,7 @@ def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **opti
   zkv-client getset round 2 --type int
   old=$(zkv-client getset shift day --raw)       print only the previous value, if there was one
 """)
-@click.argument("key")
+@key_argument
 @click.argument("value")
 @_put_ttl_option
 @type_option()
@@ -192,7 +206,8 @@ def getset(
     ctx: click.Context, /, key: str, value: str, ttl_s: float | None, kind: str, ack: str | None, **options: Any
 ) -> None:
     """Store VALUE under KEY and print the previous value."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         previous = kv.getset(name, read_value(value, kind), _MISSING, ttl_s=ttl_s, ack=ack)
     if previous is not _MISSING:
@@ -212,7 +227,7 @@ def getset(
   zkv-client incr stock -1 --if-present          exit status 5 if the key does not exist
   number=$(zkv-client incr visits --raw)         print only the new value
 """)
-@click.argument("key")
+@key_argument
 @click.argument("by", type=_Number(), default=1)
 @ttl_option(help="If this creates the key, expire it after this time.  [default: never]")
 @click.option("--if-present", is_flag=True, help="Increment only if the key exists.")
@@ -232,7 +247,8 @@ def incr(
 
     BY defaults to 1. A missing key is treated as 0. An existing key keeps its expiry time.
     """
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         try:
             total = kv.incr(name, by, ttl_s=ttl_s, if_present=if_present, ack=ack)
@@ -249,7 +265,7 @@ def incr(
   zkv-client append log two                      log, 7
   date | zkv-client append log -                 log, 39
 """)
-@click.argument("key")
+@key_argument
 @click.argument("piece")
 @type_option("str", "bytes")
 @ack_option
@@ -259,7 +275,8 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
     If PIECE is -, it is read from standard input. A missing key is created. The type of PIECE, str or bytes, must match
     that of the stored value.
     """
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         end = read_value(piece, kind)
         try:
@@ -274,12 +291,13 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
   zkv-client delete key1                         exit status 1 if the key does not exist
   zkv-client delete key1 --if-version 567453553048682497
 """)
-@click.argument("key")
+@key_argument
 @version_option("--if-version", help="Delete only if the key has this version.")
 @ack_option
 def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | None, **options: Any) -> None:
     """Delete KEY, and print OK and the server."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         result: DeleteResult | None
         if if_version is None:
@@ -298,10 +316,11 @@ def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | N
   zkv-client exists key1                         yes
   zkv-client exists key1 > /dev/null 2>&1 || zkv-client put key1 value1
 """)
-@click.argument("key")
+@key_argument
 def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
     """Print yes if KEY exists; otherwise exit with status 1."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         found = kv.exists(name)
     if not found:
@@ -316,12 +335,13 @@ def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
 @operation("""\
   zkv-client touch session:7 --ttl 60            expire the key one minute from now
 """)
-@click.argument("key")
+@key_argument
 @ttl_option(required=True, help="Expire the key this long from now.")
 @ack_option
 def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **options: Any) -> None:
     """Set the time to live of KEY without changing its value."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         result = kv.touch(name, ttl_s, ack=ack)
     if result is None:
@@ -333,11 +353,12 @@ def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **opti
 @operation("""\
   zkv-client persist session:7                   keep the key until it is deleted
 """)
-@click.argument("key")
+@key_argument
 @ack_option
 def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) -> None:
     """Remove the time to live of KEY without changing its value."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         result = kv.persist(name, ack=ack)
     if result is None:
@@ -351,10 +372,11 @@ def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) ->
   zkv-client ttl key1                            key1, never expires
   zkv-client ttl session:7 --json | jq .ttl_s    seconds, or null
 """)
-@click.argument("key")
+@key_argument
 def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:
     """Print the remaining time to live of KEY."""
-    context, name = ClientContext(ctx, options), decode_argument(key)
+    context = ClientContext(ctx, options)
+    name = context.key(key)
     with context.client(key=name) as kv:
         left_s = kv.ttl(name)
     if left_s is None:
@@ -371,6 +393,7 @@ def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:
 def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the parameters that `_collect_keys` reads."""
     for parameter in (
+        tuple_option,
         click.option("--bytes", "of_bytes", is_flag=True, help="Treat the keys as bytes, as listed by `keys --bytes`."),
         click.option("--stdin-json", is_flag=True, help="Read the output of `keys --json` or `scan --json`."),
         click.option("--stdin", is_flag=True, help="Read the keys from standard input, as `keys` prints them."),
@@ -380,14 +403,16 @@ def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[str | bytes]:
+def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[Key]:
     """Return the keys that are given as arguments or on standard input."""
     if bool(options["keys"]) + options["stdin"] + options["stdin_json"] != 1:
         raise click.UsageError("pass exactly one of KEY..., --stdin and --stdin-json")
-    keys = list(map(decode_argument, options["keys"]))
+    keys = list(map(context.key, options["keys"]))
     if not keys:
         try:
-            keys = keys_in(read_stdin("pass fewer keys at a time"), is_json=options["stdin_json"])
+            keys = keys_in(
+                read_stdin("pass fewer keys at a time"), is_json=options["stdin_json"], of_tuples=context.of_tuples
+            )
         except ZkvError as error:
             context.show_error(error)
             raise
@@ -399,6 +424,7 @@ def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[str |
   zkv-client mput a=1 b=2 c=3 --type int         numbers
 """)
 @click.argument("pairs", nargs=-1, required=True, metavar="KEY=VALUE...")
+@tuple_option
 @_put_ttl_option
 @type_option()
 @ack_option
@@ -406,15 +432,15 @@ def mput(
     ctx: click.Context, /, pairs: tuple[str, ...], ttl_s: float | None, kind: str, ack: str | None, **options: Any
 ) -> None:
     """Store several values, and print a line for each key."""
-    values: dict[str | bytes, Any] = {}
-    for pair in pairs:
-        key, equals, value = pair.partition("=")
-        if not equals:
-            raise click.UsageError(f"invalid pair {pair!r}: use KEY=VALUE")
-        values[decode_argument(key)] = parse_value(value, kind)
     context = ClientContext(ctx, options)
+    values: dict[Key, Any] = {}
+    for pair in pairs:
+        found = (_TUPLE_PAIR.fullmatch(pair) if context.of_tuples else None) or _PAIR.fullmatch(pair)
+        if found is None:
+            raise click.UsageError(f"invalid pair {pair!r}: use KEY=VALUE")
+        values[context.key(found[1])] = parse_value(found[2], kind)
 
-    def show(key: str | bytes, result: PutResult) -> None:
+    def show(key: Key, result: PutResult) -> None:
         context.show(
             f"{key_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
@@ -438,10 +464,45 @@ def mget(ctx: click.Context, /, verbose: bool, read: str | None, **options: Any)
     _get(context, _collect_keys(context, options), verbose, read)
 
 
-def _get(context: ClientContext, keys: list[str | bytes], verbose: bool, read: str | None) -> None:
+class _Collection(NamedTuple):
+    """What `get` shows of a collection."""
+
+    kind: str
+    length: int
+    items: list[Any]
+
+    def __repr__(self) -> str:
+        more = ["…"] * (len(self.items) < self.length)
+        return f"<{collection_text(self.kind, self.length)}: {', '.join([*map(_item_text, self.items), *more])}>"
+
+
+def _item_text(item: Any) -> str:
+    text = as_text([item])[1:-1]  # with quotes, so that the items can be told apart
+    return text if len(text) <= _ITEM_CHARS else text[:_ITEM_CHARS] + "…"
+
+
+def _with_items(kv: Client, key: Key, result: Any, decode: Callable[[Any], Any]) -> Any:
+    """If a result is an entry with a `Header`, return it with a `_Collection` instead, or the error of reading that."""
+    from zkv.client.collections.previews import first_items
+
+    if not isinstance(header := getattr(result, "value", None), Header):
+        return result
+    try:
+        items = first_items(kv, key, header.kind, decode)
+    except ZkvError as error:
+        return error
+    return result._replace(value=_Collection(KIND_NAMES[header.kind], header.length, items))
+
+
+def _get(context: ClientContext, keys: list[Key], verbose: bool, read: str | None) -> None:
     results: list[Any]
     found_all = True
     with context.client(each=keys) as kv:
+        decode = kv._codec.decode
+        if not context.raw:  # a collection has no raw value
+            kv._codec = kv._codec._replace(
+                decode=lambda stored, *default: header_of(stored) or decode(stored, *default)
+            )
         if read in (None, "primary"):
             # mget() does not return the server that replied, which is part of the output.
             with kv.pipeline(return_exceptions=True) as pipeline:
@@ -450,19 +511,24 @@ def _get(context: ClientContext, keys: list[str | bytes], verbose: bool, read: s
             results = pipeline.results
         else:  # pipelines can only read from primaries
             results = [kv.entry(key, read=read) for key in keys]
+        results = [_with_items(kv, key, result, decode) for key, result in zip(keys, results, strict=True)]
 
-    def show(key: str | bytes, entry: Entry | None) -> None:
+    def show(key: Key, entry: Entry | None) -> None:
         nonlocal found_all
         if entry is None:
             found_all = False
             context.show_missing(key)
             return
-        more = f", {type(entry.value).__name__}, version {entry.version}" if verbose else ""
+        kind, fields = type(entry.value).__name__, {"value": entry.value}
+        if isinstance(entry.value, _Collection):
+            kind = entry.value.kind
+            fields = {"collection": kind, "length": entry.value.length, "items": entry.value.items}
+        more = f", {kind}, version {entry.version}" if verbose else ""
         context.show(
             f"{key_text(key)}, {as_text(entry.value)}, {entry.server}{more}",
             key=key,
             found=True,
-            value=entry.value,
+            **fields,
             server=entry.server,
             version=entry.version,
         )
@@ -476,6 +542,7 @@ def _get(context: ClientContext, keys: list[str | bytes], verbose: bool, read: s
   zkv-client mdelete a b c                       one line per key: a, OK, server2
   zkv-client keys tmp: | grep 2026 | zkv-client mdelete --stdin
   zkv-client keys tmp: --bytes | zkv-client mdelete --stdin --bytes
+  zkv-client keys events:ada --tuple | zkv-client mdelete --stdin --tuple
   zkv-client scan job: --json | jq -c 'select(.value == "done")' | zkv-client mdelete --stdin-json
 
 Do not pass keys through xargs: it splits them at spaces and removes quotes and backslashes.
@@ -490,7 +557,7 @@ def mdelete(ctx: click.Context, /, ack: str | None, **options: Any) -> None:
     names = _collect_keys(context, options)
     existed_all = True
 
-    def show(key: str | bytes, result: DeleteResult) -> None:
+    def show(key: Key, result: DeleteResult) -> None:
         nonlocal existed_all
         if not result.existed:
             existed_all = False

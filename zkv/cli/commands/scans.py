@@ -5,35 +5,42 @@ Keys are read, printed and deleted one page at a time, so memory use does not de
 
 from __future__ import annotations
 
+import re
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 import click
 
-from zkv.cli.common.client_context import REQUEST_LIMIT_S, ClientContext, decode_argument, operation
+from zkv.cli.common.client_context import REQUEST_LIMIT_S, ClientContext, decode_tuple, operation, tuple_option
 from zkv.cli.common.options import confirm_or_exit, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
 from zkv.core.protocol import wire
-from zkv.errors import UsageError, ZkvError
-from zkv.text.key_lines import key_text
-from zkv.text.render import as_json, as_text, counted
+from zkv.errors import TooLarge, UsageError, ZkvError
+from zkv.text.key_lines import Key, key_text
+from zkv.text.render import as_json, as_text, collection_text, counted
+from zkv.text.tuple_keys import key_to_json
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from zkv.client import Client, Event
+    from zkv.client import Client, Entry, Event
     from zkv.dump.tally import Tally
+
+RANGE_PAGE_ENTRIES: Final = 1000
+_NUMBER: Final = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
 
 _prefix_argument = click.argument("prefix", default="")
 _bytes_option = click.option("--bytes", "of_bytes", is_flag=True, help="Use bytes keys instead of string keys.")
 
 
-def _parse_prefix(prefix: str, of_bytes: bool) -> str | bytes:
-    """Return the PREFIX argument as a string, or as bytes if `of_bytes` is set."""
-    start = decode_argument(prefix)
+def _parse_prefix(context: ClientContext, prefix: str, of_bytes: bool) -> Key:
+    """Return the PREFIX argument as a string, or as the type that --bytes or --tuple selects."""
+    start = context.key(prefix)
     return start.encode() if of_bytes and isinstance(start, str) else start
 
 
@@ -41,6 +48,7 @@ def _parse_prefix(prefix: str, of_bytes: bool) -> str | bytes:
   zkv-client keys                                list all keys, one per line, in no particular order
   zkv-client keys user:                          list the keys that start with user:
   zkv-client keys user: --count                  count them
+  zkv-client keys --tuple                        list all tuple keys
   zkv-client keys --json                         print one object per key
   zkv-client keys tmp: | zkv-client mdelete --stdin
 
@@ -51,40 +59,51 @@ or looks quoted itself: a string as in bash, $'a\\nb', and bytes as in Python, b
 @_prefix_argument
 @click.option("--count", "only_count", is_flag=True, help="Print only the number of keys.")
 @_bytes_option
+@tuple_option
 def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, **options: Any) -> None:
     """List the keys that start with PREFIX.
 
     Keys are fetched in pages, and --timeout applies to each page. Keys that are added or deleted during the scan may be
-    missed. Only string keys are listed, unless --bytes is given.
+    missed. Only string keys are listed, unless --bytes or --tuple is given.
     """
-    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    context = ClientContext(ctx, options)
+    start = _parse_prefix(context, prefix, of_bytes)
     with context.client(prefix=start) as kv:
         if only_count:
-            _show_count(context, start, kv.count(start))
+            _show_count(context, kv, start)
         else:
             _print_keys(context, kv, start)
 
 
-def _print_keys(context: ClientContext, kv: Client, start: str | bytes) -> None:
+def _print_keys(context: ClientContext, kv: Client, start: Key) -> None:
+    from zkv.client.arguments import checked_prefix
     from zkv.client.scan import Scan
 
-    cursor, printed = Scan(wire.SCAN_KEYS, start), 0
+    cursor, printed = Scan(wire.SCAN_KEYS, checked_prefix(start)), 0
     with counter("{:,} keys", of_output=True) as show:
         while not cursor.done:
-            for found in [page.keys for page in kv._next_pages(cursor) if page.keys]:
-                echo("\n".join(as_json({"key": key}) if context.json else key_text(key) for key in found))
+            for found in [page.user_keys for page in kv._next_pages(cursor) if page.keys]:
+                echo("\n".join(as_json({"key": key_to_json(key)}) if context.json else key_text(key) for key in found))
                 show(printed := printed + len(found))
-    _note_bytes_keys(kv, start)
+    _note_other_keys(kv, start)
 
 
-def _note_bytes_keys(kv: Client, start: str | bytes) -> None:
-    """After a listing of string keys, report on stderr how many bytes keys have the same prefix."""
-    if isinstance(start, bytes):
+def _note_other_keys(kv: Client, start: Key) -> None:
+    """After a listing of string keys, report on stderr how many keys of other types have the same prefix."""
+    if not isinstance(start, str):
         return
     with warnings.catch_warnings(action="ignore"):  # the listing has already warned of a * in the prefix
         left_out = kv.count(start.encode())
     if left_out:
         echo(f"{counted(left_out, 'bytes key')} not shown: repeat the command with --bytes to list them", err=True)
+    _note_tuple_keys(kv, start)
+
+
+def _note_tuple_keys(kv: Client, start: Key) -> None:
+    """After a command on string keys, report on stderr how many tuple keys --tuple would select."""
+    with suppress(TooLarge):  # no partition is as long as the longest string key
+        if isinstance(start, str) and (left_out := kv.count((start,) if start else ())):
+            echo(f"{counted(left_out, 'tuple key')} not included: repeat the command with --tuple", err=True)
 
 
 @operation("""\
@@ -92,11 +111,13 @@ def _note_bytes_keys(kv: Client, start: str | bytes) -> None:
   zkv-client scan --bytes                        print the bytes keys; otherwise stderr has their number
   zkv-client scan user:                          print the keys that start with user:
   zkv-client scan user: --json > users.jsonl     objects with key, value, version, version_str and server
+  zkv-client scan events:ada --tuple             print the tuple keys of the partition events:ada
   zkv-client scan user: --keys-only              the same as `zkv-client keys`
 """)
 @_prefix_argument
 @click.option("--keys-only", is_flag=True, help="Do not fetch or print the values.")
 @_bytes_option
+@tuple_option
 def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **options: Any) -> None:
     """Print the keys that start with PREFIX, and their values.
 
@@ -104,36 +125,108 @@ def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **
     exactly once, even if nodes fail or shards move. A key that is added, changed or deleted during the scan may be
     shown in its old or its new state.
     """
-    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    context = ClientContext(ctx, options)
+    start = _parse_prefix(context, prefix, of_bytes)
     with context.client(prefix=start) as kv:
         if keys_only:
             _print_keys(context, kv, start)
             return
-        with counter("{:,} keys", of_output=True) as show:
-            for number, (key, value, version, server) in enumerate(kv.scan(start), 1):
-                context.show(f"{key_text(key)}, {as_text(value)}", key=key, value=value, version=version, server=server)
-                show(number)
-        _note_bytes_keys(kv, start)
+        _print_entries(context, kv.scan(start))
+        _note_other_keys(kv, start)
+
+
+def _shown(value: Any) -> tuple[str, dict[str, Any]]:
+    """Return the text and the JSON fields of a listed value or collection."""
+    from zkv.client.results import CollectionInfo
+
+    if isinstance(value, CollectionInfo):
+        return f"<{collection_text(*value)}>", {"collection": value.kind, "length": value.length}
+    return as_text(value), {"value": value}
+
+
+def _print_entries(context: ClientContext, entries: Iterator[Entry]) -> None:
+    with counter("{:,} keys", of_output=True) as show:
+        for number, (key, value, version, server) in enumerate(entries, 1):
+            text, fields = _shown(value)
+            context.show(f"{key_text(key)}, {text}", key=key, **fields, version=version, server=server)
+            show(number)
+
+
+def _parse_bound(_: click.Context, __: click.Parameter, text: str | None) -> tuple[Any, ...] | None:
+    if text is None:
+        return None
+    return decode_tuple(f"[{text}]" if _NUMBER.fullmatch(text) else text, is_bound=True) or None
 
 
 @operation("""\
-  zkv-client count                               count all keys
+  zkv-client range events:ada                    print the partition events:ada in key order
+  zkv-client range events:ada --reverse --limit 20
+  zkv-client range events:ada --start 100 --stop 200
+  zkv-client range "('orders', 2026)" --start "(12, 24)"
+
+PREFIX is a partition or a tuple. A BOUND is the element that follows PREFIX, or a tuple of several. It is a number
+if it looks like one, so write the string 17 as "('17',)".
+""")
+@click.argument("prefix")
+@click.option("--start", metavar="BOUND", callback=_parse_bound, help="The lowest key, which is included.")
+@click.option("--stop", metavar="BOUND", callback=_parse_bound, help="The end of the range, which is not included.")
+@click.option("--reverse", is_flag=True, help="Print the highest key first.")
+@click.option("--limit", type=click.IntRange(min=0), metavar="N", help="Print at most this many entries.")
+@click.option("--tuple", is_flag=True, hidden=True, expose_value=False)  # implied, but the other commands need it
+def range_(
+    ctx: click.Context, /, prefix: str, start: Any, stop: Any, reverse: bool, limit: int | None, **options: Any
+) -> None:
+    """Print the tuple keys that start with PREFIX in order, with values.
+
+    Entries are fetched in pages, and --timeout applies to each page.
+    """
+    context, leading = ClientContext(ctx, options), decode_tuple(prefix)
+    with context.client(prefix=leading) as kv:
+        _print_entries(context, _range_entries(kv, leading, start, stop, reverse, inf if limit is None else limit))
+
+
+range_.name = "range"
+
+
+def _range_entries(
+    kv: Client, prefix: tuple[Any, ...], start: Any, stop: Any, reverse: bool, left: float
+) -> Iterator[Entry]:
+    """Yield up to `left` entries of a range, fetching one page at a time."""
+    last: Any = None
+    while left:
+        asked = int(min(left + 1, RANGE_PAGE_ENTRIES))  # an ascending page begins with the last key of the previous one
+        page = kv.range(prefix, start=start, stop=stop, reverse=reverse, limit=asked)
+        for entry in page:
+            if left and entry.key != last:
+                last, left = entry.key, left - 1
+                yield entry
+        if len(page) < asked or last == prefix:
+            return
+        start, stop = (start, last[len(prefix) :]) if reverse else (last[len(prefix) :], stop)
+
+
+@operation("""\
+  zkv-client count                               count all string keys
   zkv-client count user:                         count the keys that start with user:
 """)
 @_prefix_argument
 @_bytes_option
+@tuple_option
 def count(ctx: click.Context, /, prefix: str, of_bytes: bool, **options: Any) -> None:
     """Print the number of keys that start with PREFIX.
 
-    The nodes count the keys without sending them. Only string keys are counted, unless --bytes is given.
+    The nodes count the keys without sending them. Only string keys are counted, unless --bytes or --tuple is given.
     """
-    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    context = ClientContext(ctx, options)
+    start = _parse_prefix(context, prefix, of_bytes)
     with context.client(prefix=start) as kv:
-        _show_count(context, start, kv.count(start))
+        _show_count(context, kv, start)
 
 
-def _show_count(context: ClientContext, prefix: str | bytes, number: int) -> None:
+def _show_count(context: ClientContext, kv: Client, prefix: Key) -> None:
+    number = kv.count(prefix)
     context.show(str(number), prefix=prefix, count=number)
+    _note_tuple_keys(kv, prefix)
 
 
 @operation("""\
@@ -143,10 +236,11 @@ def _show_count(context: ClientContext, prefix: str | bytes, number: int) -> Non
 """)
 @_prefix_argument
 @click.option(
-    "--all", "everything", is_flag=True, help="Delete all keys, string and bytes. Other namespaces are not affected."
+    "--all", "everything", is_flag=True, help="Delete all keys of all types. Other namespaces are not affected."
 )
 @yes_option
 @_bytes_option
+@tuple_option
 def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_bytes: bool, **options: Any) -> None:
     """Delete the keys that start with PREFIX, and print their number.
 
@@ -155,14 +249,15 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
     """
     if everything == bool(prefix):
         raise click.UsageError("pass a PREFIX, or --all to delete every key" + " (not both)" * bool(prefix))
-    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
-    prefixes: list[str | bytes] = [start] if prefix or of_bytes else ["", b""]
+    context = ClientContext(ctx, options)
+    start = _parse_prefix(context, prefix, of_bytes)
+    prefixes: list[Key] = [start] if prefix or of_bytes or context.of_tuples else ["", b"", ()]
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.tally import Tally
 
     tally = Tally()
     report = partial(describe_tally, tally, "key", "deleted", "repeat the command to delete the rest")
-    with report_on_failure(report, json=context.json, about=[{"prefix": start}]), context.open() as kv:
+    with report_on_failure(report, json=context.json, about=[{"prefix": key_to_json(start)}]), context.open() as kv:
         where = f"from the cluster at {context.manager}"
         if not yes:
             what = counted(sum(map(kv.count, prefixes)), "key") + f" that start with {key_text(start)}" * bool(prefix)
@@ -177,14 +272,15 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
         context.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
 
 
-def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[int], None]) -> None:
+def _delete_all(kv: Client, prefix: Key, tally: Tally, show: Callable[[int], None]) -> None:
     """Delete the keys with a prefix. Unlike `Client.flush`, also count the keys of a page that partly fails."""
+    from zkv.client.arguments import checked_prefix
     from zkv.client.scan import Scan
     from zkv.dump.tally import Counts, main_error
 
-    cursor = Scan(wire.SCAN_KEYS, prefix)
+    cursor = Scan(wire.SCAN_KEYS, checked_prefix(prefix))
     while not cursor.done:
-        if found := [key for page in kv._next_pages(cursor) for key in page.keys]:
+        if found := [key for page in kv._next_pages(cursor) for key in page.user_keys]:
             with tally.sending(len(found)):
                 results: list[Any] = kv.mdelete(found, return_exceptions=True)
             # Keys that another client has deleted meanwhile are not counted.
@@ -204,6 +300,7 @@ def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[i
 @_prefix_argument
 @click.option("--count", "limit", type=click.IntRange(min=1), metavar="N", help="Exit after this many events.")
 @_bytes_option
+@tuple_option
 def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool, **options: Any) -> None:
     """Print changes to the keys that start with PREFIX, until Ctrl-C.
 
@@ -211,7 +308,8 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
     exactly once, even if servers fail. A line on stderr reports when the watch is established; --timeout applies only
     until then.
     """
-    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    context = ClientContext(ctx, options)
+    start = _parse_prefix(context, prefix, of_bytes)
     with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, prefix=start) as kv:
         try:
             with kv.watch(start) as events:
@@ -226,9 +324,9 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
 
 
 def _show_event(context: ClientContext, event: Event) -> None:
-    value = {"value": event.value} if event.kind == "put" else {}
-    text = ", ".join((event.kind, key_text(event.key), *map(as_text, value.values())))
-    context.show(text, event=event.kind, key=event.key, **value, version=event.version)
+    shown, fields = _shown(event.value) if event.kind == "put" else ("", {})
+    text = f"{event.kind}, {key_text(event.key)}" + f", {shown}" * bool(fields)
+    context.show(text, event=event.kind, key=event.key, **fields, version=event.version)
 
 
-COMMANDS: Final[tuple[click.Command, ...]] = (keys, scan, count, flush, watch)
+COMMANDS: Final[tuple[click.Command, ...]] = (keys, scan, range_, count, flush, watch)

@@ -10,6 +10,7 @@ import click
 from zkv.cli.common.options import SECRET_OPTION, CommandGroup, UserPath, resolve_manager
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
+from zkv.cli.common.spelling import as_typed
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -122,4 +123,4 @@ def _print_next_step(file: str, step: str) -> None:
     from zkv.runtime.transport.secret import MEMBER, Keyring
 
     expected = f"secret {Keyring(file, MEMBER).fingerprint():08x} on all nodes"
-    echo(f'When `zkv-admin status` shows "{expected}", run: zkv-admin secret {step} {file}')
+    echo(as_typed(f'When `zkv-admin status` shows "{expected}", run: zkv-admin secret {step} ') + file)

@@ -15,6 +15,7 @@ from zkv.cli.commands.remote_options import build_remote, check_options, memory_
 from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
 from zkv.cli.common.options import Command, Failure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo
+from zkv.cli.common.spelling import as_typed
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
@@ -195,6 +196,13 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option(
     "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="Like --secure, with an existing secret file."
 )
+@click.option(
+    "--no-direct",
+    is_flag=True,
+    envvar="ZKV_NO_DIRECT",
+    show_envvar=True,
+    help="Start the nodes without direct connections, which speed up small calls. Not kept for the next start.",
+)
 @click.option("--fresh", is_flag=True, help="Delete the data of an earlier cluster and start empty.")
 @click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
 @click.option("--web/--no-web", default=None, help="Also start zkv-web, which serves a live page and metrics.")
@@ -227,6 +235,7 @@ def start(
     durability: str,
     secure: bool | None,
     secret: str | None,
+    no_direct: bool,
     fresh: bool,
     restore: bool,
     web: bool | None,
@@ -308,6 +317,7 @@ def start(
         data_dir=kept,
         fresh=fresh,
         restore=restore,
+        no_direct=no_direct,
         remote=remote,
     )
     notes = [f"Kept from the last start: {' '.join(resumed.kept)}"] if resumed.kept else []
@@ -405,17 +415,15 @@ def _print_ready(
         copies = f"with shards placed by {spec.shard_map}"
     lines = [
         f"A cluster of {counted(spec.nodes, 'node')} {copies} is ready.",
-        *([_MISSING_DATA] if "lacks_data" in status else []),
+        *([as_typed(_MISSING_DATA)] if "lacks_data" in status else []),
         *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
         *notes,
         "",
         process_table(status, with_state=False),
         "",
         *exports,
-        "  zkv-client put key1 value1",
-        "  zkv-client get key1",
-        "  zkv-admin status",
-        "  zkv-launch stop" + ("" if detached else "   (or Ctrl-C here)"),
+        as_typed("  zkv-client put key1 value1\n  zkv-client get key1\n  zkv-admin status"),
+        as_typed("  zkv-launch stop") + ("" if detached else "   (or Ctrl-C here)"),
         "",
         f"Logs are in {directory}."
         + _describe_data_dir(spec, has_old_data=has_old_data and "lacks_data" not in status),
@@ -427,13 +435,14 @@ def _print_ready(
             else "in memory only, and loses it when it stops"
         )
         lines[-1] = f"Logs are in {directory}.\nEach node stores its data {kept}."
-        lines += ["Clients on other machines need the secret file and these variables (see `zkv-launch env`):", ""]
+        env = as_typed("zkv-launch env")
+        lines += [f"Clients on other machines need the secret file and these variables (see `{env}`):", ""]
         lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
     elif spec.secure:
         lines.append(
             f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
         )
-        lines.append("To give other users access: zkv-admin secret client FILE")
+        lines.append(as_typed("To give other users access: zkv-admin secret client FILE"))
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:

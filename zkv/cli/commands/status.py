@@ -14,13 +14,19 @@ import click
 from zkv.cli.common.admin_context import admin_options, open_admin_link
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command
 from zkv.cli.common.output import echo
+from zkv.cli.common.spelling import as_typed
+from zkv.core import features
 from zkv.errors import ManagerUnreachable
+from zkv.monitor.transactions import transaction_status
 from zkv.text.render import as_json, table
 
 if TYPE_CHECKING:
     from zkv.cli.common.live import Screen
     from zkv.runtime.client.admin_link import AdminLink
 
+NODES_ASKED: Final = 256
+"""In a larger cluster, `status` does not ask the nodes, because that takes a connection to each."""
+NODES_WAIT_S: Final = 0.5
 EVENTS_SHOWN: Final = 8
 """Number of events that `status --watch` shows on a terminal."""
 FOLLOW_INTERVAL_S: Final = 0.5
@@ -36,6 +42,8 @@ Health is one of:
   degraded      replicas are missing and no node can take them, or a node's disk is full or has failed
   unavailable   a shard has no replica that is up, or is withheld by the shard map file
   forming       the cluster is waiting for its nodes to join
+
+Unless the cluster is healthy, lines that start with "what to do" give the next steps.
 
 The status lists the nodes that exceed their memory limit. If every node has a limit, it also says whether all
 replicas would still fit after the loss of the largest node ("fits_after_loss" in JSON; null if unknown).
@@ -66,14 +74,22 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
         if watch:
             _watch(link, interval_s, json_)
             return
-        reply = link.status()
+        reply = _full_status(link)
         reply["standbys"] = link.standbys(reply)
     if json_:
         echo(as_json(reply))
     else:
         from zkv.text.cluster import status_text
 
-        echo(status_text(reply))
+        echo(status_text(reply, as_typed))
+
+
+def _full_status(link: AdminLink) -> dict[str, Any]:
+    """Return the manager's status, with what the nodes that reply in time report about transactions."""
+    reply = link.status()
+    if features.TRANSACTIONS in reply.get("features", {}).get("enabled", ()) and len(reply["nodes"]) <= NODES_ASKED:
+        reply |= transaction_status(link.timings(reply, NODES_WAIT_S).values())
+    return reply
 
 
 def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
@@ -104,11 +120,11 @@ def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Call
     events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
 
     def show() -> None:
-        reply = link.status()
+        reply = _full_status(link)
         if json_:
             echo(as_json(reply))
         elif screen is None:
-            echo(f"{local_time(int(time.time() * 1000))}  {status_text(reply)}\n")
+            echo(f"{local_time(int(time.time() * 1000))}  {status_text(reply, as_typed)}\n")
         else:
             last = link.events(limit=0)[1]
             shown = events[-1]["number"] if events else 0

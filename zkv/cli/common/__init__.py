@@ -5,6 +5,7 @@ admin_context      options and the link to the manager, for `zkv-admin`
 client_context     options, argument parsing and the client, for `zkv-client`
 launcher_context   the run directory and requests to the launcher, for `zkv-launch`
 output             terminal-safe printing and logging
+spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP
 partial_work       reports of how much a failed command completed
 live               the screen of `status --watch`, and progress bars

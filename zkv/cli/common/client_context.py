@@ -22,9 +22,10 @@ from zkv.core.locations import Location, checked_namespace
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.text import decode_text
 from zkv.core.units import exact_size
-from zkv.errors import SettingError, TooLarge, ZkvError
-from zkv.text.key_lines import key_text
+from zkv.errors import SettingError, TooLarge, UsageError, ZkvError
+from zkv.text.key_lines import Key, key_text
 from zkv.text.render import as_json, as_raw
+from zkv.text.tuple_keys import key_to_json, looks_like_tuple, parse_tuple
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -118,6 +119,17 @@ raw_option = click.option(
 )
 
 
+def tuple_option(command: F) -> F:
+    """Add the `--tuple` option, which `ClientContext.key` reads."""
+    text = """Use tuple keys, written as "('events', 5)" or '["events", 5]'. Other text is a tuple of one string."""
+    return click.option("--tuple", "of_tuples", is_flag=True, help=text)(command)
+
+
+def key_argument(command: F) -> F:
+    """Add the argument KEY and the `--tuple` option."""
+    return click.argument("key")(tuple_option(command))
+
+
 def type_option(*types: str) -> Callable[[F], F]:
     """Return the `--type` option, which accepts `types`, or all of `TYPES` if none are given."""
     return click.option(
@@ -164,6 +176,20 @@ def decode_argument(text: str) -> str | bytes:
     except UnicodeEncodeError:
         return _text_or_bytes(os.fsencode(text))
     return text
+
+
+def decode_tuple(text: str, *, is_bound: bool = False) -> tuple[Any, ...]:
+    """Return an argument as a tuple. Text without brackets is its only element. Raises click.UsageError."""
+    if not looks_like_tuple(text):
+        return (decode_argument(text),) if text else ()
+    try:
+        return parse_tuple(text, is_bound=is_bound)
+    except UsageError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _with_json_keys(fields: dict[str, Any]) -> dict[str, Any]:
+    return fields | {name: key_to_json(fields[name]) for name in ("key", "prefix") if name in fields}
 
 
 def _text_or_bytes(data: bytes) -> str | bytes:
@@ -236,9 +262,21 @@ class ClientContext:
         self.raw = bool(given.get("raw"))
         if self.raw and self.json:
             raise click.UsageError("--raw and --json cannot be used together")
+        self.of_tuples = bool(given.get("of_tuples"))
+        if self.of_tuples and given.get("of_bytes"):
+            raise click.UsageError("--tuple and --bytes cannot be used together: write a bytes element as b'…'")
         self._timeout_s: float | None = given["timeout"]
         self._namespace: str | None = given.get("namespace")
         self._manager_option: str | None = given["manager"]
+
+    def key(self, text: str) -> Key:
+        """Return an argument as a key or a prefix, which is a tuple if --tuple is given. Raises click.UsageError."""
+        return decode_tuple(text) if self.of_tuples else decode_argument(text)
+
+    @property
+    def named_namespace(self) -> str | None:
+        """The value of --namespace, for a command that needs no cluster. Raises SettingError."""
+        return None if self._namespace is None else checked_namespace(self._namespace)
 
     @cached_property
     def location(self) -> Location:
@@ -317,7 +355,10 @@ class ClientContext:
 
         tally = Tally(len(keys))
         report = partial(describe_tally, tally, "key", verb)
-        with report_on_failure(report, json=self.json, about=[{"key": key} for key in keys]), self.open() as kv:
+        with (
+            report_on_failure(report, json=self.json, about=[{"key": key_to_json(key)} for key in keys]),
+            self.open() as kv,
+        ):
             with tally.sending(len(keys)):
                 results = write(kv)
             tally.end_each(results)
@@ -332,13 +373,13 @@ class ClientContext:
         if self.raw:
             echo_raw(as_raw(fields["value"]))
         else:
-            echo(as_json(with_string_numbers(fields)) if self.json else text)
+            echo(as_json(with_string_numbers(_with_json_keys(fields))) if self.json else text)
 
     def show_error(self, error: ZkvError, **about: Any) -> None:
         """With --json, print an error as JSON. The caller re-raises the error, which produces the line on stderr."""
         if self.json:
             what = {"error": type(error).__name__, "message": str(error), "outcome_unknown": error.outcome_unknown}
-            echo(as_json({**about, "ok": False, **what}))
+            echo(as_json({**_with_json_keys(about), "ok": False, **what}))
 
     def show_all(self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None]) -> None:
         """Print the results of several keys in order, then raise the first error among them, if any."""
@@ -363,16 +404,16 @@ class ClientContext:
             echo(f"outcome unknown: {', '.join(map(key_text, unknown))}", err=True)
         return [error for _, error in failed]
 
-    def show_missing(self, key: str | bytes) -> None:
+    def show_missing(self, key: Key) -> None:
         """Report that a key does not exist."""
         if self.json:
-            echo(as_json({"key": key, "found": False}))
+            echo(as_json({"key": key_to_json(key), "found": False}))
         echo(f"{key_text(key)}: no such key", err=True)
 
-    def exit_condition_failed(self, key: str | bytes, condition: str, why: str) -> NoReturn:
+    def exit_condition_failed(self, key: Key, condition: str, why: str) -> NoReturn:
         """Report that the condition of a write was not met, and exit."""
         if self.json:
-            echo(as_json({"key": key, "ok": False, "condition": condition}))
+            echo(as_json({"key": key_to_json(key), "ok": False, "condition": condition}))
         echo(f"{key_text(key)}: {why}; nothing was changed", err=True)
         raise click.exceptions.Exit(EXIT_CONDITION)
 

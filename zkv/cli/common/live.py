@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_bars import Bar
+from zkv.cli.common.spelling import as_typed
 from zkv.core.text import one_line
 from zkv.text.cluster import event_line, headline, node_table, remarks
 
@@ -88,7 +89,7 @@ def dashboard(status: dict[str, Any], bars: Sequence[Bar], events: Sequence[dict
     health, _, rest = headline(status).partition(":")
     parts: list[RenderableType] = [
         Text.assemble((health, f"bold {COLOURS.get(health, 'red')}"), ":", rest),
-        *(Text(f"  {line}") for line in remarks(status)),
+        *(Text(f"  {as_typed(line)}") for line in remarks(status)),
         Text(),
         _nodes(status),
     ]

@@ -36,6 +36,7 @@ import click
 from click.core import ParameterSource
 
 from zkv.cli.common.output import echo, lenient_output
+from zkv.cli.common.spelling import examples_as_typed, hints_as_typed
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
 from zkv.core.text import escape_controls
@@ -126,7 +127,7 @@ def _escaped_errors() -> Iterator[None]:
     try:
         yield
     except click.ClickException as error:
-        vars(error)["message"] = escape_controls(error.message)
+        vars(error)["message"] = escape_controls(hints_as_typed(error.message))
         raise
 
 
@@ -193,9 +194,9 @@ def to_failure(error: Exception) -> Failure:
 
 
 # Matches what may be the name of a setting in an error message: any word with underscores, and other words before "is"
-# or "must" or in a comparison. A word after a dash is already part of a flag.
+# or "must", in a comparison or in backquotes. A word after a dash is already part of a flag.
 _SETTING_NAME: Final = re.compile(
-    r"\b[a-z]+(?:_[a-z]+)+\b|(?<!-)\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
+    r"`[a-z_]+`|\b[a-z]+(?:_[a-z]+)+\b|(?<!-)\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
 )
 
 
@@ -212,7 +213,7 @@ def _use_flag_names(message: str) -> str:
             by_environment = ctx.get_parameter_source(option.name) is click.core.ParameterSource.ENVIRONMENT
             shown = str(option.envvar) if by_environment else max(option.opts, key=len)
             names |= {option.name: shown, f"{option.name}_s": shown}  # --timeout is called timeout_s in Python
-    return _SETTING_NAME.sub(lambda found: names.get(found[0], found[0]), message)
+    return _SETTING_NAME.sub(lambda found: names.get(found[0].strip("`"), found[0]), message)
 
 
 def resolve_location(named: str | None) -> Location:
@@ -286,9 +287,13 @@ class Command(click.Command):
             return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Print the epilog verbatim. click would reflow the examples into paragraphs."""
+        """Print the epilog line by line. click would reflow the examples into paragraphs."""
         if self.epilog:
             formatter.write("\n" + self.epilog.rstrip() + "\n")
+
+    def get_help(self, ctx: click.Context) -> str:
+        with ctx.scope(cleanup=False):
+            return examples_as_typed(super().get_help(ctx))
 
 
 class CommandGroup(Command, click.Group):

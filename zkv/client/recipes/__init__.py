@@ -4,14 +4,14 @@ locks           `Lock` and `AsyncLock`: distributed locks with a time to live an
 lock_record     the key that stores a lock's owner
 lock_stamp      a second key that records how long a lock has been unchanged
 queues          `WorkQueue` and `AsyncWorkQueue`: work queues with at-least-once delivery
-job_table       the stored format of jobs, and a worker's local index of them
+ephemeral       `Client.ephemeral`: a key that exists while its process is alive
 caching         `Client.cached`: caches function results and prevents cache stampedes
 cache_keys      derives a cache key from a function and its arguments
 mirrors         `Mirror` and `AsyncMirror`: local read-only copies of the keys with a prefix
 mapping         `Map`: the keys with a prefix as a mutable mapping
 update          `Client.update`: atomic read-modify-write of one key
 waits           `Client.wait`: waits until keys exist
-change_feed     a scan followed by a watch, which keeps queues and mirrors up to date
+change_feed     a scan followed by a watch, which keeps mirrors up to date
 raw_ops         plans that bypass the client's encoding, read mode and acknowledgement level
 background      repeats a procedure in a background thread or task
 forks           detects that the process has forked

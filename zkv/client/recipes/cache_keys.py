@@ -3,6 +3,10 @@
 Invariant: two calls share a key only if the function cannot tell their arguments apart, except by identity or by the
 iteration order of a set. Keys are stored data and must stay stable. Anything that a type's name and encoding do not
 capture is therefore appended as *details*, so that the key of a value without details never changes.
+
+The order of a set and of named parameters does not matter, but the order of a dict and of `**kwargs` does. If a process
+caches two different functions under one module and name, each has its own results, and the order of decoration decides
+which keeps the plain name. Functions with the same `name=` always share their results.
 """
 
 from __future__ import annotations

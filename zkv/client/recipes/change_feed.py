@@ -1,4 +1,4 @@
-"""A feed of all keys with a prefix, followed by their changes. Queues and mirrors use it to maintain local copies.
+"""A feed of all keys with a prefix, followed by their changes. Mirrors use it to maintain local copies.
 
 The feed starts a watch, scans the keys, and delivers the scan followed by the events. Applying them in this order gives
 the current state. If the watch is lost, the feed starts again. If the nodes' history covers less time than a scan
@@ -7,15 +7,15 @@ takes, the feed falls back to repeated scans.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv.client.events import watch_plan
-from zkv.client.operations import call_error
 from zkv.client.plans import FetchMap, Pause, Step
 from zkv.client.scan import Scan
+from zkv.client.translate import call_error
 from zkv.client.watch import WatchOperations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
@@ -42,14 +42,12 @@ class Changes(NamedTuple):
     """(key, version, encoded value) for each change. The value is None if the key was removed."""
 
 
-class _FeedWatch(WatchOperations):
-    def __init__(self, client: Any, prefix: str, shards: Callable[[int], range]) -> None:
-        super().__init__(client, prefix, None)
-        self._shards = shards
-        self._allow_idle_polls = client._subscribe  # without map updates, only a timeout reveals a failed node
+class FeedWatch(WatchOperations):
+    """A watch that uses idle long polls, and that can catch up without waiting."""
 
-    def _watched_shards(self, shards: int) -> range:
-        return self._shards(shards)
+    def __init__(self, client: Any, prefix: str) -> None:
+        super().__init__(client, prefix, None)
+        self._allow_idle_polls = client._subscribe  # without map updates, only a timeout reveals a failed node
 
     def _max_wait_s(self) -> float:
         if self._backoff or self._unpolled:
@@ -58,11 +56,10 @@ class _FeedWatch(WatchOperations):
 
     def scan_steps(self) -> Generator[Step, Any, list[tuple[Any, int, Any]]]:
         yield from self._begin_steps()
-        scan = Scan(wire.SCAN_ENTRIES, self.prefix)
-        scan.unscanned = self._watched_shards(len(self._tokens))
+        scan = Scan(wire.SCAN_ENTRIES, self._prefix)
         rows: list[tuple[Any, int, Any]] = []
         while not scan.done:
-            for page in (yield from scan.steps(self._client.manager)):
+            for page in (yield from scan.steps(self._client.manager, self._client.namespace)):
                 rows += zip(page.keys, page.versions, page.values, strict=True)
         return rows
 
@@ -73,7 +70,7 @@ class _FeedWatch(WatchOperations):
             if (yield FetchMap(None)).cluster != self._cluster:
                 break
             tokens = [self._tokens[shard] for shard in shards]
-            plan = watch_plan([self.prefix] * len(shards), tokens, shards, self._columns, None)
+            plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None)
             plan.ack = wire.WATCH_NO_WAIT
             cluster, (versions, values, statuses, _) = yield plan
             if wire.GONE in statuses or cluster != self._cluster:
@@ -94,14 +91,9 @@ class _FeedWatch(WatchOperations):
             raise call_error(call, self._client.manager)
         return shard_map.cluster, call.columns()
 
-    def wait_steps(self, max_wait_s: float, other_feeds: Sequence[ChangeFeed]) -> Generator[Step, Any, None]:
+    def wait_steps(self, max_wait_s: float) -> Generator[Step, Any, None]:
         if not self._ready:
-            others = [
-                feed._watch for feed in other_feeds if feed._watch is not None and feed._watch._lost_shard is None
-            ]
-            yield from self._fetch_steps(
-                max_wait_s if len(others) == len(other_feeds) else min(max_wait_s, RESCAN_S), others
-            )
+            yield from self._fetch_steps(max_wait_s)
 
     def take_rows(self) -> list[tuple[Any, int, Any]]:
         rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
@@ -110,25 +102,23 @@ class _FeedWatch(WatchOperations):
 
 
 class ChangeFeed:
-    """A change feed for one caller at a time. `shards(count)` returns the shards that can contain its keys."""
+    """A change feed for one caller at a time."""
 
-    def __init__(self, client: Any, prefix: str, shards: Callable[[int], range] = range) -> None:
-        self._new_watch = partial(_FeedWatch, client, prefix, shards)
-        self._watch: _FeedWatch | None = None
+    def __init__(self, client: Any, prefix: str) -> None:
+        self._new_watch = partial(FeedWatch, client, prefix)
+        self._watch: FeedWatch | None = None
         self._next_scan_s = 0.0
         """The earliest time at which a call with `wait_s` > 0 may scan again."""
 
-    def update_steps(
-        self, apply: Callable[[Changes], None], wait_s: float = 0.0, other_feeds: Sequence[ChangeFeed] = ()
-    ) -> Generator[Step, Any, None]:
+    def update_steps(self, apply: Callable[[Changes], None], wait_s: float = 0.0) -> Generator[Step, Any, None]:
         """Pass new changes to `apply`.
 
         If `wait_s` is 0, fetch everything that was committed before this call. Otherwise wait up to `wait_s` seconds
-        and apply what has arrived. A reply for one of `other_feeds` also ends the wait.
+        and apply what has arrived.
         """
         if self._watch is not None:
             with suppress(WatchLost):
-                yield from (self._watch.wait_steps(wait_s, other_feeds) if wait_s > 0 else self._watch.catch_up_steps())
+                yield from (self._watch.wait_steps(wait_s) if wait_s > 0 else self._watch.catch_up_steps())
                 watch, self._watch = self._watch, None  # if `apply` is interrupted, the next call scans again
                 apply(Changes(False, watch.take_rows()))
                 self._watch = watch

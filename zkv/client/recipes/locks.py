@@ -27,6 +27,12 @@ may still believe that it holds the lock after another client has acquired it. E
 token*, a number greater than that of every previous holder. Send the token with each request to the protected resource,
 and have the resource reject tokens smaller than the largest that it has seen (Kleppmann, "How to do distributed
 locking", 2016). If the protected data is stored in zkv itself, `cas` is simpler and sufficient.
+
+If an acquisition or a release is interrupted, by a cancellation or by an exception from a signal handler, the lock is
+released before the exception propagates, which takes at most two seconds. It stays taken until `ttl_s` has passed if
+the cluster does not answer in that time, if another thread closes the `Client`, or if a signal handler raises just as a
+`with` block ends. After an `acquire()` that timed out with `outcome_unknown`, it may also be taken; the same object
+then recognizes it as its own.
 """
 
 from __future__ import annotations

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, Final
 
+from zkv.client.arguments import checked_prefix
 from zkv.client.plans import Blocking
 from zkv.client.scan import Scan
+from zkv.core.keys import TupleKey
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
 
@@ -16,12 +18,16 @@ if TYPE_CHECKING:
 _ABSENT: Final = object()
 
 
-class Map(MutableMapping[str, Any]):
-    """A `MutableMapping` of the str keys that begin with `prefix`. Its keys do not include the prefix.
+class Map(MutableMapping[Any, Any]):
+    """A `MutableMapping` of the keys that begin with `prefix`. Its keys do not include the prefix.
+
+    With a str prefix its keys are str. With a tuple prefix they are tuples of the remaining elements.
 
     Operations on one key are atomic, including `setdefault`, `pop` and `del`. Operations on all keys (`len`, iteration,
     `items`, `values`, `clear`, `popitem`) are not. They fetch one page at a time, and see each key that exists
     throughout exactly once.
+
+    If a key holds a collection, `items` and `values` show a `CollectionInfo`, and reading the key raises WrongType.
 
     >>> users = Map(kv, "user:")
     >>> users["ada"] = {"born": 1815}
@@ -29,44 +35,49 @@ class Map(MutableMapping[str, Any]):
     ({'born': 1815}, 1, ['ada'])
     >>> users.pop("ada"), "ada" in users
     ({'born': 1815}, False)
+    >>> scores = Map(kv, ("scores",))
+    >>> scores[2026, "ada"] = 7
+    >>> dict(scores), kv.get(("scores", 2026, "ada"))
+    ({(2026, 'ada'): 7}, 7)
     """
 
-    def __init__(self, client: Client, prefix: str) -> None:
+    def __init__(self, client: Client, prefix: str | TupleKey) -> None:
         if not isinstance(client, Blocking):
             raise UsageError(f"a Map requires a blocking Client, not {client!r}")
-        if not isinstance(prefix, str) or not prefix:
-            raise UsageError(f'the prefix of a Map must be a non-empty str such as "user:", not {prefix!r}')
+        if not isinstance(prefix, str | tuple) or not prefix:
+            raise UsageError(f'the prefix of a Map must be a non-empty str such as "user:", or a tuple, not {prefix!r}')
         self.client = client
-        self.prefix = prefix
+        self._key_type: type = str if isinstance(prefix, str) else tuple
+        self.prefix: Any = prefix
 
-    def __getitem__(self, key: str) -> Any:
+    def __getitem__(self, key: Any) -> Any:
         value = self.client.get(self._full_key(key), _ABSENT)
         if value is _ABSENT:
             raise KeyError(key)
         return value
 
-    def __setitem__(self, key: str, value: Any) -> None:
+    def __setitem__(self, key: Any, value: Any) -> None:
         self.client.put(self._full_key(key), value)
 
-    def __delitem__(self, key: str) -> None:
+    def __delitem__(self, key: Any) -> None:
         if not self.client.delete(self._full_key(key)).existed:
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self.client.exists(self._full_key(key))
+        return isinstance(key, self._key_type) and self.client.exists(self._full_key(key))
 
-    def __iter__(self) -> Iterator[str]:
+    def __iter__(self) -> Iterator[Any]:
         prefix_length = len(self.prefix)
-        scan = Scan(wire.SCAN_KEYS, self.prefix)
+        scan = Scan(wire.SCAN_KEYS, checked_prefix(self.prefix))
         while not scan.done:
             for page in self.client._next_pages(scan):
-                for key in page.keys:
-                    yield key[prefix_length:]  # type: ignore[misc]  # a str prefix finds str keys
+                for key in page.user_keys:
+                    yield key[prefix_length:]
 
     def __len__(self) -> int:
         return self.client.count(self.prefix)
 
-    def items(self) -> ItemsView[str, Any]:
+    def items(self) -> ItemsView[Any, Any]:
         """Return a view of the (key, value) pairs. Iterating over it fetches one page at a time.
 
         >>> users = Map(kv, "user:")
@@ -89,7 +100,7 @@ class Map(MutableMapping[str, Any]):
     def __repr__(self) -> str:
         return f"Map({self.client!r}, {self.prefix!r})"
 
-    def setdefault(self, key: str, default: Any = None) -> Any:
+    def setdefault(self, key: Any, default: Any = None) -> Any:
         """Return the value of `key`. If the key does not exist, atomically store and return `default`.
 
         >>> users = Map(kv, "user:")
@@ -103,7 +114,7 @@ class Map(MutableMapping[str, Any]):
             if self.client.put(self._full_key(key), default, if_absent=True) is not None:
                 return default
 
-    def pop(self, key: str, default: Any = _ABSENT) -> Any:
+    def pop(self, key: Any, default: Any = _ABSENT) -> Any:
         """Atomically remove `key` and return its value. If several clients pop the same key, only one gets the value.
 
         If the key does not exist, return `default`, or raise KeyError if no default is given.
@@ -123,7 +134,7 @@ class Map(MutableMapping[str, Any]):
                 return entry.value
 
     def update(  # type: ignore[override]  # positional, as in dict
-        self, other: Mapping[str, Any] | Iterable[tuple[str, Any]] = (), /, **more: Any
+        self, other: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = (), /, **more: Any
     ) -> None:
         """Store the given items in one batch, as `Client.mput` does. Each write is atomic, but the batch is not.
 
@@ -146,21 +157,21 @@ class Map(MutableMapping[str, Any]):
         """
         self.client.flush(self.prefix)
 
-    def _full_key(self, key: str) -> str:
-        if not isinstance(key, str):
-            raise UsageError(f"the keys of a Map must be str, not {key!r}")
+    def _full_key(self, key: Any) -> Any:
+        if not isinstance(key, self._key_type):
+            raise UsageError(f"the keys of a Map must be {self._key_type.__name__}, not {key!r}")
         return self.prefix + key
 
 
-class _Items(ItemsView[str, Any]):
+class _Items(ItemsView[Any, Any]):
     """The view that `Map.items` returns."""
 
     _mapping: Map
 
-    def __iter__(self) -> Iterator[tuple[str, Any]]:
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
         prefix_length = len(self._mapping.prefix)
         for entry in self._mapping.client.scan(self._mapping.prefix):
-            yield entry.key[prefix_length:], entry.value  # type: ignore[misc]  # a str prefix finds str keys
+            yield entry.key[prefix_length:], entry.value
 
 
 class _Values(ValuesView[Any]):

@@ -1,4 +1,8 @@
-"""Mirrors: read-only local copies of the keys with a prefix, which a change feed keeps up to date."""
+"""Mirrors: read-only local copies of the keys with a prefix, which a change feed keeps up to date.
+
+In a forked child, the first read loads the keys again and starts a new thread. The mirror of an `AsyncClient` must be
+entered again in the child.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,16 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Self
 
-from zkv.client.notebook import brief, table
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
 from zkv.client.recipes.background import repeat
 from zkv.client.recipes.change_feed import ChangeFeed, Changes
 from zkv.client.recipes.forks import PerProcess, Process, this_process
 from zkv.client.recipes.waits import checked_wait_s
+from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
 from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
+from zkv.text.notebook import brief, table
 
 POLL_S: Final = 0.05
 """The longest wait for changes, and so the longest delay before the background loop notices a `wait_for`."""
@@ -166,7 +171,7 @@ class MirrorOperations(Mapping[str, Any]):
             name = key[len(self.prefix) :]
             if stored is not None:
                 try:
-                    values[name], versions[name] = self._client._codec.decode(stored), version
+                    values[name], versions[name] = listed_values(self._client._codec, [stored])[0], version
                     continue
                 except ZkvError as error:
                     logging.getLogger("zkv").warning("omitting %r from the mirror: %s", key, error)

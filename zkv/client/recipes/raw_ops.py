@@ -18,7 +18,9 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 
 
-def raw_plan(client: Any, op: int | bytes, keys: Sequence[str], **columns: Any) -> Many[list[OpResult | ZkvError]]:
+def raw_plan(
+    client: Any, op: int | bytes, keys: Sequence[str | bytes], **columns: Any
+) -> Many[list[OpResult | ZkvError]]:
     """Return a plan whose result is a list with a reply or an exception for each key."""
 
     def finish(call: Call, shard_map: ShardMap) -> list[OpResult | ZkvError]:

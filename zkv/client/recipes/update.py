@@ -8,10 +8,10 @@ from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import ack_level, checked_key, checked_ttl_ms
-from zkv.client.operations import call_error
+from zkv.client.namespaces import user_key
 from zkv.client.plans import Many, One, Pause, Step, operation
-from zkv.client.results import Key
-from zkv.client.translate import check_status
+from zkv.client.results import Key, StoredKey
+from zkv.client.translate import call_error, check_status
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
@@ -75,11 +75,11 @@ class UpdateOperations:
             raise UsageError(
                 f"function must be a callable that maps the old value to the new one, not {short(function)}"
             )
-        key, ttl_ms, limit_ms = checked_key(key), checked_ttl_ms(ttl_s), self._timeout_ms(timeout_s)
+        checked, ttl_ms, limit_ms = checked_key(key), checked_ttl_ms(ttl_s), self._timeout_ms(timeout_s)
         level = self._ack if ack is None else ack_level(ack)
 
         def steps() -> Generator[Step, Any, Any]:
-            attempts = _Attempts(key, self.manager, level, limit_ms)
+            attempts = _Attempts(checked, self.manager, level, limit_ms)
             while True:
                 current = yield attempts.read()
                 if current is not None:
@@ -104,7 +104,7 @@ class _Attempts:
     Every other failure of a write is raised, so at most one write takes effect.
     """
 
-    def __init__(self, key: Key, manager: str, ack: int, limit_ms: float) -> None:
+    def __init__(self, key: StoredKey, manager: str, ack: int, limit_ms: float) -> None:
         self._key, self._manager, self._ack, self._limit_ms = key, manager, ack, limit_ms
         self._deadline_ms = now_ms() + limit_ms
         self._backoff_ms = FIRST_BACKOFF_MS
@@ -157,8 +157,9 @@ class _Attempts:
         if left_ms <= 0:
             raise TimedOut(
                 (
-                    f"could not update {short(self._key)} within {self._limit_ms / 1000:g} s ({self._conflicts} "
-                    "conflicts with other writes): raise timeout_s, or spread the updates over more keys"
+                    f"could not update {short(user_key(self._key))} within {self._limit_ms / 1000:g} s "
+                    f"({self._conflicts} conflicts with other writes): raise timeout_s, or spread the updates over "
+                    "more keys"
                 ),
                 outcome_unknown=False,
             )

@@ -7,13 +7,14 @@ from typing import Any, Final
 
 from zkv.client.arguments import checked_keys
 from zkv.client.events import events_of, tokens_plan, watch_plan
-from zkv.client.namespaces import stored_key
-from zkv.client.operations import call_error
+from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import FetchMap, Many, Pause, Step, operation
-from zkv.client.results import Key
+from zkv.client.results import Key, StoredKey
+from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import TIMED_OUT, Call
 from zkv.core.durations import Duration, seconds
+from zkv.core.keys import PARTITION_TYPES, is_tuple
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shards_of
 from zkv.errors import TimedOut, UsageError
@@ -33,8 +34,12 @@ class WaitOperations:
     timeout_s: float
 
     @operation
-    def wait(self, keys: Key | Sequence[Key], *, timeout_s: Duration | None = None) -> Generator[Step, Any, None]:
-        """Wait until all `keys` exist. `keys` is a single key or a sequence of keys.
+    def wait(
+        self, keys: str | bytes | Sequence[Key], *, timeout_s: Duration | None = None
+    ) -> Generator[Step, Any, None]:
+        """Wait until all `keys` exist. `keys` is a sequence of keys, or a single str or bytes key.
+
+        A tuple is taken as a sequence of keys, so pass a single tuple key in a list.
 
         The call returns as soon as the last missing key is written. A key counts even if it is deleted again during the
         wait. Raises TimedOut, naming some of the missing keys, after `timeout_s` seconds, by default the client's
@@ -42,21 +47,23 @@ class WaitOperations:
 
         >>> put = kv.put("ready:1", True)
         >>> kv.wait(["ready:1"], timeout_s=5)
-        >>> kv.wait(["ready:1", "ready:2"], timeout_s=0.01)
+        >>> kv.wait(["ready:1", "ready:2"], timeout_s=0.5)
         Traceback (most recent call last):
-        zkv.errors.TimedOut: 1 key does not exist after 0.01 s: 'ready:2'
+        zkv.errors.TimedOut: 1 key does not exist after 0.5 s: 'ready:2'
         """
-        wanted = checked_keys([keys] if isinstance(keys, str | bytes) else list(keys))
+        wanted = checked_keys([keys] if isinstance(keys, str | bytes) else keys)
         return self._wait_steps(wanted, checked_wait_s(timeout_s, self.timeout_s))
 
-    def _wait_steps(self, wanted: Sequence[Key], limit_s: float) -> Generator[Step, Any, None]:
+    def _wait_steps(self, wanted: Sequence[StoredKey], limit_s: float) -> Generator[Step, Any, None]:
         deadline = now_ms() / 1000 + limit_s
         missing = dict.fromkeys(wanted)
         watched = _KeyWatch()
         while missing:
             left_s = deadline - now_ms() / 1000
             if left_s <= 0:
-                names = ", ".join(map(repr, list(missing)[:3])) + (", …" if len(missing) > 3 else "")
+                names = ", ".join(repr(user_key(key)) for key in list(missing)[:3]) + (
+                    ", …" if len(missing) > 3 else ""
+                )
                 what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
                 raise TimedOut(f"{what} not exist after {limit_s:g} s: {names}", outcome_unknown=False)
             try:
@@ -66,14 +73,16 @@ class WaitOperations:
             for key in found:
                 del missing[key]
 
-    def _find_steps(self, missing: list[Key], watched: _KeyWatch, timeout_s: float) -> Generator[Step, Any, list[Key]]:
+    def _find_steps(
+        self, missing: list[StoredKey], watched: _KeyWatch, timeout_s: float
+    ) -> Generator[Step, Any, list[StoredKey]]:
         """Return those of the `missing` keys that exist or are written during one long poll."""
         if watched.tokens is not None:
             found = yield watched.plan(missing, self.manager, timeout_s)
             if not found and timeout_s < MIN_LONG_POLL_S:
                 yield Pause(min(timeout_s, POLL_S))  # nodes reply at once to such a short poll
             return list(found)
-        tokens: dict[Key, int] = {}
+        tokens: dict[StoredKey, int] = {}
         if watched.has_checked:
             # Fetch the tokens before checking which keys exist, so that no put in between is missed.
             shard_map: ShardMap = yield FetchMap(timeout_s)
@@ -101,14 +110,14 @@ class _KeyWatch:
     def __init__(self) -> None:
         self.has_checked = False
         """Whether the keys have been checked once."""
-        self.shards: dict[Key, int] = {}
-        self.tokens: dict[Key, int] | None = None
+        self.shards: dict[StoredKey, int] = {}
+        self.tokens: dict[StoredKey, int] | None = None
         """Key -> watch token.
 
         None if the watch has not started, or if the nodes' history no longer reaches back to it.
         """
 
-    def plan(self, missing: list[Key], manager: str, timeout_s: float) -> Many[list[Key]]:
+    def plan(self, missing: list[StoredKey], manager: str, timeout_s: float) -> Many[list[StoredKey]]:
         """Return a plan that polls each shard once for puts of the missing keys.
 
         A request covers all keys of the shard if they have a common prefix, and otherwise only the first. That is
@@ -116,27 +125,27 @@ class _KeyWatch:
         """
         assert self.tokens is not None
         tokens = self.tokens
-        groups: dict[int, list[Key]] = {}
+        groups: dict[int, list[StoredKey]] = {}
         for key in missing:
             groups.setdefault(self.shards[key], []).append(key)
-        requested: list[tuple[Key, list[Key]]] = []
+        requested: list[tuple[StoredKey, list[StoredKey]]] = []
         for keys in groups.values():
-            same_type = [key for key in keys if type(key) is type(keys[0])]
-            prefix = _common_prefix(same_type)
+            same_type = [key for key in keys if _kind_of(key) == _kind_of(keys[0])]
+            prefix = common_prefix(same_type)
             requested.append((prefix, same_type) if prefix else (keys[0], keys[:1]))
         prefixes = [prefix for prefix, _ in requested]
         since = [min(tokens[key] for key in keys) for _, keys in requested]
 
-        def finish(call: Call, _: ShardMap) -> list[Key]:
+        def finish(call: Call, _: ShardMap) -> list[StoredKey]:
             return self._handle_reply(call, [keys for _, keys in requested], manager)
 
         return watch_plan(prefixes, since, list(groups), finish, timeout_s)
 
-    def _handle_reply(self, call: Call, requested: list[list[Key]], manager: str) -> list[Key]:
+    def _handle_reply(self, call: Call, requested: list[list[StoredKey]], manager: str) -> list[StoredKey]:
         """Return the keys that were put, and advance the tokens for the next request."""
         if any(failure.kind != TIMED_OUT for failure in call.failures.values()):
             raise call_error(call, manager)
-        created: list[Key] = []
+        created: list[StoredKey] = []
         gone = False
         versions, values, statuses, _ = call.columns()
         for index, keys in enumerate(requested):
@@ -153,11 +162,16 @@ class _KeyWatch:
         return created
 
 
-def _common_prefix(keys: Sequence[Any]) -> Key:
+def _kind_of(key: StoredKey) -> StoredKey:
+    """Return the shortest prefix that selects `key` in the client's namespace."""
+    return key[: len(PARTITION_TYPES[0]) if is_tuple(key) else 0]
+
+
+def common_prefix(keys: Sequence[Any]) -> StoredKey:
     """Return the longest common prefix of `keys`, which must all have the same type."""
     first, last = min(keys), max(keys)
     pairs = enumerate(zip(first, last, strict=False))
-    prefix: Key = first[: next((index for index, (one, other) in pairs if one != other), len(first))]
+    prefix: StoredKey = first[: next((index for index, (one, other) in pairs if one != other), len(first))]
     return prefix
 
 

@@ -8,6 +8,7 @@ immediately, and no operation waits for more than a few milliseconds.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from math import ceil
 from operator import itemgetter
 from typing import Any
 
@@ -72,6 +73,11 @@ def picker(chosen: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
         (only,) = chosen
         return lambda column: (column[only],)
     return itemgetter(*chosen)
+
+
+def even_length(count: int, max_ops: int) -> int:
+    """Return the batch length that divides `count` operations evenly among the fewest batches of at most `max_ops`."""
+    return ceil(count / ceil(count / max_ops))
 
 
 def split_batches(

@@ -2,8 +2,8 @@
 
 A `Call` holds operations that are submitted together. A `Batch` holds operations that go to one node together: a
 large call gets batches of its own, while small calls share them (see `batches`). An `Attempt` is one request for a
-batch. Calls and batches refer to each other, because a batch delivers results to its calls, and a call collects the
-result columns of its batches.
+batch. Calls and batches refer to each other, because a batch delivers results to its calls as replies arrive, and a
+call that fails must find its batches.
 
 Each operation finishes independently, with a result or a failure, at the latest at the deadline of its own call. The
 node replies to a batch as a whole, however, so an operation that waits for a silent replica delays the others.
@@ -12,8 +12,7 @@ node replies to a batch as a whole, however, so an operation that waits for a si
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
@@ -73,6 +72,7 @@ class Call:
     """
 
     __slots__ = (
+        "_columns",
         "ack",
         "batches",
         "count",
@@ -128,6 +128,8 @@ class Call:
         """The batches that contain operations of this call."""
         self.results: dict[int, OpResult] = {}
         """Results by position, for operations in shared batches."""
+        self._columns: tuple[Any, Any, Any, Any] | None = None
+        """The results of the call's own batches, as `columns` returns them. None until the first has arrived."""
         self.failures: dict[int, Failure] = {}
         """Failures by position."""
         self.waiter: Any = None
@@ -165,22 +167,39 @@ class Call:
 
         Failed operations have zeros and None.
         """
-        if len(self.batches) == 1 and not self.results:
-            batch = self.batches[0]
-            if batch.call is self and len(batch.positions) == self.count:
-                return batch.versions, batch.values, batch.statuses, batch.sources
-        own = [batch for batch in self.batches if batch.call is self]
-        if own and sum(len(batch.positions) for batch in own) == self.count:
-            return _in_order(own)
-        versions, statuses, sources = [0] * self.count, [0] * self.count, [0] * self.count
-        values: list[Any] = [None] * self.count
-        for batch in own:
-            columns = (batch.positions, batch.versions, batch.values, batch.statuses, batch.sources)
-            for position, *result in zip(*columns, strict=True):
-                versions[position], values[position], statuses[position], sources[position] = result
-        for position, (status, version, value, source) in self.results.items():
-            versions[position], values[position], statuses[position], sources[position] = version, value, status, source
-        return versions, values, statuses, sources
+        for position, result in self.results.items():
+            self.store_result(position, result)
+        return self._columns or self._blank_columns()  # not stored: a watch reads them while another thread steps
+
+    def _blank_columns(self) -> tuple[Any, Any, Any, Any]:
+        return [0] * self.count, [None] * self.count, [wire.OK] * self.count, [0] * self.count
+
+    def _allocated_columns(self) -> tuple[Any, Any, Any, Any]:
+        if self._columns is None:
+            self._columns = self._blank_columns()
+        return self._columns
+
+    def store_result(self, position: int, result: OpResult) -> None:
+        """Put the result of one operation into the columns."""
+        versions, values, statuses, sources = self._allocated_columns()
+        statuses[position], versions[position], values[position], sources[position] = result
+
+    def store_successes(
+        self, positions: Sequence[int], new_versions: Sequence[int], new_values: Sequence[Any] | None, sender: int
+    ) -> None:
+        """Put the results of successful operations into the columns. `positions` must be ascending."""
+        count = self.count
+        if len(positions) == count:
+            values = (None,) * count if new_values is None else new_values
+            self._columns = new_versions, values, (wire.OK,) * count, (sender,) * count
+            return
+        versions, stored_values, _, sources = self._allocated_columns()
+        for position, version in zip(positions, new_versions, strict=True):
+            versions[position] = version
+            sources[position] = sender
+        if new_values is not None:
+            for position, value in zip(positions, new_values, strict=True):
+                stored_values[position] = value
 
     def single_result(self) -> OpResult:
         """Return the result of a call that has one operation and did not fail."""
@@ -188,20 +207,6 @@ class Call:
             return self.results[0]
         versions, values, statuses, sources = self.columns()
         return OpResult(statuses[0], versions[0], values[0], sources[0])
-
-
-def _in_order(batches: Sequence[Batch]) -> tuple[Sequence[Any], Sequence[Any], Sequence[Any], Sequence[Any]]:
-    """Return the result columns, in call order, of batches that together hold all operations of a call.
-
-    The loops run in C, because every operation of a large call passes through here.
-    """
-    positions = list(chain.from_iterable(batch.positions for batch in batches))
-    in_order = itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))  # fast: each batch is sorted
-
-    def column(name: str) -> Any:
-        return in_order(list(chain.from_iterable(map(attrgetter(name), batches))))
-
-    return column("versions"), column("values"), column("statuses"), column("sources")
 
 
 class BatchKind(NamedTuple):
@@ -237,12 +242,8 @@ class Batch:
         "positions",
         "remaining",
         "shards",
-        "sources",
-        "statuses",
         "ttls",
         "under_replicated",
-        "values",
-        "versions",
         "wire_values",
     )
 
@@ -274,7 +275,7 @@ class Batch:
         self.shards = shards
         self.keys = keys
         self.wire_values = wire_values
-        """The values to send. `values` holds the values that the replies return."""
+        """The values to send."""
         self.operands = operands
         self.ttls = ttls
         self.any_replica = any_replica
@@ -289,11 +290,6 @@ class Batch:
         """Indices of operations that some attempt may have executed."""
         self.remaining: set[int] | None = None
         """Indices of unfinished operations; None while all are unfinished and no partial reply has arrived."""
-        self.versions: Sequence[int] = ()
-        self.values: Sequence[Any] = ()
-        self.statuses: Sequence[int] = ()
-        self.sources: Sequence[int] = ()
-        """For each operation, the boot id of the node that replied."""
 
     def open_indices(self) -> Sequence[int]:
         """Return the indices of the unfinished operations."""
@@ -340,18 +336,17 @@ class Batch:
         self, versions: Sequence[int], values: Sequence[Any] | None, sender: int, finished: list[Call]
     ) -> None:
         """Record a reply in which every operation of the batch succeeded. Append completed calls to `finished`."""
-        self.remaining = set()
-        count = len(self.keys)
-        if values is None:
-            values = (None,) * count
         call = self.call
         if call is not None:
-            self.versions, self.values = versions, values
-            self.statuses, self.sources = (wire.OK,) * count, (sender,) * count
+            call.store_successes(self.positions, versions, values, sender)
+        self.remaining = set()
+        if call is not None:
             call.pending -= 1
             if not call.pending:
                 finished.append(call)
             return
+        if values is None:
+            values = (None,) * len(self.keys)
         make = wire.new_tuple
         for call, position, version, value in zip(self.calls, self.positions, versions, values, strict=True):
             call.results[position] = make(OpResult, (wire.OK, version, value, sender))
@@ -392,21 +387,16 @@ class Batch:
     def _track_individually(self) -> None:
         """Prepare for operations that finish one at a time."""
         if self.remaining is None:
-            count = len(self.keys)
-            self.remaining = set(range(count))
-            if self.call is not None:
-                self.versions, self.values, self.statuses = [0] * count, [None] * count, [0] * count
-                self.sources = [0] * count
+            self.remaining = set(range(len(self.keys)))
 
     def _complete(self, index: int, result: OpResult, finished: list[Call]) -> None:
         assert self.remaining is not None
-        self.remaining.discard(index)
         if self.call is None:
             call = self.calls[index]
             call.results[self.positions[index]] = result
         else:
-            for column, what in zip((self.statuses, self.versions, self.values, self.sources), result, strict=True):
-                column[index] = what  # type: ignore[index]  # `_track_individually` made them lists
+            self.call.store_result(self.positions[index], result)
+        self.remaining.discard(index)
         self._on_finished(index, finished)
 
     def fail(self, indices: Sequence[int], failures: Sequence[Failure], finished: list[Call]) -> None:

@@ -30,6 +30,7 @@ from zkv.core.client.calls import (
     Failure,
 )
 from zkv.core.client.fast_path import FastPath
+from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.liveness import CONTACT_MAX_MS, PULL_MS, REPORT_AFTER_MS, Liveness
 from zkv.core.client.pending_peers import Denial, PendingPeers
 from zkv.core.client.retry_policy import BACKOFF_MAX_MS
@@ -37,11 +38,13 @@ from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
 from zkv.core.client.state import ClientState
 from zkv.core.client.unanswered import Unanswered
+from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
 from zkv.core.protocol.messages import HelloAck, Refused, Reply, Welcome, read
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import UP, ShardMap, shard_of
+from zkv.core.transport.direct import DIRECT_PAUSE_MS
 from zkv.core.transport.fragments import Fragments
 
 RESULT_LOST: Final = {
@@ -75,10 +78,11 @@ class ClientCore:
         self.calls: dict[Call, None] = {}
         """The unfinished calls, as an ordered set."""
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
-        self.send_fast, self.receive_fast = self.fast_path.send, self.fast_path.receive
+        self.send_fast, self.receive_fast = self.fast_path.send_call, self.fast_path.receive_call
         self._next_wake_ms = 0.0
         self.gone = False
         """Whether the whole cluster is gone. A core is tied to one cluster, so the runtime then needs a new one."""
+        self._has_received_map = False
         self._paused_ms = 0.0
         """Time since the previous step. Frames that arrived during it have not been read yet."""
         self._unrouted: list[Call] = []
@@ -125,7 +129,7 @@ class ClientCore:
     @property
     def counts(self) -> Counter[str]:
         """Counters of requests, operations, retries and hedged reads."""
-        return self.state.counts
+        return self.state.counts + Counter(requests=self.fast_path.completed, operations=self.fast_path.completed)
 
     @property
     def pending_peers(self) -> PendingPeers:
@@ -141,9 +145,15 @@ class ClientCore:
         self.calls[call] = None
         if call.deadline_ms < self._deadline_ms:
             self._deadline_ms = call.deadline_ms
-        primaries, op = self.router.primaries, call.op
-        plain = type(op) is int and op not in operations.REPLICA_READS and op not in self.state.gate.closed_ops
-        if plain and call.count == 1 and primaries and call.shards is None:
+        primaries, op, gate = self.router.primaries, call.op, self.state.gate
+        plain = type(op) is int and op not in operations.REPLICA_READS and op not in gate.closed_ops
+        if (
+            plain
+            and call.count == 1
+            and primaries
+            and call.shards is None
+            and not (gate.holds_tuples and is_tuple(call.keys[0]))
+        ):
             # The common case: queue the operation for the next request to its node, without further routing.
             self.router.queue_small_op(call, 0, shard_of(call.keys[0], len(primaries)))
         else:
@@ -165,7 +175,11 @@ class ClientCore:
         gate = self.state.gate
         for call in unrouted:
             failure = None
-            if gate.closed_ops and (feature := gate.missing(call)) and (failure := gate.refusal(call, feature)) is None:
+            if (
+                (gate.closed_ops or gate.holds_tuples)
+                and (feature := gate.missing(call))
+                and (failure := gate.refusal(call, feature)) is None
+            ):
                 self._unrouted.append(call)
                 self.state.tick_due = True
                 continue
@@ -248,6 +262,9 @@ class ClientCore:
             self._expire_calls()
         for source, frame in frames:
             self._receive(source, frame)
+        if self._has_received_map:  # only now, because a client that was idle reads outdated maps first
+            self._has_received_map = False
+            self.unanswered.fail_unavailable(self.calls)
         # Most steps only send new calls or handle replies. Periodic tasks run only when one is due, or after an unusual
         # event.
         should_tick = state.tick_due or now_ms >= state.due_ms
@@ -256,14 +273,14 @@ class ClientCore:
             self.sender.tick()
         if self._unrouted:
             self._route()
-        self.sender.send()
+        has_more = self.sender.send()
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
         for call in state.finished:
             self.calls.pop(call, None)
         out, state.out = state.out, []
         deadline_ms = self._deadline_ms if self.calls else float("inf")
-        self._next_wake_ms = max(now_ms + 1.0, min(state.due_ms, deadline_ms))
+        self._next_wake_ms = now_ms if has_more else max(now_ms + 1.0, min(state.due_ms, deadline_ms))
         return self._fragments.outgoing(out, now_ms)
 
     def _tick(self) -> float:
@@ -315,6 +332,13 @@ class ClientCore:
         if peer in self.state.links:
             self.sender.abandon_attempts(peer)
 
+    def on_direct_changed(self, peer: int, is_up: bool) -> None:
+        """Record that the direct connection to a node has become usable, or has been closed. Call `step` next."""
+        if is_up:
+            self.state.direct[peer] = DirectPeer(peer)
+        else:
+            self.state.direct.pop(peer, None)
+
     def on_probe_result(self, peer: int, reason: str | None) -> None:
         """Record the runtime's probe of a peer. `reason` says why the peer is gone, or is None if it may be running."""
         self.state.tick_due = True
@@ -351,6 +375,8 @@ class ClientCore:
         """
         if not self.map.version:
             if source == MANAGER:
+                if self.map.cluster:
+                    self.state.gate = FeatureGate()  # it has learned the features of the other cluster
                 self.state.map = ShardMap.empty(cluster)
             return source == MANAGER
         if isinstance(source, int):
@@ -430,6 +456,10 @@ class ClientCore:
             # predecessor.
             self.liveness.pull_map()
             self.sender.drop_link(source, BACKOFF_MAX_MS)
+        elif code == wire.TOO_LONG and link is not None:
+            link.direct_after_ms = self.state.now_ms + DIRECT_PAUSE_MS
+            if request == link.last_request:
+                self.sender.repeat_direct(header.sender, link)
         elif code == wire.UNSUPPORTED:
             self.fail_all(UNSUPPORTED, text)
         elif code == wire.NO_STATE and source == MANAGER and not self.map.version:
@@ -462,7 +492,8 @@ class ClientCore:
             welcome = read(Welcome, frame)
             self.liveness.on_welcome(welcome.map_endpoint)
             if header.map_version:
-                self.state.gate.learn(features.enabled_in(welcome.settings), self.state.now_ms)
+                undecided = features.UNDECIDED in welcome.settings
+                self.state.gate.learn(features.enabled_in(welcome.settings), self.state.now_ms, undecided=undecided)
 
     def _on_beacon(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if header.map_version > self.map.version:
@@ -478,7 +509,7 @@ class ClientCore:
         if update is not None and self._install(update.map):
             self.liveness.follower.on_installed(update)
         if source == MANAGER and header.kind == wire.MAP:
-            self.unanswered.fail_unavailable(self.calls)
+            self._has_received_map = True
 
     def _install(self, new: ShardMap) -> bool:
         """Install `new` if it is newer than the current map, and return whether it was."""
@@ -493,5 +524,5 @@ class ClientCore:
         self.sender.follow_map()
         if self.pending_peers.awaited:
             self.pending_peers.keep_only({MANAGER, *(boot for boot, one in new.members.items() if one.state == UP)})
-        self.unanswered.fail_unavailable(self.calls)
+        self._has_received_map = True
         return True

@@ -1,7 +1,7 @@
 """The fast path for a single operation while nothing else is in flight.
 
 Many programs issue one `get` or `put` at a time. For these, the general path's queues, batches, attempts and timers
-cost more than the work itself. The fast path encodes and sends the call immediately and records only a `SentCall`. A
+cost more than the work itself. The fast path encodes and sends the call immediately and records only a `SentOp`. A
 plain successful reply completes it.
 
 On any other event (another frame, another call, a timeout), `hand_over` registers the call as the first attempt of a
@@ -10,42 +10,83 @@ batch, which is what it looks like on the wire. The general path handles it from
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgpack import ExtType
 
 from zkv.core import operations
 from zkv.core.client.calls import Attempt, Batch, Call, OpResult
-from zkv.core.client.links import Link
+from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import ATTEMPT_MS, Sender
 from zkv.core.client.state import ClientState
+from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import pack_single_request, read_single_reply
+from zkv.core.protocol.wire import HEADER, MAGIC, ONE_U16, ONE_U64, PROTOCOL, new_tuple
 from zkv.core.shardmap import shard_of
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_REPEAT_MS
 
 CLOCK_MS: Final = 1000.0
 """Age of a node's clock estimate beyond which a call takes the general path, which refreshes the estimate."""
-MAX_FAST_VALUE_BYTES: Final = 2048
-"""Largest value on the fast path. Larger values gain nothing from it."""
+MAX_FAST_VALUE_BYTES: Final = 3072
+"""Largest value on the fast path. With its key, it usually makes a request that a node counts as small."""
+_HEADER_BYTES: Final = HEADER.size
 
 
-class SentCall(NamedTuple):
-    """A call that was sent on the fast path."""
+class SingleOp(Protocol):
+    """One operation on one key. `value` and `operand` are None, and `ttl_ms` is 0, if it has none."""
 
-    call: Call
-    boot: int
-    link: Link
-    shard: int
+    @property
+    def op(self) -> int: ...
+    @property
+    def key(self) -> Any: ...
+    @property
+    def value(self) -> Any: ...
+    @property
+    def operand(self) -> int | None: ...
+    @property
+    def ttl_ms(self) -> int: ...
+    @property
+    def ack(self) -> int: ...
+
+
+class _OpOfCall(NamedTuple):
+    op: int
+    key: Any
+    value: Any
+    operand: int | None
+    ttl_ms: int
+    ack: int
+
+
+class SentOp(NamedTuple):
+    """An operation that was sent on the fast path."""
+
     request: int
     """The request number."""
+    boot: int
+    link: Link
+    one: SingleOp
+    shard: int
     batch: int
     """The batch number of a write; 0 for a read."""
     sent_ms: float
+    deadline_ms: float
+    direct_frame: bytes | None
+    """The request, if it was sent on the direct connection."""
+
+    @property
+    def repeat_ms(self) -> float:
+        """When a direct request is repeated on the DEALER at the latest. That must leave time for a reply."""
+        return min(self.sent_ms + DIRECT_REPEAT_MS, (self.sent_ms + self.deadline_ms) / 2)
 
 
 class FastPath:
-    """The fast path of one client."""
+    """The fast path of one client.
+
+    `send` and `receive` need no `Call`, and make as few function calls as they can. A runtime that uses them must call
+    `attach_call` before it uses the core for anything else. `send_call` and `receive_call` wrap them for a `Call`.
+    """
 
     def __init__(self, state: ClientState, router: Router, sender: Sender, calls: dict[Call, None]) -> None:
         """`calls` is the client's set of unfinished calls."""
@@ -53,31 +94,38 @@ class FastPath:
         self.router = router
         self.sender = sender
         self.calls = calls
-        self.in_flight: SentCall | None = None
-        """The call that is in flight on the fast path."""
-        self.wake_ms = 0.0
-        """The time at which that call must move to the general path."""
+        self.in_flight: SentOp | None = None
+        """The operation that is in flight on the fast path."""
+        self.completed = 0
+        """The number of operations that have completed on the fast path, each in a request of its own."""
+        self._pack = wire.reusable_packer()
 
-    def send(self, call: Call, now_ms: float) -> tuple[int, bytes] | None:
-        """Start a single-operation call, and return (node, frame) to send immediately.
+    @property
+    def wake_ms(self) -> float:
+        """The time at which the operation in flight must move to the general path."""
+        sent = self.in_flight
+        assert sent is not None
+        expiry_ms = sent.sent_ms + ATTEMPT_MS if sent.direct_frame is None else sent.repeat_ms
+        return min(self.state.due_ms, expiry_ms, sent.deadline_ms)
 
-        Return None, without any effect, if the call must take the general path.
+    def send(self, one: SingleOp, now_ms: float, deadline_ms: float) -> tuple[int, bytes] | None:
+        """Start an operation, and return (node, frame) to send immediately. The node may be a `DirectPeer`.
+
+        Return None, without any effect, if the operation must take the general path.
         """
-        state, op, primaries = self.state, call.op, self.router.primaries
+        state, op, value, primaries = self.state, one.op, one.value, self.router.primaries
         if (
             self.calls
-            or call.count != 1
             or state.tick_due
             or now_ms >= state.due_ms
             or not primaries
-            or type(op) is not int
             or op in operations.REPLICA_READS
             or op in state.gate.closed_ops
-            or call.shards is not None
-            or (call.values is not None and not _is_short(call.values[0]))
+            or (state.gate.holds_tuples and is_tuple(one.key))
+            or (value is not None and _is_long(value))
         ):
             return None
-        shard = shard_of(call.keys[0], len(primaries))
+        shard = shard_of(one.key, len(primaries))
         boot = primaries[shard]
         link = state.links.get(boot)
         if (
@@ -91,61 +139,113 @@ class FastPath:
         ):
             return None
         request, batch = self.sender.new_number(), self.router.new_number() if op in operations.WRITES else 0
-        watermark = next(iter(self.router.open_writes), batch)
-        self.in_flight = wire.new_tuple(SentCall, (call, boot, link, shard, request, batch, now_ms))
-        self.calls[call] = None
-        self.wake_ms = min(state.due_ms, now_ms + ATTEMPT_MS, call.deadline_ms)
-        shard_map, deadline_ms = state.map, int(call.deadline_ms + link.offset_ms)
-        return boot, wire.encode_header(
-            wire.REQUEST, shard_map.cluster, state.client, boot, shard_map.version
-        ) + pack_single_request(
-            request,
-            batch,
-            watermark,
-            deadline_ms,
-            op,
-            shard,
-            call.keys,
-            call.values,
-            call.ack,
-            call.operands,
-            call.ttls,
+        shard_map = state.map
+        header = HEADER.pack(MAGIC, PROTOCOL, wire.REQUEST, shard_map.cluster, state.client, boot, shard_map.version)
+        # These are the fields of `messages.Request`. No other call is open, so the batch is its own watermark.
+        frame = header + self._pack(
+            (
+                request,
+                1,
+                batch,
+                batch,
+                int(deadline_ms + link.offset_ms),
+                op,
+                None,
+                ONE_U16.pack(shard),
+                (one.key,),
+                None if value is None else (value,),
+                one.ack,
+                None if one.operand is None else ONE_U64.pack(one.operand),
+                ONE_U64.pack(one.ttl_ms) if one.ttl_ms else None,
+            )
         )
-
-    def receive(self, frame: bytes) -> bool:
-        """Complete the call if `frame` is its plain successful reply. If not, return False and leave it to `step`."""
-        sent, shard_map = self.in_flight, self.state.map
-        if sent is None or (found := read_single_reply(frame)) is None:
-            return False
-        cluster, sender, map_version, request, version, value = found
+        direct = state.direct.get(boot)
+        # The previous value that GETSET returns may be too long for the direct connection, and for the session.
         if (
-            request != sent.request
+            not link.is_answered
+            or now_ms < link.direct_after_ms
+            or op == operations.GETSET
+            or len(frame) > DIRECT_BYTES
+        ):
+            direct = None
+        sent = request, boot, link, one, shard, batch, now_ms, deadline_ms, direct and frame
+        self.in_flight = new_tuple(SentOp, sent)
+        return direct or boot, frame
+
+    def receive(self, frame: bytes) -> OpResult | None:
+        """Return the result if `frame` is the plain successful reply. If not, return None and leave it to `step`."""
+        sent, shard_map = self.in_flight, self.state.map
+        if sent is None:
+            return None
+        try:
+            magic, protocol, kind, cluster, sender, _, map_version = HEADER.unpack_from(frame)
+            if kind != wire.REPLY or protocol != PROTOCOL or magic != MAGIC:
+                return None
+            body = wire.unpack_short(frame[_HEADER_BYTES:]) if len(frame) <= DIRECT_BYTES else wire.decode_body(frame)
+            request, _, _, statuses, versions, values = body
+            (version,), (value,) = ONE_U64.unpack(versions), values or (None,)
+        except wire.UNPARSABLE:
+            return None
+        if (
+            statuses is not None
+            or request != sent.request
             or sender != sent.boot
             or cluster != shard_map.cluster
             or map_version > shard_map.version
         ):
-            return False
-        self.in_flight, call, counts = None, sent.call, self.state.counts
-        counts["requests"] += 1
-        counts["operations"] += 1
-        call.results[0] = wire.new_tuple(OpResult, (wire.OK, version, value, sender))
-        call.pending = 0
-        self.calls.clear()
-        return True
+            return None
+        self.in_flight, sent.link.is_answered = None, True
+        self.completed += 1
+        return new_tuple(OpResult, (wire.OK, version, value, sender))
+
+    def send_call(self, call: Call, now_ms: float) -> tuple[int, bytes] | None:
+        """Do what `send` does for a call. Return None unless it has a single operation on a key."""
+        if call.count != 1 or type(call.op) is not int or call.shards is not None:
+            return None
+        value, operand, ttl_ms = (column and column[0] for column in (call.values, call.operands, call.ttls))
+        one = new_tuple(_OpOfCall, (call.op, call.keys[0], value, operand, ttl_ms or 0, call.ack))
+        request = self.send(one, now_ms, call.deadline_ms)
+        if request is not None:
+            self.calls[call] = None
+        return request
+
+    def receive_call(self, frame: bytes) -> Call | None:
+        """Do what `receive` does after `send_call`. Return the call if the frame has completed it."""
+        if (result := self.receive(frame)) is None:
+            return None
+        call, _ = self.calls.popitem()
+        call.results[0], call.pending = result, 0
+        return call
+
+    def attach_call(self) -> Call | None:
+        """Return the call of the operation in flight, creating it if necessary, or None if there is no operation."""
+        sent = self.in_flight
+        if sent is not None and not self.calls:
+            self.calls[single_call(sent.one, sent.sent_ms, sent.deadline_ms)] = None
+        return None if sent is None else next(iter(self.calls))
 
     def hand_over(self) -> None:
         """Register the call in flight with the general path."""
-        assert self.in_flight is not None
-        (call, _, link, shard, request, number, sent_ms), self.in_flight = self.in_flight, None
-        assert isinstance(call.op, int)
-        columns = (0,), (shard,), call.keys, call.values, call.operands, call.ttls
-        batch = Batch(call.op, call.ack, *columns, calls=(call,), number=number)
+        sent, (call,), self.in_flight = self.in_flight, self.calls, None
+        assert sent is not None and isinstance(call.op, int)
+        columns = (0,), (sent.shard,), call.keys, call.values, call.operands, call.ttls
+        batch = Batch(call.op, call.ack, *columns, calls=(call,), number=sent.batch)
         batch.attempts = 1
         self.router.register(batch)
-        self.sender.register(link, request, Attempt(batch, call.op, range(1), 1), sent_ms)
+        self.sender.register(sent.link, sent.request, Attempt(batch, call.op, range(1), 1), sent.sent_ms)
+        if sent.direct_frame is not None:
+            sent.link.direct_request = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
 
 
-def _is_short(value: object) -> bool:
+def single_call(one: SingleOp, started_ms: float, deadline_ms: float) -> Call:
+    """Return the call for one operation."""
+    values, operands = None if one.value is None else (one.value,), None if one.operand is None else (one.operand,)
+    return Call(
+        one.op, (one.key,), values, started_ms, deadline_ms, one.ack, operands, (one.ttl_ms,) if one.ttl_ms else None
+    )
+
+
+def _is_long(value: object) -> bool:
     if type(value) is ExtType:
         value = value.data  # type: ignore[attr-defined]
-    return type(value) not in (bytes, str) or len(value) <= MAX_FAST_VALUE_BYTES  # type: ignore[arg-type]
+    return type(value) in (bytes, str) and len(value) > MAX_FAST_VALUE_BYTES  # type: ignore[arg-type]

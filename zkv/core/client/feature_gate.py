@@ -6,8 +6,9 @@ since, so a call fails only if a WELCOME that arrived during that call still lac
 
 from __future__ import annotations
 
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import UNSUPPORTED, Call, Failure
+from zkv.core.keys import any_special
 
 
 class FeatureGate:
@@ -16,18 +17,28 @@ class FeatureGate:
     def __init__(self) -> None:
         self.closed_ops = frozenset(operations.FEATURE_OF)
         """The operations whose feature is not known to be enabled."""
+        self.holds_tuples = True
+        """Whether tuple keys may not be sent yet. Older nodes would compute other shards for them."""
         self._learned_ms = float("-inf")
-        """When `learn` was last called."""
+        """When a WELCOME last said for certain which features are missing."""
 
-    def learn(self, enabled: frozenset[str], now_ms: float) -> None:
-        """Record the enabled features from the WELCOME of a cluster that has formed."""
-        self.closed_ops = frozenset(op for op, feature in operations.FEATURE_OF.items() if feature not in enabled)
-        self._learned_ms = now_ms
+    def learn(self, enabled: frozenset[str], now_ms: float, *, undecided: bool = False) -> None:
+        """Record the enabled features from the WELCOME of a cluster that has formed.
+
+        A manager that has lost its state lists none for a while. It is then `undecided`, and calls keep waiting.
+        """
+        self.closed_ops = frozenset(op for op in self.closed_ops if operations.FEATURE_OF[op] not in enabled)
+        self.holds_tuples &= features.TRANSACTIONS not in enabled
+        if not undecided:
+            self._learned_ms = now_ms
 
     def missing(self, call: Call) -> str | None:
         """Return a feature that the call needs and that is not known to be enabled, or None."""
         closed = self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)
-        return operations.FEATURE_OF[min(closed)] if closed else None
+        if closed:
+            return operations.FEATURE_OF[min(closed)]
+        # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.
+        return features.TRANSACTIONS if self.holds_tuples and call.shards is None and any_special(call.keys) else None
 
     def refusal(self, call: Call, feature: str) -> Failure | None:
         """Return the failure of a call that needs a missing feature, or None while the manager has to be asked."""

@@ -10,7 +10,7 @@ call can therefore succeed until its deadline even if the timeouts of its attemp
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from zkv.core.client.batches import OpQueue
 from zkv.core.client.calls import Attempt, BatchKind
@@ -27,14 +27,27 @@ SMOOTHING: Final = 0.2
 """Weight of a new sample in the smoothed latency. A higher sample replaces it, as in Finagle's peak EWMA."""
 
 
+class DirectRequest(NamedTuple):
+    """A request that was sent on the direct connection."""
+
+    frame: bytes
+    sent_ms: float
+    repeat_ms: float
+    """When it is repeated on the DEALER if no other request waits for it."""
+
+
 class Link:
     """The link to one node, identified by its boot id."""
 
     __slots__ = (
         "clock_ms",
+        "direct_after_ms",
+        "direct_request",
         "hello_ms",
         "in_flight",
+        "is_answered",
         "last_large",
+        "last_request",
         "late",
         "latency_ms",
         "offset_ms",
@@ -73,6 +86,14 @@ class Link:
         """The round-trip time estimate for the node."""
         self.last_large = (float("inf"), 0.0)
         """(send time, reply time) of the large attempt that was most recently replied to."""
+        self.last_request = 0
+        """The number of the last request that was registered as an attempt."""
+        self.is_answered = False
+        """Whether the last request has been answered, so that a direct one cannot overtake any (SAFETY 24)."""
+        self.direct_request: DirectRequest | None = None
+        """A direct request that is neither answered nor repeated. No other request is sent meanwhile (SAFETY 24)."""
+        self.direct_after_ms = float("-inf")
+        """The direct connection is avoided until this time, because a reply was too long for it."""
 
     @property
     def broken(self) -> bool:
@@ -96,6 +117,8 @@ class Link:
 
     def remove_attempt(self, request: int) -> None:
         """Forget an attempt that has received its reply."""
+        if request == self.last_request:
+            self.is_answered, self.direct_request = True, None
         if self.in_flight.pop(request, None) is None:
             self.late.pop(request, None)
 

@@ -41,6 +41,10 @@ class RetryBudget:
         if self._tokens < RETRY_BURST:
             self._tokens = min(RETRY_BURST, self._tokens + RETRY_SHARE)
 
+    def on_progress(self) -> None:
+        """Earn the token for the rest of a request that a node has executed in part."""
+        self._tokens = min(RETRY_BURST, self._tokens + 1.0)
+
     def take(self, now_ms: float) -> bool:
         """Take a token for a retry, and return whether there was one."""
         if self._earned_ms is not None:

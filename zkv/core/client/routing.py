@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.batches import OpQueue, are_small, picker, split_batches
+from zkv.core.client.batches import OpQueue, are_small, even_length, picker, split_batches
 from zkv.core.client.calls import Attempt, Batch, BatchKind, Call
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
@@ -22,7 +22,7 @@ from zkv.core.client.state import ClientState
 from zkv.core.protocol import wire
 from zkv.core.shardmap import UP, shard_of, shards_of
 
-BATCH_OPS: Final = 1024
+BATCH_OPS: Final = 1536
 """Maximum number of operations in a batch.
 
 It is large enough to amortize the overhead, and small enough for a node to execute one batch while the next is in
@@ -96,16 +96,16 @@ class Router:
                 boot = self._any_replica(shard)
                 by_target[boot, self._read_op_for(boot, shard, op)].append(position)
         else:
-            primaries = list(map(self.primaries.__getitem__, shards))
-            add_to = {primary: by_target[primary, op].append for primary in dict.fromkeys(primaries)}
-            for position, primary in enumerate(primaries):
-                add_to[primary](position)
+            # Look up each shard's list once, because hashing a boot id for every key is twice as slow.
+            lists = {shard: by_target[self.primaries[shard], op] for shard in dict.fromkeys(shards)}
+            for position, shard in enumerate(shards):
+                lists[shard].append(position)
         # If a key occurs twice, send the batches for a node one after another, to keep its operations in order.
         ordered = isinstance(op, bytes) and len(set(keys)) < len(keys)
         sized = None if values is None or are_small(values, BATCH_BYTES // BATCH_OPS) else values
         for (target, target_op), positions in by_target.items():
             last: Batch | None = None
-            for chosen in split_batches(positions, sized, BATCH_OPS, BATCH_BYTES):
+            for chosen in split_batches(positions, sized, even_length(len(positions), BATCH_OPS), BATCH_BYTES):
                 whole = len(chosen) == len(keys)
                 pick = (lambda column: column) if whole else picker(chosen)
                 batch = Batch(

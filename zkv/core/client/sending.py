@@ -28,10 +28,16 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
+from zkv.core.transport.direct import DIRECT_WAIT_MS
 from zkv.core.transport.fragments import Fragments
 
 WINDOW: Final = 8
 """Maximum number of attempts in flight to one node. Further batches are queued."""
+STEP_OPS: Final = 512
+"""Number of queued operations after which a step packs no further batch.
+
+Frames leave when the step ends, so the nodes execute the first batches of a large call while the next ones are packed.
+"""
 SHARED_WINDOW: Final = 1
 """Maximum number of shared batches of one kind in flight to one node. Further operations accumulate meanwhile."""
 HOLD_MS: Final = 10.0
@@ -75,17 +81,61 @@ class Sender:
         self._retries: list[tuple[float, Batch, Sequence[int], bool]] = []
         """Scheduled retries: (due time, batch, indices, whether the operations were never sent)."""
         self._budget = RetryBudget()
+        self._turns: dict[int, None] = {}
+        """The nodes with queued attempts that their windows allow, in the order in which they are served."""
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def send(self) -> None:
-        """Send to each node whatever its window allows."""
+    def send(self) -> bool:
+        """Send to each node what its window allows. Return whether `STEP_OPS` left some of it for the next step."""
         for boot, link in self.state.links.items():
+            if link.direct_request is not None:
+                if self.state.now_ms < self._repeat_ms(boot, link):
+                    self.state.tick_due = True
+                    continue
+                self.repeat_direct(boot, link)
             if link.small_ops or link.queue or link.pinged_ms is not None:
                 self._send_to(boot, link)
+        if self._turns:
+            self._send_queued()
+        return bool(self._turns)
+
+    def _send_queued(self) -> None:
+        """Send queued attempts to the nodes in turn, until they amount to `STEP_OPS` operations."""
+        sent = 0
+        while self._turns and sent < STEP_OPS:
+            boot = next(iter(self._turns))
+            del self._turns[boot]
+            link = self.state.links.get(boot)
+            if link is None or link.broken or state_of(self.state.map, boot) == DEAD or not self._may_send_queued(link):
+                continue  # the link has changed since an earlier step gave it a turn
+            attempt = link.queue.pop(0)
+            sent += len(attempt.indices)
+            self._send_attempt(boot, link, attempt)
+            if self._may_send_queued(link):
+                self._turns[boot] = None
+
+    def _may_send_queued(self, link: Link) -> bool:
+        """Return whether the link has a queued attempt that its window allows."""
+        return bool(link.queue) and (link.queue[0].op in operations.LONG_POLLS or self._occupied(link) < WINDOW)
+
+    def _repeat_ms(self, boot: int, link: Link) -> float:
+        """Return when the unanswered direct request of a link must be repeated on the DEALER."""
+        if link.direct_request is None:
+            return float("inf")
+        if boot not in self.state.direct or link.broken:
+            return self.state.now_ms
+        _, sent_ms, repeat_ms = link.direct_request
+        return min(repeat_ms, sent_ms + DIRECT_WAIT_MS) if link.waiting else repeat_ms
+
+    def repeat_direct(self, boot: int, link: Link) -> None:
+        """Send the unanswered direct request again on the DEALER, so that later requests follow it (SAFETY 24)."""
+        if link.direct_request is not None:
+            self.state.out.append((boot, link.direct_request.frame))
+            link.direct_request = None
 
     def _send_to(self, boot: int, link: Link) -> None:
-        """Send what the window allows, or only a HELLO if the link is broken."""
+        """Send small calls and give queued attempts a turn, or send only a HELLO if the link is broken."""
         state = self.state
         if state_of(state.map, boot) == DEAD:
             state.tick_due = True
@@ -102,14 +152,14 @@ class Sender:
         for kind in list(link.small_ops):
             if self._may_send_shared(link, kind) and (attempt := self.router.gather(link, kind)) is not None:
                 self._send_attempt(boot, link, attempt)
-        while link.queue and (link.queue[0].op == operations.WATCH or self._occupied(link) < WINDOW):
-            self._send_attempt(boot, link, link.queue.pop(0))
+        if self._may_send_queued(link):
+            self._turns[boot] = None
         if link.small_ops:
             state.tick_due = True  # they wait for the attempts in flight, for up to `HOLD_MS`
 
     def _occupied(self, link: Link) -> int:
-        """Return the number of attempts that count against the window. Watches do not."""
-        return len(link.in_flight) - sum(attempt.op == operations.WATCH for attempt in link.in_flight.values())
+        """Return the number of attempts that count against the window. Long polls do not."""
+        return len(link.in_flight) - sum(attempt.op in operations.LONG_POLLS for attempt in link.in_flight.values())
 
     def _may_send_shared(self, link: Link, kind: BatchKind) -> bool:
         """Return whether the queued small operations of `kind` can be sent now."""
@@ -135,6 +185,7 @@ class Sender:
         attempt.timeout_ms = timeout_ms + link.round_trip.bound_ms
         state.due_ms = min(state.due_ms, sent_ms + attempt.timeout_ms)
         link.in_flight[request] = attempt
+        link.last_request, link.is_answered = request, False
         state.counts["requests"] += 1
         state.counts["operations"] += len(attempt.indices)
         if attempt.number == 1:
@@ -182,7 +233,8 @@ class Sender:
         )
         if len(body) + wire.HEADER.size > wire.SMALL_BYTES:
             attempt.large, attempt.timeout_ms = True, ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8)
-        if attempt.op == operations.WATCH and batch.ack == wire.WATCH_IDLE_POLL and attempt.number == 1:
+        is_idle_watch = attempt.op == operations.WATCH and batch.ack == wire.WATCH_IDLE_POLL and attempt.number == 1
+        if is_idle_watch or attempt.op == operations.AWAIT:
             attempt.timeout_ms += min(wire.IDLE_POLL_MS, deadline_ms - state.now_ms)
         attempt.timeout_ms += len(body) // 2**20 * MIB_MS
         state.send_packed(boot, wire.REQUEST, body)
@@ -208,6 +260,8 @@ class Sender:
         due_ms = [due_ms for due_ms, *_ in self._retries]
         hedge_delay_ms = selector.hedge_delay_ms if self._hedging else float("inf")
         for boot, link in self.state.links.items():
+            if link.direct_request is not None:
+                due_ms.append(self._repeat_ms(boot, link))
             if link.waiting and state_of(self.state.map, boot) == DEAD:
                 due_ms.append(self.liveness.follower.pulls.next_ms(MANAGER))
                 continue
@@ -231,8 +285,10 @@ class Sender:
         """Schedule a retry, after a backoff, of operations that were refused, definitely or not.
 
         `hint_ms` is the delay that the node requested. If the node `made_progress` on the batch, the backoff does not
-        grow.
+        grow, and the retry is free: a batch of large values takes several attempts even at an idle node.
         """
+        if made_progress:
+            self._budget.on_progress()
         self._retries.append(
             (
                 self.state.now_ms + backoff_ms(1 if made_progress else batch.attempts, self._rng, hint_ms),
@@ -315,6 +371,7 @@ class Sender:
         link = self.state.links.pop(boot, None)
         if link is None:
             return
+        self.repeat_direct(boot, link)
         due_ms = self.state.now_ms + pause_ms
         for attempt in link.in_flight.values():
             attempt.mark_in_doubt()

@@ -9,7 +9,7 @@ from zkv.core.client.calls import Call
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.links import Link
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
 from zkv.core.protocol.messages import KIND_OF, packed
 from zkv.core.shardmap import ShardMap
 
@@ -23,6 +23,8 @@ class ClientState:
         self.now_ms = 0.0
         self.links: dict[int, Link] = {}
         """The link to each node, by boot id."""
+        self.direct: dict[int, DirectPeer] = {}
+        """The address of each direct connection that is usable, by boot id."""
         self.gate = FeatureGate()
         self.finished: list[Call] = []
         """The calls that finished in the last step."""

@@ -195,8 +195,8 @@ class FrameHandler:
         if type(wire.decode_body(frame)) is not list:
             self._features.record(member.boot, Release.announced(None, None))
             return
-        version, supported, disk_trouble = read(Announcement, frame)
-        self._features.record(member.boot, Release.announced(version, supported))
+        version, supported, disk_trouble, enabled = read(Announcement, frame)
+        self._features.record(member.boot, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
 
     def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:

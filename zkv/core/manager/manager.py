@@ -229,6 +229,8 @@ class Manager:
         if kind is Status:
             return Status(self.status())
         settings = self.settings.to_wire() | features.as_setting(self._features.enabled)
+        if self.state.map.version and self._features.is_undecided(self.state.roster.members):
+            settings[features.UNDECIDED] = True
         return Welcome(settings, *self._endpoints, self.boot, self.clock.at(self.state.now_ms))
 
     # --- queries ------------------------------------------------------------------------------------------------------

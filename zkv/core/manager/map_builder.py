@@ -150,12 +150,13 @@ class MapBuilder:
             names = join_names(sorted(map.name_of(boot) for boot in missing))
             return (
                 f"DATA MAY BE OLD: the manager's state was lost, and so was the data of {names}, which may have "
-                'accepted later writes. If that data is found, see "What survives what" in docs/OPERATIONS.md'
+                'accepted later writes. If that data is found, see "Lost manager state" in '
+                "docs/operating/troubleshooting.md"
             )
         if rejoin.incomplete:
             return (
-                f"DATA MAY BE OLD: {len(rejoin.incomplete)} shards had no complete copy and were restored from a WAL "
-                "that has gaps or was not written to the end; see docs/BACKUP.md"
+                f"DATA MAY BE OLD: {len(rejoin.incomplete)} shards had no complete replica and were restored from a "
+                "WAL that has gaps or was not written to the end; see docs/operating/backup.md"
             )
         return None
 
@@ -179,7 +180,7 @@ class MapBuilder:
         changes = state.scheduler.next_changes(view)
         state.durations.record_promotions(state.map, changes.promoted, state.now_ms)
         if moves := changes.kinds[MoveKind.MOVE]:
-            state.log.add("move", f"started moving copies of {moves} shards", shards=moves)
+            state.log.add("move", f"started moving replicas of {moves} shards", shards=moves)
         if handovers := changes.kinds[MoveKind.HANDOVER]:
             state.log.add("handover", f"handed over {handovers} shards to a new primary", shards=handovers)
         state.graceful_moves.begin(changes.graceful, state.now_ms)

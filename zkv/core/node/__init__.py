@@ -12,6 +12,8 @@
 - `invariants`: the checks that the simulator runs after every step.
 - `serving/`: client requests, from validation and deduplication to the reply.
 - `replication/`: primary, backup, leases, takeover and backfill.
+- `transactions/`: the steps of transactions, the requests that wait for locks, and the cleanup after dead clients.
+- `collections/`: hashes, deques, sorted sets and work queues.
 - `storage/`: entries, expiration and the memory limit.
 - `wal/`: WAL records, recovery, compaction, and the interface to the runtime that writes the files.
 

@@ -8,6 +8,10 @@ manager has little effect, and cluster time advances while the manager is down.
 
 The initial offset is the lower bound, because the first request may have waited a long time for the manager to start,
 and a clock that is slightly behind never expires a key early.
+
+A reply does not identify its request, so a late reply to an earlier request can make an exchange look faster than it
+was. The lower bound holds regardless, and no reply is older than the node's very first request. For `SETTLING_MS`, the
+offset therefore rises at once to any lower bound that is consistent with that first request.
 """
 
 from __future__ import annotations
@@ -20,12 +24,24 @@ LATE_REPLY_MS: Final = 5000.0
 """Upper limit on the pause after a slow reply. The next request waits for as long as that reply took."""
 RETRY_MS: Final = 100.0
 """Pause before the next request after the first reply, or after a reply in which the manager did not know the time."""
+SETTLING_MS: Final = 5000.0
+"""How long after the initial offset was set it may still be corrected for a late reply."""
 
 
 class ClusterClock:
     """Cluster time at one node: milliseconds since the Unix epoch, anchored to a wall clock at cluster creation."""
 
-    __slots__ = ("_drift", "_due_ms", "_offset_ms", "_requested_ms", "_synced_ms", "_uncertainty_ms")
+    __slots__ = (
+        "_drift",
+        "_due_ms",
+        "_first_request_ms",
+        "_highest_initial_ms",
+        "_offset_ms",
+        "_requested_ms",
+        "_settled_ms",
+        "_synced_ms",
+        "_uncertainty_ms",
+    )
 
     def __init__(self, drift_margin: float) -> None:
         self._drift = drift_margin
@@ -36,6 +52,11 @@ class ClusterClock:
         self._synced_ms = 0.0
         self._uncertainty_ms = 0.0
         """Maximum error of the offset caused by the round-trip time of the exchange."""
+        self._first_request_ms = float("inf")
+        self._highest_initial_ms = 0.0
+        """Upper bound on the initial offset, whichever request the first reply answered."""
+        self._settled_ms = 0.0
+        """When `SETTLING_MS` ends."""
 
     def at(self, now_ms: float) -> int:
         """Return the cluster time at which this node's clock shows `now_ms`, or 0 if cluster time is not known yet."""
@@ -53,6 +74,7 @@ class ClusterClock:
     def record_request(self, now_ms: float) -> None:
         """Record that a time request is being sent."""
         self._due_ms = now_ms + SYNC_INTERVAL_MS
+        self._first_request_ms = min(self._first_request_ms, now_ms)
         if self._requested_ms is None:
             self._requested_ms = now_ms
 
@@ -72,9 +94,13 @@ class ClusterClock:
             self._due_ms = now_ms + min(now_ms - sent_ms, RETRY_MS)
             self._offset_ms = lowest
             self._uncertainty_ms = highest - lowest
+            self._highest_initial_ms = cluster_ms - self._first_request_ms
+            self._settled_ms = now_ms + SETTLING_MS
         else:
             error_ms = min(max(self._offset_ms, lowest), highest) - self._offset_ms
             max_step_ms = self._drift * (now_ms - self._synced_ms) + self._uncertainty_ms
             self._uncertainty_ms = min(self._uncertainty_ms, highest - lowest)
             self._offset_ms += min(max(error_ms, -max_step_ms), max_step_ms)
+            if now_ms < self._settled_ms:
+                self._offset_ms = max(self._offset_ms, min(lowest, self._highest_initial_ms))
         self._synced_ms = now_ms

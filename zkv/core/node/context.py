@@ -22,6 +22,8 @@ class NodeContext:
         self.map = shard_map
         self.now_ms = 0.0
         self.clock = ClusterClock(settings.drift_margin)
+        self.may_send_suffixes = False
+        """Whether all members understand `SuffixesPart`."""
         self.counters: Counter[str] = Counter()
         """How often each of the protocol's less common paths has run. The simulator uses this to measure coverage."""
 

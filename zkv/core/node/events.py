@@ -45,4 +45,11 @@ class ManagerChanged(NamedTuple):
     """The runtime has connected to another manager."""
 
 
-Event = DiskReport | ValuesRead | ProcessStats | ManagerChanged
+class DirectChanged(NamedTuple):
+    """The direct connection to a peer has become usable, or has been closed (`zkv.core.transport.direct`)."""
+
+    peer: int
+    is_up: bool
+
+
+Event = DiskReport | ValuesRead | ProcessStats | ManagerChanged | DirectChanged

@@ -2,190 +2,215 @@
 
 A client that issues one `get` or `put` at a time would spend most of the node's time in the general path's handling of
 columns, retries, deferral and refusals. This module uses a few comparisons to establish that none of that is needed for
-a request, for a batch that replicates one write, or for its acknowledgement. If any check fails, `try_handle` returns
-False without having changed anything, and the general path handles the frame. Both paths modify the data through the
-same methods, and a test compares their resulting state and replies.
+a request, for a small batch that replicates one request, or for its acknowledgement. If any check fails, `try_handle`
+returns False without having changed anything, and the general path handles the frame. Both paths modify the data
+through the same methods, and a test compares their resulting state and replies.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+from msgpack import ExtType
 
 from zkv.core import operations
+from zkv.core.keys import INTERNAL_PREFIXES
+from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.groups import Group
-from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.executor import MAX_ENTRY_OVERHEAD
 from zkv.core.node.serving.replies import Reply, single_get_body
 from zkv.core.node.serving.sessions import admission_status
-from zkv.core.node.serving.validation import TTL_LIMIT_MS
 from zkv.core.node.serving.watch_history import SYSTEM
-from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import ABSENT, unpack_entry, version_of
+from zkv.core.node.storage.entries import ABSENT, SPILLED, unpack_entry, version_of
 from zkv.core.node.storage.expiration import Expiration
-from zkv.core.operations import Arguments
+from zkv.core.operations import GET, PUT, Arguments
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
-from zkv.core.protocol.messages import Ack, WritesPart, read
+from zkv.core.protocol.collections import is_header
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.wire import HEADER, MAGIC, ONE_U16, ONE_U64, PROTOCOL, REQUEST, new_tuple
 from zkv.core.shardmap import shard_of
+
+_HEADER_BYTES: Final = HEADER.size
+_ID_LIMIT: Final = 2**63
+_WRITES: Final = operations.WRITES - {operations.APPEND} - operations.PACKED
+"""The writes of the fast path. None of them makes an entry larger than its request."""
 
 
 class FastPath:
-    """The fast path of one node. Each `try_` method returns False, with no effect, if the general path is needed."""
+    """The fast path of one node. Each `try_` method returns False, with no effect, if the general path is needed.
 
-    def __init__(
-        self,
-        state: NodeState,
-        primary: Primary,
-        backup: Backup,
-        expiration: Expiration,
-        manager_link: ManagerLink,
-        on_served: Callable[[int], None],
-    ) -> None:
-        """Create the fast path. `on_served` is called with the client id of each request that it serves."""
-        self.state = state
-        self.primary = primary
+    After a wait, the processor's caches are cold, and each function call costs about as much as a system call. The
+    methods here therefore make as few calls as they can.
+    """
+
+    def __init__(self, admission: Admission, backup: Backup, expiration: Expiration, manager_link: ManagerLink) -> None:
+        self.state = admission.state
+        self.primary = admission.primary
+        self.admission = admission
         self.backup = backup
         self.expiration = expiration
         self.manager_link = manager_link
-        self._on_served = on_served
-        settings = state.settings
+        settings = self.state.settings
         self._max_frame_bytes = min(wire.SMALL_BYTES, settings.value_limit_bytes)
         """Largest frame that may use the fast path. No value in such a frame can exceed the value limit."""
         self._max_key_chars = settings.key_limit_bytes // 4
         """A key of this many characters cannot exceed the key limit in UTF-8."""
         self._max_timeout_ms = 2 * settings.timeout_limit_ms
-        self._acks = {wire.ACK_ALL} | ({wire.ACK_DEFAULT} if wire.ACK_LEVELS[settings.ack] == wire.ACK_ALL else set())
+        self._acks = (wire.ACK_ALL, *[wire.ACK_DEFAULT] * (wire.ACK_LEVELS[settings.ack] == wire.ACK_ALL))
         self._handlers: dict[int, Callable[[Address, int, bytes], bool]] = {
-            wire.REQUEST: self._try_request,
+            REQUEST: self._try_request,
             wire.BATCH: self._try_batch,
             wire.ACK: self._try_ack,
         }
 
     def try_handle(self, source: Address, frame: bytes) -> bool:
         """Try to handle a frame. Only frames sent under this node's current map qualify."""
-        shard_map = self.state.map
-        if not wire.HEADER.size <= len(frame) <= self._max_frame_bytes:
+        if not _HEADER_BYTES <= len(frame) <= self._max_frame_bytes:
             return False
-        magic, protocol, kind, cluster, sender, target, map_version = wire.HEADER.unpack_from(frame)
+        shard_map = self.state.map
+        magic, protocol, kind, cluster, sender, target, map_version = HEADER.unpack_from(frame)
         if (
             map_version != shard_map.version
             or cluster != shard_map.cluster
             or target not in (0, self.state.boot)
-            or protocol != wire.PROTOCOL
-            or magic != wire.MAGIC
+            or protocol != PROTOCOL
+            or magic != MAGIC
+            or kind not in self._handlers
+            or (kind != REQUEST and isinstance(source, ClientRoute))
         ):
             return False
-        if kind != wire.REQUEST and isinstance(source, ClientRoute):
-            return False
-        handler = self._handlers.get(kind)
-        return handler is not None and handler(source, sender, frame)
+        return self._handlers[kind](source, sender, frame)
 
     # --- requests --------------------------------------------------------------------------------------------------
 
     def _try_request(self, source: Address, client: int, frame: bytes) -> bool:
+        """Execute the first attempt of a single operation, if the general path would do so at once."""
+        state = self.state
+        now_ms, storage = state.now_ms, state.storage
         try:
-            body = wire.decode_body(frame)
-            if not messages.has_single_key(body):
-                return False
-            get = messages.read_single_get(body)
-            message = messages.read_request(body) if get is None else None
+            body = wire.unpack_short(frame[_HEADER_BYTES:])
+            request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, _, _, _, ttls = body
+            (key,), shards = keys, ONE_U16.unpack(packed_shard)
+            is_eligible = (
+                type(request) is type(attempt) is type(op) is int
+                and attempt == 1
+                and indices is None
+                and type(keys) is list
+                and type(key) in (str, bytes)
+                and len(key) <= self._max_key_chars
+                and now_ms <= deadline_ms <= now_ms + self._max_timeout_ms
+            )
         except wire.UNPARSABLE:
             return False
-        if client == SYSTEM or client in self.state.map.members:
+        if (
+            not is_eligible
+            or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES))
+            or client == SYSTEM
+            or client in state.map.members
+            or shard_of(key, state.settings.shards) != shards[0]
+            or not self.admission.admits_all(shards, state.map.version, op != GET, ttls is not None)
+            or (storage.store.expiry.count and self.expiration.is_behind)
+        ):
             return False
-        done = (
-            self.try_get(source, *get)
-            if get is not None
-            else message is not None and self.try_write(source, client, message)
-        )
-        if not done:
+        if not (
+            self.try_get(source, request, shards[0], key) if op == GET else self.try_write(source, client, body, shards)
+        ):
             return False
-        self.manager_link.last_request_ms = self.state.now_ms
-        self.state.stats.operations += 1
-        self._on_served(client)
+        if storage.limit_bytes:
+            self.admission.memory.record_access(shards, keys)
+        self.manager_link.last_request_ms = now_ms
+        state.stats.operations += 1
+        self.admission.deferred.record_request(client)
         return True
 
-    def _is_eligible(self, shard: int, key: object, deadline_ms: float) -> bool:
-        """Return whether an operation on this key can run at once, without the checks of the general path."""
-        state, primary, now_ms = self.state, self.primary, self.state.now_ms
-        return (
-            shard in primary.active
-            and now_ms < primary.covered_until_ms
-            and now_ms <= deadline_ms <= now_ms + self._max_timeout_ms
-            and type(key) in (str, bytes)
-            and len(key) <= self._max_key_chars  # type: ignore[arg-type]
-            and shard_of(key, len(primary.bases)) == shard  # type: ignore[arg-type]
-            and not (state.storage.limit_bytes or state.wal.disk.is_full)
-            and not (state.storage.store.expiry.count and (self.expiration.is_behind or not state.cluster_ms))
-        )
-
-    def try_get(self, source: Address, request: int, attempt: int, deadline_ms: float, shard: int, key: Any) -> bool:
-        """Reply to a single get if its entry is small, in memory and committed."""
-        if not self._is_eligible(shard, key, deadline_ms):
-            return False
+    def try_get(self, source: Address, request: int, shard: int, key: Any) -> bool:
+        """Reply to an admitted get if its entry is small, in memory and committed."""
         state, primary = self.state, self.primary
         entry = state.storage.store.tables[shard].get(key, ABSENT)
         group = primary.group_of[shard]
-        if not isinstance(entry, bytes) or group is None or version_of(entry) > primary.bases[shard] + group.committed:
+        assert group is not None, "an active shard has a group"
+        if version_of(entry) > primary.bases[shard] + group.committed:
             return False
-        state.outbox.send_packed(source, wire.REPLY, single_get_body(request, attempt, entry, state.now_ms))
-        state.stats.latency.replied.append((operations.GET, 1, key, state.now_ms, state.now_ms, None))
+        if (body := single_get_body(request, entry, state.now_ms)) is None:
+            return False
+        state.outbox.send_packed(source, wire.REPLY, body)
+        state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None))
         return True
 
-    def try_write(self, source: Address, client: int, message: messages.Request) -> bool:
-        """Execute a single write that is not a retry, and reply when it commits."""
-        state, primary, shards, op, batch = self.state, self.primary, message.shards, message.op, message.batch
-        if len(shards) != 1 or type(op) is not int or op not in operations.WRITES or op not in operations.EVALUATIONS:
+    def try_write(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
+        """Execute an admitted write that is not a retry, and reply when it commits. `body` is its unpacked request."""
+        state, primary, storage = self.state, self.primary, self.state.storage
+        request, _, batch, watermark, deadline_ms, op, _, _, keys, values, ack, operands, ttls = body
+        try:
+            (value,) = (None,) if values is None else values
+            (operand,) = (0,) if operands is None else ONE_U64.unpack(operands)
+            (ttl_ms,) = (0,) if ttls is None else ONE_U64.unpack(ttls)
+        except wire.UNPARSABLE:
             return False
-        (shard,), (key,), value = shards, message.keys, message.values[0] if message.values else None
-        session = state.storage.sessions.find(client)
+        session = storage.sessions.find(client)
         if (
-            not self._is_eligible(shard, key, message.deadline_ms)
-            or message.indices is not None
-            or message.ack not in self._acks
+            op not in _WRITES
+            or not (type(batch) is type(watermark) is int and 0 <= watermark <= batch < _ID_LIMIT)
+            or ack not in self._acks
+            or (values is not None and type(values) is not list)
             or type(value) in (list, dict)
+            or (type(value) is ExtType and is_header(value))
             or (value is None and op in operations.TAKES_VALUE)
-            or session is None
+            or ttl_ms > TTL_LIMIT_MS
             or type(source) is ReaderRoute
-            or (client, batch) in state.storage.sessions.refused_attempts
+            or session is None
+            or (client, batch) in storage.sessions.refused_attempts
             or batch in session.records
-            or batch < message.watermark
             or admission_status(session, batch)
-            or primary.is_under_replicated(shards)
-            or primary.is_full
-            or len(primary.waiting) >= REPLIES_LIMIT
+            or ((storage.limit_bytes or state.wal.disk.is_full) and not self._has_room())
         ):
             return False
-        ttl_ms, cluster_ms = message.ttls[0] if message.ttls else 0, state.cluster_ms
-        if ttl_ms and not (cluster_ms and ttl_ms <= TTL_LIMIT_MS):
-            return False
-        result, expires_ms = None, ttl_ms and cluster_ms + ttl_ms
-        if op != operations.PUT:
-            operand, limit_bytes = message.operands[0] if message.operands else 0, state.settings.value_limit_bytes
-            entry = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
-            arguments = Arguments(value, operand, expires_ms, limit_bytes, cluster_ms)
-            status, changes, value, result, expires_ms = operations.EVALUATIONS[op](*entry, arguments)
-            if status or not changes:
+        results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
+        if op != PUT:
+            entry = unpack_entry(storage.store.tables[shards[0]].get(keys[0], ABSENT))
+            if entry[1] is SPILLED:
                 return False
-        versions, results = primary.next_versions(shards), None if result is None else (result,)
-        columns = shards, versions, message.keys, [value], results, [expires_ms] if expires_ms else None
-        part = WritesPart(client, batch, message.watermark, None, *columns)
+            arguments = value, operand, expires_ms, state.settings.value_limit_bytes, state.cluster_ms
+            _, changes, value, result, expires_ms = operations.EVALUATIONS[op](*entry, new_tuple(Arguments, arguments))
+            if not changes:
+                return False
+            results = None if result is None else [result]
+        versions = primary.next_versions(shards)
+        expiries = [expires_ms] if expires_ms else None
+        part = new_tuple(
+            WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
+        )
         waits: dict[Group, int] = {}
-        state.storage.apply(part)
+        storage.apply(part)
         primary.replicate(waits, part)
-        session.record(batch).attempt = message.attempt
-        reply = Reply(source, message.request, message.attempt, shards, message.deadline_ms, writes=True)
-        reply.versions, reply.values = versions, None if results is None else [result]
-        reply.timing = op, key, state.now_ms, b""
-        primary.reply_after_commit(reply, waits)
+        session.records[batch].attempt = 1
+        if waits or op == operations.GETSET:
+            reply = Reply(source, request, 1, shards, deadline_ms, writes=True)
+            reply.versions, reply.values, reply.timing = (
+                versions,
+                results and [*results],
+                (op, keys[0], state.now_ms, b""),
+            )
+            primary.reply_after_commit(reply, waits)
+        else:  # a sole replica has committed the write, and it was admitted at this very time
+            fields = request, 1, int(state.now_ms), None, ONE_U64.pack(versions[0]), results
+            state.outbox.send_packed(source, wire.REPLY, wire.pack(fields))
+            state.stats.latency.replied.append((op, 1, keys[0], state.now_ms, state.now_ms, None))
         return True
+
+    def _has_room(self) -> bool:
+        """Return whether the largest write of the fast path fits the memory limit. A character takes up to 4 bytes."""
+        return self.admission.memory.fits(4 * self._max_frame_bytes + MAX_ENTRY_OVERHEAD)
 
     # --- replication -----------------------------------------------------------------------------------------------
 
     def _try_batch(self, source: Address, sender: int, frame: bytes) -> bool:
-        """Apply the next batch of a stream if it holds a single write."""
+        """Apply the next batch of a stream if it holds the writes of a single request."""
         try:
             found = messages.read_single_write(frame)
         except wire.UNPARSABLE:
@@ -194,7 +219,7 @@ class FastPath:
         if found is None or stream is None or stream.refused or sender in self.backup.distrusted:
             return False
         seq, committed, part = found
-        if seq != stream.received + 1 or part.shards[0] >= len(self.primary.bases):
+        if seq != stream.received + 1 or max(part.shards, default=wire.NOW) >= len(self.primary.bases):
             return False
         stream.accept(seq)
         self.backup.apply_single_write(source, sender, seq, committed, part)
@@ -204,11 +229,18 @@ class FastPath:
     def _try_ack(self, source: Address, peer: int, frame: bytes) -> bool:
         """Process an acknowledgement that reports no refusal or gap, on a stream with nothing waiting to be sent."""
         try:
-            received, gap, refusals = read(Ack, frame)
+            received, gap, refusals = wire.unpack_short(frame[_HEADER_BYTES:])
         except wire.UNPARSABLE:
             return False
         stream = self.state.peers.outgoing.get(peer)
-        if stream is None or source != peer or gap or refusals or stream.is_held:
+        if (
+            stream is None
+            or source != peer
+            or type(received) is not int
+            or gap is not False
+            or refusals != []
+            or stream.is_held
+        ):
             return False
         self.manager_link.record_peer_reply(peer, self.state.now_ms)
         if stream.acknowledge(received, self.state.now_ms):

@@ -14,6 +14,7 @@ from heapq import heappush, heappushpop
 from typing import Any, Final
 
 from zkv.core import operations
+from zkv.core.keys import is_tuple, tuple_text
 from zkv.core.protocol import wire
 
 BOUNDS_MS: Final = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
@@ -25,6 +26,8 @@ MINUTES: Final = 5
 """The `SLOWEST` slowest requests are kept for each of the last `MINUTES` minutes."""
 KEY_CHARS: Final = 100
 """A slow request is reported with at most this many characters of its first key."""
+UNCOUNTED_STEPS: Final = 64
+"""The replies of this many steps are counted together, which is several times faster than one step at a time."""
 MAX_ARRIVALS: Final = 10_000
 REQUEST_ID_BYTES: Final = wire.HEADER.size + 10
 """Length of the prefix of a REQUEST frame that holds the client id and the request number."""
@@ -34,6 +37,8 @@ REFUSALS: Final = {
     getattr(wire, name): name.lower()
     for name in ("MOVED", "NOT_READY", "OLD_ROUTE", "BUSY", "LATE", "MAYBE", "THIN", "TOO_LARGE", "NO_ROOM", "FAR")
 }
+Replied = tuple[int | bytes, int, Any, float, float, bytearray | None]
+"""(operation, count, first key, arrival time, execution time, statuses) of one reply."""
 
 
 def histogram() -> list[float]:
@@ -49,8 +54,10 @@ class LatencyStats:
     """Request statistics since the node started."""
 
     def __init__(self) -> None:
-        self.replied: list[tuple[int | bytes, int, Any, float, float, bytearray | None]] = []
-        """The replies of this step: (operation, count, first key, arrival time, execution time, statuses)."""
+        self.replied: list[Replied] = []
+        """The replies of this step."""
+        self._uncounted: list[tuple[float, list[Replied]]] = []
+        """The send time and the replies of recent steps."""
         self.arrivals: dict[bytes, float] = {}
         """Request id -> arrival time, for requests that may have to wait."""
         self._operations: Counter[int] = Counter()
@@ -68,11 +75,23 @@ class LatencyStats:
 
     def record_sent(self, now_ms: float) -> None:
         """Add the replies of the last step to the statistics. The runtime sent them at `now_ms`."""
+        if self.replied:
+            self._uncounted.append((now_ms, self.replied))
+            self.replied = []
+            if len(self._uncounted) >= UNCOUNTED_STEPS:
+                self._count_all()
+
+    def _count_all(self) -> None:
+        for sent_ms, replied in self._uncounted:
+            self._count(sent_ms, replied)
+        self._uncounted.clear()
+
+    def _count(self, now_ms: float, replied: list[Replied]) -> None:
         minute = int(now_ms // 60_000)
         if (slowest := self._slowest.get(minute)) is None:
             self._slowest = {one: heap for one, heap in self._slowest.items() if one >= minute - MINUTES}
             slowest = self._slowest[minute] = []
-        for op, count, key, arrived_ms, executed_ms, statuses in self.replied:
+        for op, count, key, arrived_ms, executed_ms, statuses in replied:
             if isinstance(op, bytes):
                 kinds = {kind: op.count(kind) for kind in set(op)}
                 self._operations.update(kinds)
@@ -90,11 +109,13 @@ class LatencyStats:
             if writes:
                 _add(self._commits, now_ms - executed_ms)
             if len(slowest) < SLOWEST or took_ms > slowest[0][0]:
-                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, str(key[:KEY_CHARS])
+                shown = tuple_text(key) if is_tuple(key) else key
+                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, str(shown[:KEY_CHARS])
                 (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
 
     def report(self, now_ms: float) -> dict[str, Any]:
-        """Return the statistics in the format of a node's STATUS message (see docs/PROTOCOL.md)."""
+        """Return the statistics in the format of a node's STATUS message (see docs/internals/protocol.md)."""
+        self._count_all()
         recent = [row for heap in self._slowest.values() for row in heap if now_ms - row[2] < MINUTES * 60_000]
         return {
             "operations": {operations.label_of(op): count for op, count in self._operations.items()},

@@ -44,6 +44,8 @@ class ManagerLink:
         """The fields that each JOIN starts from."""
         self.features: frozenset[str] = frozenset()
         """The features that the manager has enabled. The node uses no others."""
+        self._ever_enabled: frozenset[str] = frozenset()
+        """Also those that an earlier manager had enabled. A manager that has lost its state learns them from here."""
         self._announced_trouble = ""
         """The disk trouble reported in the last announcement."""
         self.rejected: str | None = None
@@ -139,7 +141,8 @@ class ManagerLink:
     def _announce(self, state: NodeState) -> None:
         """Send a HELLO that reports this node's release and disk state and requests the time and enabled features."""
         self._announced_trouble = state.wal.disk.trouble
-        state.outbox.send(MANAGER, Announcement(__version__, self.join_template.features or (), state.wal.disk.trouble))
+        supported, enabled = self.join_template.features or (), sorted(self._ever_enabled)
+        state.outbox.send(MANAGER, Announcement(__version__, supported, state.wal.disk.trouble, enabled))
         state.clock.record_request(state.now_ms)
 
     def request_rejoin(self) -> None:
@@ -238,6 +241,7 @@ class ManagerLink:
     def leave_cluster(self) -> None:
         """Forget the current cluster, for which this node holds no data, so that it can join the manager's cluster."""
         self._joined = self._was_member = self._draining = False
+        self._ever_enabled = frozenset()
 
     def on_refused(self, code: int, text: str, now_ms: float) -> None:
         """Handle a refused JOIN. A name in use may become free shortly, when the manager detects its owner's crash."""
@@ -254,6 +258,7 @@ class ManagerLink:
         self._joined = True
         self._refused_ms = self.trouble = None
         self.features = features.enabled_in(welcome.settings)
+        self._ever_enabled |= self.features & features.SUPPORTED
         self.heartbeat_endpoint, self.map_endpoint = welcome.heartbeat_endpoint, welcome.map_endpoint
         new = self.record_manager_frame(welcome.manager_boot, now_ms)
         # A WELCOME may also be the reply to a HELLO, in which case a new manager has not seen the recovered shards.

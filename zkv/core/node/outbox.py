@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from zkv.core.node.context import NodeContext
 from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES, Reply
 from zkv.core.node.stats import NodeStats
+from zkv.core.node.storage.entries import size_of_all_stored
 from zkv.core.node.wal.buffer import WalBuffer
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import PUBLISH, Address
-from zkv.core.protocol.messages import KIND_OF, packed
+from zkv.core.protocol.addresses import PUBLISH, Address, DirectRoute
+from zkv.core.protocol.messages import KIND_OF, Refused, packed
+from zkv.core.protocol.wire import HEADER, MAGIC, PROTOCOL
+from zkv.core.transport.direct import DIRECT_BYTES
+
+_DIRECT_ENTRY_BYTES: Final = DIRECT_BYTES // 2 - 256
+"""Memory of the largest entries whose reply fits a direct connection. A string can be twice as long in UTF-8."""
 
 
 class Outbox:
@@ -38,17 +44,27 @@ class Outbox:
         """Queue a message whose body is already packed."""
         target = 0 if isinstance(to, bytes) else to if to > PUBLISH else self._manager_boot
         context = self._context
-        header = wire.encode_header(kind, context.map.cluster, context.boot, target, context.map.version)
+        header = HEADER.pack(MAGIC, PROTOCOL, kind, context.map.cluster, context.boot, target, context.map.version)
         self.frames.append((to, header + packed))
 
     def send_reply(self, reply: Reply) -> None:
         """Queue a REPLY with as many of its values as the size limits allow."""
         if self._wal.disk.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
             return  # executed before the WAL failed; the client retries or reports an unknown outcome (SAFETY 34)
+        if (
+            reply.entries
+            and type(reply.route) is DirectRoute
+            and size_of_all_stored(reply.entries) > _DIRECT_ENTRY_BYTES
+        ):
+            self._refuse_direct(reply)  # without building the body
+            return
         if self._reply_bytes > MAX_STEP_REPLY_BYTES and (reply.values or reply.entries):
             reply.withhold()
         reply.truncate()
         body = reply.body(self._context.now_ms)
+        if type(reply.route) is DirectRoute and HEADER.size + len(body) > DIRECT_BYTES:
+            self._refuse_direct(reply)
+            return
         if len(body) > wire.SMALL_BYTES:
             self._reply_bytes += len(body)
         self.send_packed(reply.route, wire.REPLY, body)
@@ -56,6 +72,9 @@ class Outbox:
             op, key, executed_ms, request_id = reply.timing
             arrived_ms = self._stats.latency.arrivals.pop(request_id, executed_ms)
             self._stats.latency.replied.append((op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses))
+
+    def _refuse_direct(self, reply: Reply) -> None:
+        self.send(reply.route, Refused(reply.request, wire.TOO_LONG, "repeat the request on the DEALER"))
 
     def send_frame(self, to: Address, frame: bytes) -> None:
         """Queue a complete frame."""

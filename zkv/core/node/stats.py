@@ -26,13 +26,15 @@ class NodeStats:
         """Clients count as active until this time. `DeferredRequests` sets it, and backfills slow down until then."""
         self.fill_keys = self.fill_bytes = self.fill_left_keys = 0
         """Keys and bytes that backfills have sent, and keys that they have yet to send."""
+        self.commits = self.conflicts = 0
+        """Counts of the transactions that were committed here, and of the steps that failed with CONFLICT."""
         self.expired = self.evicted = self.refused = self.lag_us = 0
         """Counts of expired entries, evicted entries and writes refused for lack of memory, and the expiration lag."""
 
     def load(self, context: NodeContext, storage: Storage) -> Load:
         """Return the load that this node reports in its heartbeat."""
         return self.process._replace(
-            keys=storage.store.count(),
+            keys=storage.store.count_keys(),
             bytes=storage.used_bytes,
             operations=self.operations,
             fill_keys=self.fill_keys,

@@ -10,23 +10,31 @@ from __future__ import annotations
 class TickTimer:
     """The schedule of a node's ticks."""
 
-    __slots__ = ("_is_requested", "due_ms")
+    __slots__ = ("_is_requested", "due_ms", "quiet_until_ms")
 
     def __init__(self) -> None:
         self._is_requested = True
         self.due_ms = 0.0
         """When the next tick is due, unless one is requested earlier. Read-only for other classes."""
+        self.quiet_until_ms = 0.0
+        """Until this time, a step whose only frame takes the fast path has no other work. `Node` sets it at the end of
+        a step, and a request for a tick clears it.
+        """
 
     def request(self) -> None:
         """Run a tick at the end of this step, or of the next step if the tick is already running.
 
         A component calls this when it has new work, or when the next frame may give it some.
         """
-        self._is_requested = True
+        self._is_requested, self.quiet_until_ms = True, 0.0
 
     def is_due(self, now_ms: float) -> bool:
         """Return whether the current step must end with a tick."""
         return self._is_requested or now_ms >= self.due_ms
+
+    def mark_quiet(self, *, has_work: bool) -> None:
+        """Set `quiet_until_ms` at the end of a step. `has_work` says whether the next step has work besides a tick."""
+        self.quiet_until_ms = 0.0 if has_work or self._is_requested else self.due_ms
 
     def begin(self) -> None:
         """Record that a tick has started, which satisfies all requests so far."""
@@ -38,4 +46,5 @@ class TickTimer:
 
     def advance(self, due_ms: float) -> None:
         """Make the next tick due at `due_ms` at the latest."""
-        self.due_ms = min(self.due_ms, due_ms)
+        if due_ms < self.due_ms:
+            self.due_ms, self.quiet_until_ms = due_ms, min(self.quiet_until_ms, due_ms)

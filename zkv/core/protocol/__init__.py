@@ -1,7 +1,9 @@
-"""The wire protocol, as specified in docs/PROTOCOL.md.
+"""The wire protocol, as specified in docs/internals/protocol.md.
 
 wire        the frame header, message kinds, statuses, and packed columns
 messages    a typed record for each message
+steps       the steps of a transaction, and its stored records and intents
+collections the header of a collection, and the calls on it
 codegen     generation of the encoder and the validating decoder of a record
 addresses   how a core names the source or destination of a frame
 access      which role may send which message, and counts of rejected frames

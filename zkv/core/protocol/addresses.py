@@ -24,3 +24,15 @@ class ReaderRoute(ClientRoute):
     """The route of a client connection that is read-only."""
 
     __slots__ = ()
+
+
+class DirectPeer(int):
+    """A member's boot id, as the destination of a frame that should take the direct connection (`transport.direct`)."""
+
+    __slots__ = ()
+
+
+class DirectRoute(bytes):
+    """The route of an incoming direct connection. It exists only in a cluster without a secret."""
+
+    __slots__ = ()

@@ -1,8 +1,8 @@
 """Define every message as a record: its fields, their encoding, and their validation on arrival.
 
-The records are in the order of docs/PROTOCOL.md, which explains them; a test compares the two. `packed` encodes the
-body of a message, and `read` decodes it from a frame. Decoding checks the range of every number, but the receiver must
-check that a shard, member or epoch exists.
+The records are in the order of docs/internals/protocol.md, which explains them; a test compares the two. `packed`
+encodes the body of a message, and `read` decodes it from a frame. Decoding checks the range of every number, but the
+receiver must check that a shard, member or epoch exists.
 
 The shard map has its own encoding (`ShardMap.to_wire`, `Delta.to_wire`), because its parts are also stored in files.
 """
@@ -14,7 +14,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
-from zkv.core.operations import GET
+from zkv.core.keys import TRANSACTION_ID_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import (
     Codec,
@@ -101,9 +101,10 @@ _Id = Annotated[int, number_up_to(2**63 - 1)]
 """An identifier. It has 63 bits because some stores hold it as a signed integer."""
 _ShortText = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
 """A short string that the manager keeps for each member."""
+_TransactionId = Annotated[bytes, Codec(test=f"type({{0}}) is bytes and len({{0}}) <= {TRANSACTION_ID_BYTES}")]
 
 
-# --- any link (section 3) -------------------------------------------------------------------------------------------
+# --- any link ---------------------------------------------------------------------------------------------------------
 
 
 @_body(wire.REFUSED)
@@ -134,7 +135,7 @@ class FragmentAck(NamedTuple):
     received: Number
 
 
-# --- the map (section 7) --------------------------------------------------------------------------------------------
+# --- the map ----------------------------------------------------------------------------------------------------------
 
 
 @_body(wire.BEACON)
@@ -195,7 +196,7 @@ class Relay(NamedTuple):
     endpoint: Text = ""
 
 
-# --- clients (section 8) --------------------------------------------------------------------------------------------
+# --- clients ----------------------------------------------------------------------------------------------------------
 
 
 @_body(wire.HELLO, as_single_field)
@@ -213,6 +214,13 @@ class HelloAck(NamedTuple):
     echo: Any
     node_ms: Real
     name: Text
+
+
+@_body(wire.DIRECT_PORT, open_ended)
+class DirectPort(NamedTuple):
+    """A node's reply to a HELLO that asks for its direct listener, if it has one."""
+
+    port: Annotated[int, number_up_to(65535)]
 
 
 @_body(wire.WELCOME)
@@ -262,85 +270,18 @@ class Reply(NamedTuple):
     values: Items | None
 
 
-# Most requests have one operation and take the fast path (`client.fast_path`, `node.fast_path`). The following
-# functions are faster special cases of `packed` and `read` for them.
-
-
-def pack_single_request(
-    request: int,
-    batch: int,
-    watermark: int,
-    deadline_ms: int,
-    op: int,
-    shard: int,
-    keys: Sequence[Any],
-    values: Sequence[Any] | None,
-    ack: int,
-    operands: Sequence[int] | None,
-    ttls: Sequence[int] | None,
-) -> bytes:
-    """Return the body of a REQUEST for the first attempt of a single operation."""
-    if operands is not None:
-        operands = wire.ONE_U64.pack(*operands)
-    if ttls is not None:
-        ttls = wire.ONE_U64.pack(*ttls)
-    shards = wire.ONE_U16.pack(shard)
-    return wire.pack((request, 1, batch, watermark, deadline_ms, op, None, shards, keys, values, ack, operands, ttls))
-
-
-def read_single_reply(frame: bytes) -> tuple[int, int, int, int, int, Any] | None:
-    """Return (cluster, sender, map version, request, version, value) from a successful REPLY to a single operation.
-
-    Return None for any other frame.
-    """
-    try:
-        magic, protocol, kind, cluster, sender, _, map_version = wire.HEADER.unpack_from(frame)
-        if kind != wire.REPLY or protocol != wire.PROTOCOL or magic != wire.MAGIC:
-            return None
-        request, _, _, statuses, versions, values = wire.decode_body(frame)
-        if statuses is not None:
-            return None
-        (version,), (value,) = wire.ONE_U64.unpack(versions), values or (None,)
-    except wire.UNPARSABLE:
-        return None
-    return cluster, sender, map_version, request, version, value
-
-
-_KEYS: Final = Request._fields.index("keys")
-
-
-def has_single_key(body: Any) -> bool:
-    """Return whether the body of a REQUEST has exactly one operation. Raises one of `wire.UNPARSABLE`."""
-    return len(body[_KEYS]) == 1
-
-
-def read_single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
-    """Return (request, attempt, deadline, shard, key) if the body of a single-key REQUEST is a GET, or else None.
-
-    Raises one of `wire.UNPARSABLE`.
-    """
-    request, attempt, _, _, deadline_ms, op, indices, shards, keys, _, _, _, _ = body
-    if op != GET or indices is not None or type(request) is not int or type(attempt) is not int:
-        return None
-    if type(deadline_ms) not in (int, float) or type(keys) is not list:
-        return None
-    return request, attempt, deadline_ms, wire.ONE_U16.unpack(shards)[0], keys[0]
-
-
-def read_request(body: Any) -> Request:
-    """Return the record for the unpacked body of a REQUEST. Raises one of `wire.UNPARSABLE`."""
-    request: Request = CODECS[Request].decode(body)
-    return request
+# Most batches have one write and take the fast path (`node.fast_path`). The following functions are faster special
+# cases of `packed` and `read` for them.
 
 
 def read_single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
-    """Return (sequence number, commit point, write) if a BATCH contains exactly one write, or else None.
+    """Return (sequence number, commit point, part) if a BATCH consists of one `WritesPart`, or else None.
 
     Raises one of `wire.UNPARSABLE`.
     """
     seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
     parts = wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size)
-    if len(parts) != 1 or parts[0][0] != _NUMBER_OF[WritesPart] or len(parts[0][7]) != 1:
+    if len(parts) != 1 or parts[0][0] != _NUMBER_OF[WritesPart]:
         return None
     return seq, committed, CODECS[WritesPart].decode(parts[0][1:])
 
@@ -351,7 +292,7 @@ def pack_plain_ack(received: int) -> bytes:
 
 
 class Page(NamedTuple):
-    """The result of a SCAN or a SURVEY, in `Reply.values`."""
+    """The result of a SCAN, a SURVEY or a RANGE, in `Reply.values`."""
 
     keys: Sequence[str | bytes] | None = None
     versions: bytes | None = None
@@ -361,6 +302,7 @@ class Page(NamedTuple):
     next: Any = None
     """The cursor of the next page; in a multi-shard scan, the shards that were skipped."""
     count: int | None = None  # type: ignore[assignment]
+    """The number of keys in count mode; for a dump, the mark of the snapshot (SAFETY 49)."""
 
 
 class WatchEvents(NamedTuple):
@@ -373,7 +315,7 @@ class WatchEvents(NamedTuple):
     expiries: bytes
 
 
-# --- node and manager (section 10) ----------------------------------------------------------------------------------
+# --- node and manager -------------------------------------------------------------------------------------------------
 
 
 @_body(wire.JOIN, as_map)
@@ -418,6 +360,8 @@ class Announcement(NamedTuple):
     features: Texts
     disk_error: _ShortText
     """The problem with the node's disk, or "" if there is none."""
+    enabled: Texts
+    """The features that a manager of this cluster has told the node are enabled."""
 
 
 @_body(wire.HEARTBEAT)
@@ -570,7 +514,7 @@ class Status(NamedTuple):
     report: Table
 
 
-# --- node and node (section 11) -------------------------------------------------------------------------------------
+# --- node and node ----------------------------------------------------------------------------------------------------
 
 
 class NoOpResult(NamedTuple):
@@ -625,6 +569,27 @@ class WritesPart(NamedTuple):
         """Return the rows at the indices `chosen`, which must not be empty."""
         columns = (None if column is None else _picked(column, chosen) for column in self[4:])
         return WritesPart(*self[:3], chosen if self.indices is None else _picked(self.indices, chosen), *columns)  # type: ignore[arg-type]
+
+
+class SuffixesPart(NamedTuple):
+    """A `WritesPart` in which some values are only the suffix that an append has added (SAFETY 41)."""
+
+    client: Number
+    batch: Number
+    watermark: Number
+    indices: U16s | None
+    shards: U16s
+    versions: U64s
+    keys: Keys
+    values: Items
+    results: Items | None
+    expiries: U64s | None
+    bases: U64s
+    """For each row, the version of the entry that its value extends, or 0 if the value is whole."""
+
+    def pick(self, chosen: Sequence[int]) -> SuffixesPart:
+        """Return the rows at the indices `chosen`, which must not be empty."""
+        return SuffixesPart(*WritesPart(*self[:-1]).pick(chosen), _picked(self.bases, chosen))
 
 
 def _picked(column: Sequence[Any], chosen: Sequence[int]) -> Sequence[Any]:
@@ -736,12 +701,24 @@ class NoOpResultsPart(NamedTuple):
         return NoOpResultsPart(*self[:3], *(_picked(column, chosen) for column in self[3:]))  # type: ignore[arg-type]
 
 
-Part = WritesPart | AdoptPart | ActivePart | DropPart | BackfillPart | SessionsPart | HistoryPart | NoOpResultsPart
+Part = (
+    WritesPart
+    | SuffixesPart
+    | AdoptPart
+    | ActivePart
+    | DropPart
+    | BackfillPart
+    | SessionsPart
+    | HistoryPart
+    | NoOpResultsPart
+)
 PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
-"""The part types, indexed by the number that precedes each part on the wire."""
+"""The part types of the first release, indexed by their number."""
+PART_TYPES: Final[dict[int, type[Part]]] = {**dict(enumerate(PARTS)), 15: SuffixesPart}
+"""The number that precedes a part on the wire and in the WAL -> its type. Other WAL records use 8 to 14."""
 _EVENT_COLUMNS: Final = ("event_shards", "versions", "kinds", "keys", "values", "expiries")
-_NUMBER_OF: Final = {part: number for number, part in enumerate(PARTS)}
-CODECS.factories.update(dict.fromkeys(PARTS, as_array))
+_NUMBER_OF: Final = {part: number for number, part in PART_TYPES.items()}
+CODECS.factories.update(dict.fromkeys(PART_TYPES.values(), as_array))
 CODECS.factories[HistoryPart] = partial(as_array, own_length=_EVENT_COLUMNS)
 
 
@@ -754,9 +731,9 @@ def read_parts(frame: bytes) -> list[Part]:
     """Return the parts of a BATCH. Raises one of `wire.UNPARSABLE`."""
     parts = []
     for number, *fields in wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size):
-        if type(number) is not int or not 0 <= number < len(PARTS):
+        if type(number) is not int or number not in PART_TYPES:
             raise Malformed(f"unknown batch part {number}")
-        parts.append(CODECS[PARTS[number]].decode(fields))
+        parts.append(CODECS[PART_TYPES[number]].decode(fields))
     return parts
 
 
@@ -876,3 +853,14 @@ class Offer(NamedTuple):
     shard: Number
     epoch: Number
     digests: U64s
+
+
+@_body(wire.RESOLVE)
+class Resolve(NamedTuple):
+    """A question or a fact about a transaction that its client has left, between its home and a participant."""
+
+    verb: Annotated[int, number_up_to(3)]
+    """One of the verbs of `zkv.core.node.transactions.resolver`."""
+    transaction: _TransactionId
+    home: Number
+    participant: Number

@@ -6,8 +6,8 @@ cluster, for an earlier process on its port, or from a sender with another map (
 no connection state, so ZeroMQ may reconnect at any time.
 
 Integer columns are packed little-endian (`pack_u16`, `pack_u64`), which decodes ten times faster than a MessagePack
-array. docs/PROTOCOL.md specifies every body. The names of message kinds and statuses appear in JSON and in metrics, so
-they must not change.
+array. docs/internals/protocol.md specifies every body. The names of message kinds and statuses appear in JSON and in
+metrics, so they must not change.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import struct
 import sys
 from array import array
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -102,6 +103,10 @@ RELAY: Final = 48
 # Operator <-> standby manager
 VERSION_PULL: Final = 49
 VERSION: Final = 50
+# Client or node <-> node, continued
+DIRECT_PORT: Final = 51
+# Node -> node, continued
+RESOLVE: Final = 52
 
 KIND_NAMES: Final = {
     value: name
@@ -151,6 +156,8 @@ WATCH_NO_WAIT: Final = ACK_PRIMARY
 WATCH_IDLE_POLL: Final = 3
 IDLE_POLL_MS: Final = 10_000.0
 """How long the first attempt of a WATCH with the `ack` WATCH_IDLE_POLL waits. It does not prevent idle mode."""
+AWAIT_MARGIN_MS: Final = 50.0
+"""An AWAIT also waits for up to `IDLE_POLL_MS`, but is answered this long before its deadline."""
 ACK_LEVELS: Final = {"all": ACK_ALL, "primary": ACK_PRIMARY}
 
 # Scan modes: the two lowest bits of a SCAN's value. The other bits identify one scan of a client.
@@ -160,6 +167,8 @@ SCAN_FROZEN: Final = 2
 """Return the entries of a snapshot, which is the same for all pages."""
 SCAN_COUNT: Final = 3
 SCAN_MODE_BITS: Final = 2
+FOR_DUMP: Final = 1 << 42
+"""Added to the value of a frozen scan by a dump that knows tuple keys and compares marks (SAFETY 49)."""
 
 NOW: Final = 2**64 - 1
 """The token of a WATCH that starts at the present, without earlier events."""
@@ -215,7 +224,9 @@ FAR: Final = 15
 
 Either the timeout is too long, or the client's estimate of the node's clock is wrong.
 """
-FAILED: Final = frozenset((UNMET, WRONG_TYPE, TOO_LARGE, NO_ROOM, GONE))
+CONFLICT: Final = 16
+"""A step of a transaction has stale reads, has met a lock, or has lost its record. Treated like `UNMET`."""
+FAILED: Final = frozenset((UNMET, WRONG_TYPE, TOO_LARGE, NO_ROOM, GONE, CONFLICT))
 """Statuses that depend on the stored state, change nothing, and are final only for the latest attempt."""
 FINAL_STATUSES: Final = FAILED | {OK}
 DEFINITE: Final = frozenset((MOVED, NOT_READY, OLD_ROUTE, BUSY, LATE, THIN, FAR))
@@ -228,6 +239,8 @@ WRONG_CLUSTER: Final = 3
 NO_STATE: Final = 4
 FORBIDDEN: Final = 5
 UNSUPPORTED: Final = 6
+TOO_LONG: Final = 7
+"""The reply is too long for a direct connection, so the client must repeat the request on its DEALER."""
 
 
 REASON_CHARS: Final = 500
@@ -327,6 +340,22 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         return found
     except (*UNPARSABLE, msgpack.exceptions.UnpackException, RecursionError) as error:
         raise Malformed(f"cannot parse the body: {error}") from error
+
+
+def unpack_foreign(packed: bytes) -> Any:
+    """Decode a value without maps that a client has packed, as cautiously as `decode_body`. Raises `Malformed`."""
+    try:
+        if len(packed) > _UNCHECKED_BYTES:
+            reader = msgpack.Unpacker(read_size=len(packed), max_buffer_size=len(packed))
+            reader.feed(packed)
+            reader.skip()
+        return _unpackb(packed, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
+    except (*UNPARSABLE, msgpack.exceptions.UnpackException, RecursionError) as error:
+        raise Malformed(f"cannot parse a packed value: {error}") from error
+
+
+unpack_short: Final[Callable[[bytes], Any]] = partial(_unpackb, max_array_len=_FLAT_ITEMS[0], max_map_len=0)
+"""Decodes a short body that has no map and no long array, without a Python call. Raises one of `UNPARSABLE`."""
 
 
 def _read_flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:

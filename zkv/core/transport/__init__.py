@@ -4,6 +4,7 @@ fragments         sends large frames in fragments, so that they do not delay sma
 fragment_window   the congestion window and the fragment size of each link
 reassembly        joins received fragments, within a memory limit
 slow_readers      detects connections that do not read their large replies
+direct            the rules of the direct connection, which bypasses ZeroMQ for small frames
 rtt               round-trip time estimates, for timeouts
 token_bucket      rate limits for each peer
 """

@@ -23,7 +23,7 @@ from typing import Final
 
 from zkv.core.limits import QUEUE_BYTES, REPLY_QUEUE_BYTES, SHORT_BYTES, UNREAD_BYTES, UNREAD_TOTAL_BYTES
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, DirectPeer
 from zkv.core.protocol.messages import Fragment, FragmentAck, encode, read
 from zkv.core.protocol.wire import FRAGMENT_BYTES, HEADER
 from zkv.core.transport.fragment_window import SMALL_FRAGMENT_BYTES, FragmentWindow, LinkSpeeds
@@ -115,6 +115,11 @@ class Fragments:
         self._acks: list[tuple[Address, bytes]] = []
         self._transfers = 0
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether any transfer is in progress, behind which frames may have to queue."""
+        return bool(self._outboxes)
+
     def acknowledgements(self, now_ms: float) -> list[tuple[Address, bytes]]:
         """Return the pending fragment acknowledgements. This is for callers that do not use `outgoing`."""
         self._reassembler.drop_stalled(now_ms)
@@ -137,8 +142,10 @@ class Fragments:
         to_send, self._acks = self._acks, []
         for to, frame in out:
             outbox = self._outboxes.get(to)
-            # `frame[3]` is the kind in the frame's header.
-            if (outbox is None or frame[3] not in STREAM_KINDS) and self._admit_whole(to, frame, now_ms):
+            # `frame[3]` is the kind in the frame's header. A batch for the direct connection must not queue, because it
+            # would leave on the DEALER (SAFETY 7). The peer has already acknowledged any batches that are queued.
+            may_overtake = outbox is None or frame[3] not in STREAM_KINDS or type(to) is DirectPeer
+            if may_overtake and self._admit_whole(to, frame, now_ms):
                 to_send.append((to, frame))
                 continue
             if outbox is None:

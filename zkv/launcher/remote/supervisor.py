@@ -238,6 +238,7 @@ class RemoteSupervisor(Supervisor):
             (one for one in self._machines if one.name == name and one.is_ready), None
         ) or self._request_machine(name)
         arguments = ["--name", name, *traits._replace(zone=machine.host.zone or traits.zone).flags()]
+        arguments += ["--no-direct"] * self.spec.no_direct
         if self._remote.directory:
             arguments += [
                 "--data-dir",

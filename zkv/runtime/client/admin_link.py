@@ -205,7 +205,8 @@ class AdminLink:
         return ClusterSettings.from_wire(self._request(Hello(None), Welcome).settings)
 
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
-        """Send an admin request and return the manager's reply. docs/PROTOCOL.md lists the verbs and their arguments.
+        """Send an admin request and return the manager's reply. docs/internals/protocol.md lists the verbs and their
+        arguments.
 
         Raises AdminRefused, ManagerUnreachable or ProtocolError.
         """

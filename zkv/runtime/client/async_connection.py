@@ -17,12 +17,13 @@ from typing import Any, Final
 import zmq
 
 from zkv.core.client.calls import Call
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, DirectPeer
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
 from zkv.runtime import timers
 from zkv.runtime.client.shared_connections import BaseConnection, ConnectionRetired, ConnectionUser
 from zkv.runtime.client.sync_connection import CALLS_LIMIT, TOO_MANY_CALLS
 from zkv.runtime.clock import now_ms
+from zkv.runtime.transport.direct_links import DirectLink
 
 MAX_STEPS: Final = 8
 """Maximum number of consecutive steps while frames keep arriving, before the loop may run other tasks."""
@@ -51,7 +52,7 @@ class AsyncConnection(BaseConnection):
         super().__init__(manager, **options)
         self._loop = loop
         self._watched: dict[Any, int] = {}
-        """The descriptor registered with the loop for each socket, and for the links' wakeup pipe."""
+        """The descriptor registered with the loop for each socket, direct connection and wakeup pipe."""
         self._scheduled = False
         self._timer: timers.Timer | None = None
         self._timer_is_thread = False
@@ -95,7 +96,13 @@ class AsyncConnection(BaseConnection):
         call.user = user
         call.waiter = loop.create_future()  # before `submit`, so an interrupt leaves no call without a waiter
         if not (self._scheduled or self.is_batching) and (request := core.send_fast(call, now_ms())) is not None:
-            self.links.send(*request)
+            links, connections = self.links, len(self.links.direct.by_fd)
+            if type(request[0]) is not DirectPeer:
+                links.want_direct(*request)
+            links.send(*request)
+            if len(links.direct.by_fd) != connections:  # a direct connection was closed
+                self._update_readers()
+                self._schedule()
             self._set_timer()
             return
         core.submit(call)
@@ -148,16 +155,23 @@ class AsyncConnection(BaseConnection):
         """Schedule a step. Thread-safe."""
         self._loop.call_soon_threadsafe(self._schedule)
 
-    def _on_ready(self) -> None:
-        """Step the core until no socket has a frame left. The event loop calls this."""
-        self._scheduled = False
+    def _on_ready(self, direct: DirectLink | None = None) -> None:
+        """Step the core until no socket has a frame left. The event loop calls this, also when `direct` is readable."""
+        self._scheduled &= direct is not None
         if self.notice_fork():
             self._fail_calls("the process forked during this call; the call continues only in the parent")
             return
         if self._closed:
             return
         try:
-            self._run_steps()
+            frames: list[tuple[Address, bytes]] = []
+            if direct is not None:
+                self.links.direct.receive(direct, frames)
+                if len(frames) == 1 and (call := self.core.receive_fast(frames[0][1])) is not None:
+                    if not call.waiter.done():
+                        call.waiter.set_result(None)
+                    return
+            self._run_steps(frames)
         except BaseException as error:
             # The core may be in an inconsistent state, so it must not be used again.
             self.failed = True
@@ -172,22 +186,21 @@ class AsyncConnection(BaseConnection):
                 failure.__cause__ = cause
                 call.waiter.set_exception(failure)
 
-    def _run_steps(self) -> None:
+    def _run_steps(self, frames: list[tuple[Address, bytes]]) -> None:
         poll, drain, core = self.links.poller.poll, self.links.drain, self.core
         first = True
         for _ in range(MAX_STEPS):
             events = poll(0)
-            if not events and not first:
+            if not events and not first and not self.links.direct.changes:
                 break
             first = False
-            frames: list[tuple[Address, bytes]] = []
             drain(events, frames)
-            request = core.fast_path.in_flight
-            if request is not None and len(frames) == 1 and not self.links.broken and core.receive_fast(frames[0][1]):
-                finished = [request.call]
+            if len(frames) == 1 and not self.links.broken and (call := core.receive_fast(frames[0][1])) is not None:
+                finished = [call]
             else:
                 self.step(frames)
                 finished = core.finished
+            frames = []
             for call in finished:
                 if not call.waiter.done():
                     call.waiter.set_result(None)
@@ -201,20 +214,18 @@ class AsyncConnection(BaseConnection):
 
     def _update_readers(self) -> None:
         """Register the current sockets with the event loop, and unregister the closed ones."""
-        sockets: list[Any] = self.links.poller.zmq_sockets
-        wakeup: Any = self.links.wakeup
-        if wakeup is not None:
-            sockets.append(wakeup)
+        sockets: list[Any] = [*self.links.poller.zmq_sockets, *self.links.direct.by_fd.values()]
+        if self.links.wakeup is not None:
+            sockets.append(self.links.wakeup)
         if len(sockets) == len(self._watched) and all(socket in self._watched for socket in sockets):
             return
         for gone in self._watched.keys() - set(sockets):
             self._loop.remove_reader(self._watched.pop(gone))
         for socket in sockets:
             if socket not in self._watched:
-                descriptor = self._watched[socket] = int(
-                    socket.getsockopt(zmq.FD) if socket is not wakeup else socket.fd
-                )
-                self._loop.add_reader(descriptor, self._on_ready)
+                descriptor = int(socket.getsockopt(zmq.FD)) if isinstance(socket, zmq.Socket) else socket.fd
+                self._watched[socket] = descriptor
+                self._loop.add_reader(descriptor, self._on_ready, socket if isinstance(socket, DirectLink) else None)
 
     def _set_timer(self) -> None:
         """Set a timer for the core's next step while calls are in flight.

@@ -172,6 +172,8 @@ class BaseConnection:
             for peer in self.links.broken:
                 core.disconnected(peer)
             self.links.broken.clear()
+        while self.links.direct.changes:
+            core.on_direct_changed(*self.links.direct.changes.popitem())
         if self.links.manager_changed:
             self.links.manager_changed, self._listening_to = False, ""
             core.liveness.on_manager_changed()
@@ -258,9 +260,12 @@ class BaseConnection:
         The sockets belong to the parent, and two processes must not share a client id (SAFETY 24).
         """
         self.failed = self.retiring = True
+        self.links.direct.leave_to_parent(close=False)
 
     def after_fork(self) -> None:
         """Stop using the connection immediately after a fork, while its descriptors cannot have been reused."""
+        if self not in _inherited:
+            self.links.direct.leave_to_parent(close=True)
         self.notice_fork()
 
 

@@ -29,7 +29,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.fast_path import SingleOp
 from zkv.core.protocol.addresses import Address
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, TimedOut, Unavailable, UsageError
@@ -64,7 +65,7 @@ class PendingCall:
         self.connection = connection
         self.user = user
         self.call = call
-        """None for a waiting thread that has no call of its own."""
+        """None for an alarm, and for a waiting thread that has no call of its own."""
         self.submitted = False
         """Whether the leader has passed the call to the core."""
         self.abandoned = False
@@ -79,7 +80,9 @@ class PendingCall:
 class _Waiter(PendingCall):
     """A call whose thread is blocked until it is done."""
 
-    __slots__ = ("deadline_ms", "has_left", "signal", "thread")
+    __slots__ = ("deadline_ms", "has_left", "is_complete", "signal", "thread")
+    is_complete: bool
+    """Whether `Connection._complete` has initialized it. Only the fast path uses this."""
 
     def __init__(self, connection: Connection, user: ConnectionUser, call: Call | None, deadline_ms: float) -> None:
         # `super().__init__` is inlined for speed, because every call creates a waiter.
@@ -177,22 +180,16 @@ class Connection(BaseConnection):
         Raises ClosedError if the client is closed during the call, ConnectionRetired if the connection is unusable and
         the call had no effect, and Unavailable if the connection became unusable while the call was in flight.
         """
-        is_only_call = not (self._waiters or self._inbox or self._pending or self._watchers)
-        if not is_only_call:
-            self._check_admission()
+        self._check_admission()
         waiter = _Waiter(self, user, call, call.deadline_ms)
         try:
             try:
-                if is_only_call and not self.is_batching:
-                    self._try_fast_path(waiter, call)
-                if call.pending:
-                    if not waiter.submitted:
-                        self._inbox.append(waiter)
-                    while not waiter.done:
-                        if self.leader.setdefault(0, waiter) is waiter:
-                            self._lead(waiter)
-                        else:
-                            self._sleep(waiter)
+                self._inbox.append(waiter)
+                while not waiter.done:
+                    if self.leader.setdefault(0, waiter) is waiter:
+                        self._lead(waiter)
+                    else:
+                        self._sleep(waiter)
             finally:
                 if not waiter.has_left:
                     self._leave(waiter)
@@ -202,6 +199,64 @@ class Connection(BaseConnection):
         if call.failures:
             self.check_retired(call)
 
+    def perform_fast(
+        self, one: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
+    ) -> OpResult | Call | None:
+        """Run one operation on the fast path, if nothing else is in flight. Thread-safe. Raises like `perform`.
+
+        The request is sent at once, and the thread waits briefly on its node's socket alone. Return the result if the
+        reply arrives within that wait. Otherwise continue on the general path, and return the finished call. Return
+        None, with no effect, if the operation does not qualify.
+        """
+        if self._waiters or self._inbox or self._pending or self._watchers or self.is_batching:
+            return None
+        fast_path = self.core.fast_path
+        waiter = object.__new__(_Waiter)  # most operations need no more of it; see `_complete`
+        waiter.thread, waiter.has_left, waiter.is_complete = threading.get_ident(), False, False
+        try:
+            try:
+                if self.leader.setdefault(0, waiter) is not waiter or user.closed or self._closing or self.failed:
+                    return None
+                if time_ms - self._polled_ms > STALE_MS:
+                    self._poll_and_step(0.0)
+                    if self.is_unusable:
+                        return None
+                    time_ms = now_ms()
+                self._in_step = True
+                request = fast_path.send(one, time_ms, deadline_ms)
+                self._in_step = False
+                frame = None if request is None else self.links.send_and_wait(*request)
+                result = None if frame is None else fast_path.receive(frame)
+                if request is None or result is not None:
+                    if not (self._waiters or self._closing or self.failed):
+                        self._hand_over(waiter)
+                    return result
+                call = self._complete(waiter, user).call
+                if frame is not None:
+                    self._poll_and_step(None, [(int(request[0]), frame)])
+                if not waiter.done:
+                    self._lead(waiter)
+            finally:
+                if not waiter.has_left:
+                    self._leave(self._complete(waiter, user))
+        finally:
+            if not waiter.has_left:
+                self._leave(self._complete(waiter, user))  # a signal interrupted the first attempt
+        assert call is not None
+        self.check_retired(call)
+        return call
+
+    def _complete(self, waiter: _Waiter, user: ConnectionUser) -> _Waiter:
+        """Finish initializing the waiter of `perform_fast`, with the call of its operation if that is in flight."""
+        if not waiter.is_complete:
+            call = self.core.fast_path.attach_call() if self.leader.get(0) is waiter else None
+            _Waiter.__init__(waiter, self, user, call, 0.0 if call is None else call.deadline_ms)
+            waiter.submitted, waiter.abandoned = call is not None, call is None
+            if call is not None:
+                self._waiters[call] = waiter
+            waiter.is_complete = True
+        return waiter
+
     # --- pending calls ------------------------------------------------------------------------------------------------
 
     def begin(self, call: Call, user: ConnectionUser) -> PendingCall:
@@ -210,6 +265,12 @@ class Connection(BaseConnection):
         one = PendingCall(self, user, call)
         self._inbox.append(one)
         return one
+
+    def alarm(self, user: ConnectionUser) -> PendingCall:
+        """Return a handle that is never done. Another thread can end a `wait_any` for it by calling `give_up`."""
+        alarm = PendingCall(self, user, None)
+        alarm.submitted = True
+        return alarm
 
     def wait_any(self, pending: Sequence[PendingCall], timeout_ms: float, user: ConnectionUser) -> None:
         """Wait until one of the calls is done or abandoned, or the timeout expires. Thread-safe.
@@ -264,33 +325,6 @@ class Connection(BaseConnection):
 
     # --- the leader ------------------------------------------------------------------------------------------------
 
-    def _try_fast_path(self, waiter: _Waiter, call: Call) -> None:
-        """Send the only call at once if it qualifies for the fast path, and wait briefly on its node's socket alone.
-
-        The reply usually arrives within that wait. Otherwise the call continues on the general path.
-        """
-        if self.leader.setdefault(0, waiter) is not waiter:
-            return
-        core, time_ms = self.core, call.started_ms
-        if time_ms - self._polled_ms > STALE_MS or waiter.user.closed or self._closing or self.failed:
-            self._check_usable(waiter)
-            self._poll_and_step(0.0)
-            time_ms = now_ms()
-        self._in_step = True
-        request = core.send_fast(call, time_ms)
-        waiter.submitted = request is not None
-        self._in_step = False
-        if request is None:
-            return
-        frame = self.links.send_and_wait(*request)
-        if frame is not None and core.receive_fast(frame):
-            if not (self._closing or self.failed):
-                self._hand_over(waiter)
-            return
-        self._waiters[call] = waiter
-        if frame is not None:
-            self._poll_and_step(None, [(request[0], frame)])
-
     def _lead(self, waiter: _Waiter) -> None:
         """Run steps until this thread's own call is done."""
         # First read the frames that have arrived since the last step, unless that step was very recent. Most are
@@ -312,7 +346,7 @@ class Connection(BaseConnection):
             self._polling = True
             # From here on, a thread that adds a call to the inbox wakes the leader, unless MANY_CALLS are in flight.
             # Calls that are already in the inbox would not wake it, so do not block if there are any.
-            wait_ms = 0 if self._inbox or timeout_ms <= 0 else int(timeout_ms) + 1
+            wait_ms = 0 if self._inbox or timeout_ms <= 0 or self.links.direct.changes else int(timeout_ms) + 1
             if len(self._waiters) >= MANY_CALLS:
                 wait_ms = min(wait_ms, MANY_CALLS_POLL_MS)
             events = self.links.poller.poll(wait_ms)
@@ -339,8 +373,8 @@ class Connection(BaseConnection):
 
     def _submit(self, one: PendingCall) -> None:
         """Pass a call from the inbox to the core, or remove it from the core if it was abandoned."""
-        call = one.call
-        assert call is not None
+        if (call := one.call) is None:
+            return  # an alarm, which has already done its job of keeping the leader from blocking
         if one.abandoned:
             if one.submitted:
                 self.core.abandon(call)
@@ -359,7 +393,7 @@ class Connection(BaseConnection):
         if waiter.user.closed or (self._closing and not self.is_unusable):
             raise ClosedError("the client was closed during this call", outcome_unknown=waiter.submitted)
         if self.is_unusable:
-            if not waiter.submitted or (self.links.poller.is_inherited and not _has_writes(waiter.call)):
+            if not waiter.submitted or not _has_writes(waiter.call):
                 raise ConnectionRetired("the connection is closed")
             if self.links.poller.is_inherited:
                 raise Unavailable(

@@ -2,8 +2,10 @@
 
 Modules:
     server            the event loop: receive frames, step the core, append to the WAL, send frames
+    replay            replays the WAL at the start
     bind_address      chooses the address to listen on and the one to advertise
     host_and_zone     detects the node's failure domains
+    direct_listener   accepts direct connections, which bypass ZeroMQ for small frames
     link_diagnosis    probes peers to which the node has no connection
     partition_filter  drops frames to simulate network partitions
     load_meter        measures utilization and memory for the heartbeats

@@ -50,6 +50,10 @@ class LoadMeter:
         """Record that the wait has finished."""
         self._slept_ms += now_ms - self._slept_from_ms
 
+    def add_waits(self, waited_ms: float) -> None:
+        """Record waits that the caller has timed itself."""
+        self._slept_ms += waited_ms
+
     def _measure_memory(self, busy_permille: int) -> None:
         self._load = Load(
             busy_permille=busy_permille,

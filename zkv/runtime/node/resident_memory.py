@@ -1,4 +1,4 @@
-"""Keep the resident memory of a node close to what its entries need (docs/MEMORY.md).
+"""Keep the resident memory of a node close to what its entries need (docs/operating/sizing.md).
 
 *Waste* is resident memory beyond the interpreter, the watch history and the entries. When there is too much of it, a
 *pass* first releases the memory that the allocators hold unused. If that is not enough, it defragments the store, which

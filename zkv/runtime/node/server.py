@@ -5,13 +5,18 @@ step's records to the WAL (`zkv.runtime.wal.writer`) before it sends the step's 
 decisions.
 
 A step consumes all frames that are waiting, so batches form naturally under load, and never by waiting for more.
+
+While frames arrive only on direct connections, `NodeServer.serve_direct` runs a shorter loop around the same core, and
+leaves the periodic work of the runtime to the next full step.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+import socket
+from collections.abc import Iterable
+from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
@@ -21,32 +26,27 @@ from zkv.core import features
 from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import STEP_FRAMES
 from zkv.core.manager.admin.status import DURABILITIES
-from zkv.core.node.events import Event, ManagerChanged, ProcessStats, ValuesRead
+from zkv.core.node.events import DirectChanged, Event, ManagerChanged, ProcessStats, ValuesRead
 from zkv.core.node.node import Node
-from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
-from zkv.core.protocol.messages import Load, encode
-from zkv.core.protocol.wire import Malformed
-from zkv.core.settings import NodeConfig, is_loopback
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, DirectRoute
+from zkv.core.protocol.messages import Load
+from zkv.core.settings import NodeConfig, is_loopback, split_endpoint
+from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
 from zkv.runtime.node import gc_tuning
 from zkv.runtime.node.bind_address import NodeAddress, wait_for_address
 from zkv.runtime.node.cgroup import Cgroup
+from zkv.runtime.node.direct_listener import DirectListener, open_listener
 from zkv.runtime.node.host_and_zone import host_of, zone_of
 from zkv.runtime.node.link_diagnosis import LinkMonitor
 from zkv.runtime.node.load_meter import LoadMeter
 from zkv.runtime.node.partition_filter import PartitionFilter
+from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
-from zkv.runtime.parent_process import (
-    DRAINED,
-    INCOMPLETE_DATA,
-    NOT_SAVED,
-    SAVE_S,
-    WITHOUT_DATA,
-    new_boot_id,
-    parent_is_gone,
-)
+from zkv.runtime.parent_process import DRAINED, NOT_SAVED, SAVE_S, new_boot_id, parent_is_gone
 from zkv.runtime.signals import Terminated, Termination
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.addresses import stack_id
@@ -56,19 +56,19 @@ from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.overflow_reader import OverflowReader
-from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.segments import FORMAT
 from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
 
-REPLAY_REPORT_MS: Final = 300.0
-"""Interval at which a starting node reports the progress of its WAL replay to the manager."""
 SOCKET_RETRY_MS: Final = 1000.0
 """Backoff after a socket could not be created or connected."""
 SAVE_ATTEMPTS: Final = 3
 """How many times a stopping node attempts to rewrite a failed WAL."""
 CONFIRM_MS: Final = 1000.0
 """How long a stopping node that has rewritten its WAL waits for a shard map that shows the WAL as usable again."""
+DIRECT_LOOP_MS: Final = 50.0
+"""Maximum time for which `serve_direct` postpones a full step."""
 
 
 class NodeServer:
@@ -85,9 +85,11 @@ class NodeServer:
         self._termination = termination
         self._listeners = Listeners(context, config)
         self.router = sockets.node_router(context)
+        self._cleanup = ExitStack()
         try:
             self._open(config, address)
         except BaseException:
+            self._cleanup.close()
             self._listeners.close()
             raise
 
@@ -99,6 +101,7 @@ class NodeServer:
                 f"cannot listen on {address.bind}: {sockets.explain_bind_error(address.bind, error)}"
             ) from error
         self.endpoint = address.endpoint(bound)
+        direct_listener = self._open_direct_listener(config, address, bound)
         self.wal = None
         if config.data_dir is not None:
             self.wal = WalWriter(
@@ -117,12 +120,14 @@ class NodeServer:
             stack=stack_id(),
             memory_limit_bytes=config.memory_limit_bytes,
             disk=self.wal is not None,
+            direct_port=direct_listener.getsockname()[1] if direct_listener else 0,
         )
-        self.core = new_core()
         self.links = Links(self.context, config.manager, self._listeners.keyring)
-        if self.wal is not None:
+        if self.wal is None:
+            self.core = new_core()
+        else:
             try:
-                self._replay_wal(self.wal, new_core)
+                self.core = replay_wal(self.wal, new_core, self.links, self._termination)
             except Terminated:
                 self.wal.close()
                 raise
@@ -130,6 +135,13 @@ class NodeServer:
                 raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
         self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core.wal)
         self.links.poller.register(self.router)
+        self._direct = DirectListener(self.links.poller)
+        if direct_listener is not None:
+            self._direct.listen(direct_listener)
+        self._was_direct = False
+        """Whether the last step has handled or sent a frame on a direct connection."""
+        self._written_bytes = 0
+        """Bytes appended to the WAL since the last `Maintenance.step`."""
         if self.reader is not None:
             self.links.poller.register(self.reader.fd)
         self.publisher: Socket | None = None
@@ -155,64 +167,22 @@ class NodeServer:
         if self._partition is not None:
             self.links.poller.register(self._partition.fd)
 
-    def _replay_wal(self, wal: WalWriter, new_core: Callable[[], Node]) -> None:
-        """Replay the WAL into the core, and open a new segment for writing. A damaged WAL is moved aside."""
-        began_ms = now_ms()
+    def _open_direct_listener(self, config: NodeConfig, address: NodeAddress, bound: str) -> socket.socket | None:
+        """Return the socket for direct connections, or None if they are off or a forwarder hides the node's ports."""
+        if config.no_direct or config.secret or not address.is_direct(bound):
+            return None
         try:
-            self.core.wal.recover(
-                self._records_with_progress(wal),
-                began_ms,
-                newest=wal.newest_header(),
-                is_copy=wal.is_copy,
-                whole=wal.is_intact,
-                is_incomplete=wal.is_incomplete,
-            )
-        except (WalDamaged, Malformed, ValueError, TypeError, LookupError) as error:
-            aside = wal.set_aside()
-            logger.error(
-                (
-                    "%s. The WAL was moved to %s, and %s. If no other node has that data, stop the node and run "
-                    "`zkv-admin recover %s`"
-                ),
-                *(error, aside, WITHOUT_DATA, wal.path),
-            )
-            self.core = new_core()
-        if self.core.wal.recovered.shards:
-            keys, shards = self.core.wal.recovered_entries(), len(self.core.wal.recovered.shards)
-            logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
-        if wal.is_copy:
-            logger.warning(
-                (
-                    "%s is a copy of another node's directory, so %s. If the original is permanently lost, "
-                    "stop this node and run `zkv-admin recover %s`"
-                ),
-                *(wal.path, WITHOUT_DATA, wal.path),
-            )
-        if wal.is_incomplete and self.core.wal.recovered.shards:
-            logger.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
-        wal.begin(self.core.wal.segment_header())
-
-    def _records_with_progress(self, wal: WalWriter) -> Iterator[tuple[int, int, bytes]]:
-        """Yield the WAL's records, and periodically report the progress to the manager."""
-        total, done, reported_ms = max(1, wal.size()), 0, now_ms()
-        for record in wal.records():
-            if self._termination is not None:
-                self._termination.check()
-            yield record
-            done += len(record[2])
-            if now_ms() - reported_ms >= REPLAY_REPORT_MS:
-                reported_ms = now_ms()
-                hello = self.core.manager_link.join_template._replace(reading=min(1.0, done / total))
-                # Flush the queued frames. Incoming frames are discarded, because the core is not stepped during replay.
-                self.links.drain(self.links.poller.poll(0), [])
-                self.links.send(MANAGER, encode(hello, 0, self.core.boot, 0, 0))
+            return self._cleanup.enter_context(open_listener(split_endpoint(bound)[0]))
+        except OSError as error:
+            logger.warning("cannot listen for direct connections, so small calls are slower: %s", error)
+            return None
 
     def step(self, timeout_ms: float) -> None:
         """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames."""
         began_ms = now_ms()
         events: list[Event] = []
         self._report_load(self._load_meter.before_wait(began_ms), events)
-        if (self.reader is not None and self.reader.has_results) or (self.maintenance and self.maintenance.is_busy):
+        if self._has_work():
             timeout_ms = 0
         timeout_ms = min(
             timeout_ms, self._link_monitor.due_ms - began_ms, self._listeners.connections.due_ms - began_ms
@@ -222,17 +192,25 @@ class NodeServer:
         self._load_meter.after_wait(woke_ms)
         frames: list[tuple[Address, bytes]] = []
         partition = self._partition
-        for socket, event in ready:
-            if socket is self.router and event & READABLE:
+        self._was_direct = False
+        for source, event in ready:
+            if source is self.router and event & READABLE:
                 self._listeners.receiver.read_router(self.router, frames, 1 if self.links.poller.slept else STEP_FRAMES)
-            elif socket is self._listeners.zap_socket:
+            elif (connection := self._direct.by_fd.get(source)) is not None:
+                self._direct.receive(connection, frames)
+                self._was_direct = True
+            elif source == self._direct.fd:
+                self._direct.accept(woke_ms, has_room=not self._listeners.connections.is_full)
+            elif source is self._listeners.zap_socket:
                 self._listeners.authenticate()
-            elif self.reader is not None and socket == self.reader.fd:
+            elif self.reader is not None and source == self.reader.fd:
                 events.append(ValuesRead(self.reader.take_results()))
-            elif partition is not None and socket == partition.fd:
+            elif partition is not None and source == partition.fd:
                 partition.reload(self.links.poller)
                 self.links.drop_queued(partition.is_blocked)
         self.links.drain(ready, frames)
+        while self.links.direct.changes:
+            events.append(DirectChanged(*self.links.direct.changes.popitem()))
         if self.links.manager_changed:
             self.links.manager_changed, self._heartbeats_to, self._listening_to = False, "", ("", 0)
             events.append(ManagerChanged())
@@ -245,24 +223,100 @@ class NodeServer:
             if self.reader is not None and self.reader.has_results:
                 events.append(ValuesRead(self.reader.take_results()))
         out = self.core.step(frames, now_ms(), now_ms, events)
-        records = self.core.wal.take_records()
-        if self.wal is not None and self.maintenance is not None:
-            if records:
-                # The records must be in the WAL before any frame of this step is sent (SAFETY 34).
-                self.core.wal.on_appended(location := self.wal.append(records, self.core.wal.segment_header))
-                if location is None:
-                    self.core.wal.on_failure(self.maintenance.report(woke_ms))
-                if self.core.wal.take_sync_request():
-                    self.wal.request_sync()
-            out = self.core.wal.sendable(out)
-            self._read_values(self.wal)
+        if self.wal is not None:
+            out = self._write_wal(self.wal, out)
             if features.WAL_3 in self.core.manager_link.features:
                 self.wal.upgrade_format()
+                if self.wal.format == FORMAT:
+                    self.core.wal.allow_suffixes()
         self._update_sockets(woke_ms)
-        if partition is not None and partition.active:
-            out = partition.filter_outgoing(out)
+        self._send(out)
+        if out:
+            self.core.record_sent(now_ms())
+        if self.maintenance is not None:
+            written_bytes, self._written_bytes = self._written_bytes, 0
+            self.maintenance.step(written_bytes, woke_ms)
+        self._direct.tick(self.core.rejections, woke_ms)
+        if self._listeners.tick(self.core.rejections, woke_ms):
+            self.links.poller.mark_used(self.router)
+        if woke_ms >= self._link_monitor.due_ms:
+            self._repair_links(woke_ms)
+
+    def _has_work(self) -> bool:
+        """Return whether the next step must follow without a wait."""
+        return bool(
+            self.links.direct.changes
+            or (self.reader is not None and self.reader.has_results)
+            or (self.maintenance is not None and self.maintenance.is_busy)
+        )
+
+    def serve_direct(self) -> None:
+        """Step the core with frames from direct connections, until anything else is ready or due.
+
+        This does nothing unless the last step has used a direct connection, so an idle node pays nothing for it.
+        """
+        core, wal, listener, links = self.core, self.wal, self._direct, self.links.direct
+        is_partitioned = self._partition is not None and self._partition.active
+        if not self._was_direct or is_partitioned or self._has_work() or not self.links.poller.is_settled():
+            return
+        wait, incoming, outgoing = self.links.poller.wait, listener.by_fd, links.by_fd
+        time_ms, waited_ms = now_ms(), 0.0
+        until_ms = time_ms + DIRECT_LOOP_MS
+        while not links.changes and (left_ms := min(core.next_wake_ms, until_ms) - time_ms) > 0:
+            frames: list[tuple[Address, bytes]] = []
+            for fd, _ in wait(left_ms):
+                if fd in incoming:
+                    listener.receive(incoming[fd], frames)
+                elif fd in outgoing:
+                    links.receive(outgoing[fd], frames)
+                else:
+                    until_ms = 0.0  # it stays readable for the full step
+            step_ms = now_ms()  # after the sockets are read (SAFETY 11)
+            waited_ms += step_ms - time_ms
+            if not frames:
+                break
+            out = core.step(frames, step_ms, now_ms)
+            if wal is not None:
+                out = self._write_wal(wal, out)
+            for to, frame in out:
+                if type(to) is DirectRoute:
+                    listener.send(to, frame)
+                elif not (type(to) is DirectPeer and links.send(to, frame)):
+                    self._send(((to, frame),))
+                    until_ms = 0.0  # the poller must check the ZeroMQ socket
+            core.record_sent(time_ms := now_ms())
+        self._load_meter.add_waits(waited_ms)
+
+    def _write_wal(self, wal: WalWriter, out: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
+        """Append the records of a step before any of its frames is sent (SAFETY 34). Return the frames to send."""
+        port = self.core.wal
+        if records := port.take_records():
+            self._written_bytes += len(records)
+            overlaps = wal.durability == "disk" and port.may_send_before_sync
+            location = wal.append(records, port.segment_header, is_awaited=not overlaps)
+            if overlaps and location is not None:
+                # Let the backups sync at the same time as this node. Byte 3 of a frame's header is its kind.
+                self._send(one for one in out if one[1][3] == wire.BATCH)
+                out = [one for one in out if one[1][3] != wire.BATCH]
+                wal.sync()
+                location = location if wal.failure is None else None
+            port.on_appended(location)
+            if location is None:
+                assert self.maintenance is not None
+                port.on_failure(self.maintenance.report(now_ms()))
+            if port.take_sync_request():
+                wal.request_sync()
+        if port.reads_values:
+            self._read_values(wal)
+        return port.sendable(out)
+
+    def _send(self, out: Iterable[tuple[Address, bytes]]) -> None:
+        if self._partition is not None and self._partition.active:
+            out = self._partition.filter_outgoing(out)
         for address, frame in out:
-            if isinstance(address, bytes):
+            if type(address) is DirectRoute:
+                self._direct.send(address, frame)
+            elif isinstance(address, bytes):
                 self._reply(address, frame)
             elif address == PUBLISH:
                 self.links.find_leader(frame)
@@ -272,14 +326,10 @@ class NodeServer:
                 if address != MANAGER and not self.links.is_open(address):
                     self._connect(address)
                 self.links.send(address, frame)
-        if out:
-            self.core.record_sent(now_ms())
-        if self.maintenance is not None:
-            self.maintenance.step(len(records) if records else 0, woke_ms)
-        if self._listeners.tick(self.core.rejections, woke_ms):
-            self.links.poller.mark_used(self.router)
-        if woke_ms >= self._link_monitor.due_ms:
-            self._repair_links(woke_ms)
+                if type(address) is DirectPeer:
+                    self._was_direct = True
+                elif frame[3] == wire.BATCH and len(frame) <= DIRECT_BYTES and self._direct.fd >= 0:
+                    self.links.want_direct(address, frame)
 
     def _report_load(self, load: Load, events: list[Event]) -> None:
         """Add a `ProcessStats` event if the measurements or the secrets have changed."""
@@ -379,6 +429,7 @@ class NodeServer:
         wal.check()
         if not maintenance.is_up_to_date:
             self._rewrite(wal, maintenance)
+        self._await_disk_in_map()
 
     def _rewrite(self, wal: WalWriter, maintenance: Maintenance) -> None:
         core = self.core
@@ -390,7 +441,13 @@ class NodeServer:
         if not maintenance.is_up_to_date:
             why = wal.failure or f"the rewrite took more than {SAVE_S:g} s"
             raise ZkvError(f"{core.name} {NOT_SAVED} in {wal.path}: {why}")
-        # A WAL counts as incomplete while the map says that its node has no disk (SAFETY 35).
+
+    def _await_disk_in_map(self) -> None:
+        """Wait briefly until the map says that this node has a disk, also after a rewrite that has only just ended.
+
+        Until then the WAL counts as incomplete (SAFETY 35).
+        """
+        core = self.core
         until_ms = now_ms() + CONFIRM_MS
         while now_ms() < until_ms and (member := core.map.members.get(core.boot)) is not None:
             if member.disk and core.manager_link.join_template.disk:
@@ -404,6 +461,8 @@ class NodeServer:
         if self.reader is not None:
             self.links.poller.unregister(self.reader.fd)
             self.reader.close()
+        self._direct.close()
+        self._cleanup.close()
         self.links.poller.unregister(self.router)
         self._listeners.close()
         if self.publisher is not None:
@@ -440,6 +499,8 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
             server.links.poller.register(termination.fd)
             while not termination.requested and not parent_is_gone():
                 server.step(0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms())
+                if not reclaimer.is_busy:
+                    server.serve_direct()
                 gc_tuning.collect_and_freeze()
                 time_ms = now_ms()
                 reclaimer.step(server.core.heap, time_ms)

@@ -4,6 +4,8 @@ Modules:
     sockets            creates, binds and connects sockets; all socket options are set here
     poller             a faster replacement for `zmq.Poller`
     links              a process's outgoing connections, by peer address
+    direct_links       its direct connections, which bypass ZeroMQ for small frames
+    zmtp               the framing of a direct connection
     auth               its listening sockets, and the authentication of incoming connections
     receive            reads and validates frames from the listening sockets
     connection_limits  closes incoming connections that use too many descriptors or too much memory

@@ -11,6 +11,8 @@ them for the leader (`zkv.core.mapsync.leader_discovery`). The leader's candidat
 A link to a host name connects to one IP address, its *target* (`zkv.runtime.transport.address_selection`), and has no
 target until the lookup finishes. When the addresses of a name change, a pipe in the poller becomes readable, and
 `drain` reconnects the affected links.
+
+Without a secret, a link to a node may also have a direct connection (`zkv.runtime.transport.direct_links`).
 """
 
 from __future__ import annotations
@@ -27,11 +29,13 @@ from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import STEP_BYTES, STEP_FRAMES
 from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer
 from zkv.core.settings import join_endpoint, managers_in, split_endpoint
+from zkv.core.transport.direct import DIRECT_WAIT_MS
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport import address_selection, resolver, sockets
+from zkv.runtime.transport.direct_links import DirectLinks
 from zkv.runtime.transport.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
 
 if TYPE_CHECKING:
@@ -41,7 +45,7 @@ if TYPE_CHECKING:
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
 
-FAST_PATH_WAIT_MS: Final = 3
+FAST_PATH_WAIT_MS: Final = int(DIRECT_WAIT_MS)
 """How long `send_and_wait` waits for the reply."""
 STALLED_AFTER_PROBES: Final = 4
 """A link that is still unconnected after this many successful probe handshakes is stuck, and is replaced."""
@@ -56,6 +60,7 @@ COALESCED_KINDS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wir
 """Requests that the core repeats until it gets a reply. Only the newest of each kind stays in an outbox, because older
 ones would fill it and get their replies too late to be useful.
 """
+_DIRECT_PORT: Final = bytes((wire.DIRECT_PORT,))
 
 
 class _Link:
@@ -110,6 +115,7 @@ class Links:
         self._candidates_until_ms = 0.0
         self._detect_breaks = detect_breaks
         self.poller = Poller()
+        self.direct = DirectLinks(self.poller)
         self._links: dict[int, _Link] = {}
         self._addresses: dict[Socket, int] = {}
         self._subscriber: Socket | None = None
@@ -310,6 +316,7 @@ class Links:
 
     def close_link(self, address: int) -> None:
         """Close one link. Its queued frames are lost, as on any broken connection."""
+        self.direct.forget(address)
         link = self._links.pop(address, None)
         if link is not None:
             self.poller.unregister(link.socket)
@@ -356,8 +363,13 @@ class Links:
 
         The frame is silently dropped if there is no link to `address` or its outbox is full.
         """
-        if address == MANAGER:
+        if type(address) is DirectPeer:
+            if self.direct.send(address, frame):
+                return
+        elif address == MANAGER:
             self.find_leader(frame)
+        elif self.direct.ready and frame[3] in (wire.REQUEST, wire.BATCH):
+            self.direct.close_if_stalled(address)
         link = self._links.get(address)
         if link is None:
             return
@@ -376,10 +388,33 @@ class Links:
             link.bytes += len(frame)
         self._search(link)
 
+    def want_direct(self, address: int, frame: bytes) -> None:
+        """Record that a frame for the DEALER was small enough for a direct connection, and start one if that is due."""
+        link = self._links.get(address)
+        is_possible = address > PUBLISH and self.keyring is None and link is not None and not link.outbox
+        if is_possible and (request := self.direct.port_request(address, frame)) is not None:
+            self.send(address, request)
+
+    def _connect_direct(self, address: int, reply: bytes) -> None:
+        if self.keyring is None and (target := self._links[address].target) is not None:
+            self.direct.connect(address, split_endpoint(target)[0], reply)
+
     def send_and_wait(self, address: int, frame: bytes) -> bytes | None:
         """Send a frame, and wait briefly for the next frame from that peer. Return that frame, or None if none
         arrives.
         """
+        if type(address) is DirectPeer and (direct := self.direct.ready.get(address)) is not None:
+            direct.owes_reply = True
+            if direct.send(frame):
+                if not direct.wait(FAST_PATH_WAIT_MS):
+                    return None
+                if (arrived := direct.read()) is not None:
+                    # Any earlier frame is the reply to a request that has been answered on the DEALER.
+                    direct.owes_reply = not (arrived and arrived[-1].startswith(wire.MAGIC))
+                    return arrived[-1] if arrived else None
+            self.direct.close(address)
+            return None  # the core repeats the request when it learns of this
+        self.want_direct(address, frame)
         link = self._links.get(address)
         if link is None or link.outbox:
             self.send(address, frame)
@@ -396,6 +431,9 @@ class Links:
             reply: bytes = socket.recv(sockets.NOW)
         except zmq.Again:
             return None  # the notification was not about a frame
+        if reply[3:4] == _DIRECT_PORT:
+            self._connect_direct(address, reply)
+            return None
         return reply
 
     def _drop_older(self, link: _Link, kind: int) -> None:
@@ -426,6 +464,8 @@ class Links:
             if address is None:
                 if self.wakeup is not None and socket == self.wakeup.fd:
                     changed = self.wakeup
+                elif (direct := self.direct.by_fd.get(socket)) is not None:
+                    self.direct.receive(direct, frames)
                 continue
             if event & BROKEN and address >= MANAGER:
                 self.broken.append(address)
@@ -436,7 +476,10 @@ class Links:
                 try:
                     for taken in range(STEP_FRAMES):
                         frame = receive(sockets.NOW)
-                        into.append((address, frame))
+                        if frame[3:4] == _DIRECT_PORT and address > PUBLISH:
+                            self._connect_direct(address, frame)
+                        else:
+                            into.append((address, frame))
                         left_bytes -= len(frame)
                         if left_bytes <= 0 or (not taken and not has_frames(socket)):
                             break

@@ -41,13 +41,18 @@ class Poller:
 
     def __init__(self) -> None:
         self._poll = new_poll()
+        self.wait = self._poll.poll
+        """Waits for some milliseconds, and returns (descriptor, events) for all ready descriptors. It misses the events
+        of ZeroMQ sockets unless `is_settled` has returned True since they were last used.
+        """
         self._interest: dict[zmq.Socket[bytes], int] = {}
         """The events to wait for on each ZeroMQ socket."""
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}
         """The ZeroMQ sockets by descriptor. All other registered descriptors are ordinary files."""
         self._to_check: dict[zmq.Socket[bytes], None] = {}
-        self._pid = os.getpid()
+        self.pid = os.getpid()
+        """The process that owns the sockets."""
         self.slept = False
         """Whether the last `poll` had to wait and then found one ready socket, which makes a second frame unlikely."""
         self._paired: dict[zmq.Socket[bytes], bool] = {}
@@ -64,7 +69,7 @@ class Poller:
         The child must not use them: libzmq would report an interrupt, and pyzmq would retry the call forever. Comparing
         pids also detects forks that run no Python hook.
         """
-        return self._pid != os.getpid()
+        return self.pid != os.getpid()
 
     @property
     def zmq_sockets(self) -> list[zmq.Socket[bytes]]:
@@ -147,6 +152,17 @@ class Poller:
             timeout_ms = ends_ms - now_ms()
             if not ready or timeout_ms <= 0:
                 return found
+
+    def is_settled(self) -> bool:
+        """Check the sockets that were used, and return whether none has an event. `poll` reports those that do.
+
+        Do not use this with `paired` sockets, whose `BROKEN` event it would consume.
+        """
+        unchecked = dict(self._to_check)
+        if not self._check():
+            return True
+        self._to_check = unchecked
+        return False
 
     def wait_for(self, socket: zmq.Socket[bytes], timeout_ms: float) -> bool:
         """Wait for a notification on one socket, after a request was sent on it. Return whether one has arrived."""

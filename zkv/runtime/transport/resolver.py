@@ -2,6 +2,10 @@
 
 Invariant: only `wait_for_addresses` blocks, and only for as long as its caller allows. A failed lookup never removes
 addresses, so a process that has reached a peer once can reach it again while the DNS server is down.
+
+Literal addresses and `localhost` are never looked up. A name is looked up again only while a connection to it is
+missing or being made, so a changed address can go unnoticed until the old server stops. A forked child keeps the
+addresses.
 """
 
 from __future__ import annotations

@@ -156,7 +156,14 @@ def _replay(wal: WalReader) -> ReplayedData:
     core = Node("offline", 2**32, "tcp://127.0.0.1:1", disk=True)
     whole = bool(_lock_matches(wal.path)) and not wal.is_incomplete
     try:
-        core.wal.recover(wal.records(), 0.0, newest=wal.newest_header(), whole=whole, is_incomplete=wal.is_incomplete)
+        core.wal.recover(
+            wal.records(),
+            0.0,
+            newest=wal.newest_header(),
+            whole=whole,
+            is_incomplete=wal.is_incomplete,
+            read=wal.read_value,
+        )
     except wire.UNPARSABLE as error:
         raise WalDamaged(f"the WAL in {wal.path} is invalid: {error}") from error
     former_boots = frozenset(core.wal.recovered.former_boots)

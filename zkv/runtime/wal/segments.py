@@ -24,6 +24,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
 
+from zkv.core.node.storage.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
 
 FORMAT: Final = 3
@@ -372,6 +373,12 @@ class WalReader:
             end = yield from read_segment(number, self.files[number])
             if end < size or (number + 1 in self.sizes and not self._continues(number + 1, size)):
                 raise WalDamaged(self._describe(number, end))
+
+    def read_value(self, location: WalLocation) -> bytes:
+        """Return the bytes at a location in one of the segments."""
+        with self.files[location.segment].open("rb") as stream:
+            stream.seek(location.begin)
+            return stream.read(location.length)
 
     def newest_header(self) -> tuple[int, bytes] | None:
         """Return the last segment whose header is valid, and that header."""

@@ -27,6 +27,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from zkv.core.node.storage.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.runtime.files.lock import open_locked
@@ -236,6 +237,10 @@ class WalWriter:
         """Return the last existing segment whose header is valid, and that header."""
         return self._existing.newest_header()
 
+    def read_value(self, location: WalLocation) -> bytes:
+        """Return the bytes at a location in the segments of earlier runs. Raises OSError."""
+        return self._existing.read_value(location)
+
     def read(self, number: int) -> Generator[Record, None, int]:
         """Yield the records of a segment up to the first invalid one. Return the number of valid bytes."""
         file = self._file(number)
@@ -349,12 +354,17 @@ class WalWriter:
             except OSError as error:
                 self.fail(_reason(error))
         self._appended += 1
-        if is_awaited and self.durability == "disk" and self.failure is None:
-            with self._catch_io_errors():
-                self._sync()
+        if is_awaited and self.durability == "disk":
+            self.sync()
         if self._size >= self._roll_at and self.failure is None:
             self.roll(header())
         return location if self.failure is None else None
+
+    def sync(self) -> None:
+        """Flush all appends to disk before returning. An I/O error sets `failure`."""
+        if self.failure is None:
+            with self._catch_io_errors():
+                self._sync()
 
     def request_sync(self) -> None:
         """Make the background thread sync immediately."""

@@ -4,7 +4,8 @@
 - `in_step`: subclasses of the cores that check states which do not outlast a step.
 - `committed_state`: committed writes are on all in-sync replicas, and only they are visible.
 - `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
-- `replies`: replies and client errors agree with what was applied.
+- `replies`: replies and client errors agree with the leases, and with what was applied and committed.
+- `connection_order`: no frame overtakes another by taking a direct connection, or by leaving one.
 - `write_ledger`: dumps are consistent snapshots.
 - `rule_coverage`: which safety rules a run has exercised.
 """

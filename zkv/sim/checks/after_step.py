@@ -20,6 +20,7 @@ from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.checks.replies import ReplyChecker
+from zkv.sim.direct import pid_of
 from zkv.sim.network import VirtualClock
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Process
 from zkv.violations import Violation
@@ -54,15 +55,16 @@ class StepChecker:
         kind = frame[3]
         if isinstance(address, bytes):
             if kind in GRANT_KINDS:
-                holder = self._sim.processes[address.decode()]
+                holder = self._sim.processes[pid_of(address)]
                 assert isinstance(holder, NodeProcess)
                 self._leases.record_grant(process.boot, holder.boot, frame, self._sim.clock.now_ms)
             elif kind == wire.READ_RETURN:
                 self._leases.record_return(process.boot, *read(ReadReturn, frame))
             elif kind == wire.ACK:
-                self._check_acknowledged(process, address.decode(), frame)
+                self._check_acknowledged(process, pid_of(address), frame)
             elif kind == wire.REPLY:
-                self._replies.check_reply(address, frame, process.core)
+                assert isinstance(process.core, CheckedNode)
+                self._replies.check_reply(address, frame, process.core, self._sim.clock.now_ms)
         elif kind == wire.FILLED:
             self._commits.check_backfill_report(*read(Filled, frame), self._sim.map.shards)
         elif kind == wire.BATCH:

@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Set
 from typing import Any, NamedTuple
 
+from zkv.core.keys import is_internal
 from zkv.core.node.node import Node
 from zkv.core.node.replication.tails import ADOPTED
 from zkv.core.node.serving.watch_history import SYSTEM
@@ -63,11 +64,15 @@ class CommitChecker:
         """Versions that were lost with their primary before they were committed."""
         self._epoch_base = [0] * shards
         """A lower bound of the versions assigned since the latest activation."""
+        self._reset_base = [0] * shards
+        """Versions below this one were voided by a reset."""
         self._committed: list[set[int]] = [set() for _ in range(shards)]
         self._newest: list[dict[str, int]] = [{} for _ in range(shards)]
         """Key -> its newest committed version."""
         self.committed_as: list[dict[tuple[int, int, int], int]] = [{} for _ in range(shards)]
         """Identity of a write -> the version under which it was committed."""
+        self._step_start: dict[tuple[int, int], int] = {}
+        """(shard, version) -> the first version of its step, for all entries of a step but the first (SAFETY 42)."""
         self._reported_failed: set[tuple[int, int, int]] = set()
         """Identities of the writes that were reported to their callers as failed."""
         self._written: set[Any] = set()
@@ -89,6 +94,11 @@ class CommitChecker:
         """Record the writes that a node has applied."""
         count = len(part.versions)
         places = range(count) if part.indices is None else part.indices
+        if len(set(places)) < count:
+            for first, *others in self.steps_in(part):
+                for at in others:
+                    if part.versions[at] not in self.writes[part.shards[at]]:
+                        self._step_start[part.shards[at], part.versions[at]] = part.versions[first]
         columns = (part.results or (None,) * count, part.expiries or (0,) * count)
         for shard, version, key, value, place, result, expires_ms in zip(
             part.shards, part.versions, part.keys, part.values, places, *columns, strict=True
@@ -115,6 +125,21 @@ class CommitChecker:
                     "version-conflict",
                     f"version {version:#x} of shard {shard} is {known} at one node and {write} at another",
                 )
+
+    @staticmethod
+    def steps_in(part: WritesPart) -> list[list[int]]:
+        """Return the positions of the entries of each write in a primary's part. Only a step has several."""
+        positions = range(len(part.versions))
+        is_removal = part.client == SYSTEM and part.batch != wire.DELETE_EVENT
+        if part.indices is None or is_removal or len(set(part.indices)) > 1:
+            return [[at] for at in positions]
+        return [list(positions)]
+
+    def is_committed(self, shard: int, version: int) -> bool:
+        """Return whether a version is committed, or may have been by a primary that has no successor."""
+        return version in self._committed[shard] or (
+            version in self._maybe_committed[shard] and version in self._uncommitted[shard]
+        )
 
     def record_commits(self, core: Node, present: tuple[Shard, ...]) -> None:
         """Record what a primary has committed. Call this after its step, and before it loses a shard.
@@ -156,8 +181,9 @@ class CommitChecker:
                 raise Violation(
                     "failed-write-applied", f"a write was committed after it was reported as failed: {write}"
                 )
-            known = self.committed_as[shard].setdefault((write.client, write.batch, write.place), version)
-            if known != version:
+            first = self._step_start.get((shard, version), version)
+            known = self.committed_as[shard].setdefault((write.client, write.batch, write.place), first)
+            if known != first:
                 raise Violation(
                     "duplicate-write",
                     f"a write was committed twice, as {known:#x} and {version:#x} of shard {shard}: {write}",
@@ -168,7 +194,7 @@ class CommitChecker:
 
         `base` is lower than all versions that are assigned from now on.
         """
-        self._epoch_base[shard] = base
+        self._epoch_base[shard] = self._reset_base[shard] = base
         self._newest[shard].clear()
         self.committed_as[shard].clear()
         self._uncommitted[shard].clear()
@@ -220,8 +246,9 @@ class CommitChecker:
     def check_backfills(self, core: Node) -> None:
         """Check a primary that has learners.
 
-        It must keep the tombstones of clients' deletes (SAFETY 20). It must report a learner exactly when the learner
-        has everything that is committed, however many writes are in flight (SAFETY 22).
+        It must keep the tombstones of clients' deletes (SAFETY 20); those of records and intents go like those of
+        evictions. It must report a learner exactly when the learner has everything that is committed, however many
+        writes are in flight (SAFETY 22).
         """
         for shard in core.primary.active:
             group = core.primary.group_of[shard]
@@ -232,7 +259,7 @@ class CommitChecker:
             deleted = [
                 (key, version)
                 for key, version in self._newest[shard].items()
-                if writes[version].value is None and writes[version].client != SYSTEM
+                if writes[version].value is None and writes[version].client != SYSTEM and not is_internal(key)
             ]
             tombstoned = {key for key, version in deleted if version_of(table.get(key, ABSENT)) == version}
             gone = [key for key in self._tombstones.get(name, ()) if key not in table]
@@ -331,6 +358,8 @@ class CommitChecker:
                 for place, of, version, result in (row for part in record.parts for row in part.rows()):
                     if of != shard or version > base or self._applied_ms[client, batch, place] < retry_horizon_ms:
                         continue
+                    if self._step_start.get((shard, version + 1)) == self._step_start.get((shard, version), version):
+                        continue  # a retry gets the version and the result of the last entry of a step
                     found = known.find(place) if known else None
                     forgetful = record.results_dropped or (known is not None and known.results_dropped)
                     if found is None or found[0] != version or (found[1] != result and not forgetful):
@@ -362,6 +391,24 @@ class CommitChecker:
         ):
             raise Violation(
                 "uncommitted-read", f"a reply shows uncommitted version {version:#x}: {self.writes[shard][version]}"
+            )
+
+    def newest_version(self, shard: int, key: Any) -> int:
+        """Return the newest committed version of a key, or 0."""
+        return self._newest[shard].get(key, 0)
+
+    def check_fresh(self, shard: int, version: int, newest: int) -> None:
+        """Check that a read returned nothing older than `newest`, which was committed before the request arrived.
+
+        `version` is 0 if the read found no entry. That requires a delete or an expiry that is no older than `newest`.
+        """
+        if version >= newest or newest < self._reset_base[shard]:
+            return
+        writes = self.writes[shard]
+        later = (write for one, write in writes.items() if one >= newest and write.key == writes[newest].key)
+        if version or not any(write.value is None or write.expires_ms for write in later):
+            raise Violation(
+                "stale-read", f"a reply shows version {version:#x}, but {newest:#x} was committed: {writes[newest]}"
             )
 
     def check_applied_hidden(self, core: Node, part: WritesPart) -> None:

@@ -1,12 +1,12 @@
 """Subclasses of the node and client cores that check states which do not outlast a step.
 
-Each check is a statement of docs/SAFETY.md that follows from the knowledge of a single process.
+Each check is a statement of docs/internals/safety.md that follows from the knowledge of a single process.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zkv.core.client.calls import Attempt, Batch, Call
@@ -21,7 +21,7 @@ from zkv.core.node.node import Node
 from zkv.core.node.serving.watch_history import History
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
-from zkv.core.protocol.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts
+from zkv.core.protocol.messages import Ack, ReadGrant, Request, SuffixesPart, WritesPart, read, read_parts
 from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.lease_safety import ROUNDING_MS
 from zkv.violations import Violation
@@ -67,6 +67,7 @@ class CheckedInstaller(MapInstaller):
     node: CheckedNode
 
     def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
+        self.node.step_maps.append(new)
         self.node.record_commits()  # the node may lose shards, so record their commits first
         for shard in changed:
             after, before = new.shards[shard], old.shards[shard] if old.shards else None
@@ -116,6 +117,8 @@ class CheckedNode(Node):
         """Shard -> the map version since which this node has been its primary in every epoch."""
         self.joined_shards: list[int] = []
         """Shards of which this node has become an in-sync replica since it was last checked."""
+        self.step_maps: list[ShardMap] = []
+        """The maps that this node has had during its last step."""
         self._frame_order: dict[int, int | None] = {}
         """`id` of a frame -> its position in this step's input; None if it arrived twice or waits for a newer map."""
         self._last_handled: dict[Address, int] = {}
@@ -129,12 +132,12 @@ class CheckedNode(Node):
 
     def step(
         self,
-        frames: Iterable[tuple[Address, bytes]],
+        frames: Sequence[tuple[Address, bytes]],
         now_ms: float,
         clock: Callable[[], float] = float,
-        events: Iterable[Event] = (),
+        events: Sequence[Event] = (),
     ) -> list[tuple[Address, bytes]]:
-        frames = list(frames)
+        frames, self.step_maps = list(frames), [self.map]
         self._frame_order, self._last_handled = {}, {}
         for place, (_, frame) in enumerate(frames):
             waits = wire.decode_header(frame).map_version > self.map.version
@@ -174,7 +177,7 @@ class CheckedNode(Node):
         if wire.decode_header(frame).map_version != self.map.version:
             return
         for part in read_parts(frame):
-            if not isinstance(part, WritesPart):
+            if not isinstance(part, WritesPart | SuffixesPart):
                 continue
             for shard, version in zip(part.shards, part.versions, strict=True):
                 if wire.epoch_of(version) != self.map.shards[shard].epoch:

@@ -19,7 +19,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.takeover import Takeover
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ReadGrant, read
-from zkv.core.shardmap import Shard
+from zkv.core.shardmap import Shard, ShardMap
 from zkv.sim.processes import NodeProcess
 from zkv.violations import Violation
 
@@ -38,7 +38,7 @@ class Activation:
         """The group's members at the last check. `group.members` grows when a learner joins."""
         self.earlier_lease_ms = NEVER
         """When the lease ends that the primary could have held before a learner joined its group. The primary may have
-        granted read leases until then (schedule 2 in docs/SAFETY.md).
+        granted read leases until then (schedule 2 in docs/internals/safety.md).
         """
 
 
@@ -130,6 +130,26 @@ class LeaseChecker:
             given_ms = next((ms for version, ms in reversed(grants) if version == lease.version), NEVER)
             if process.true_ms(lease.expiry_ms) > given_ms + self._lease_ms / process.rate + ROUNDING_MS:
                 raise Violation("invalid-lease", f"{process.pid} holds a lease that is longer than {peer:016x} granted")
+
+    def check_served(
+        self, boot: int, maps: Iterable[ShardMap], shard: int, now_ms: float, *, any_replica: bool
+    ) -> None:
+        """Check that a node that sends a result was granted a lease that can still be valid (SAFETY 11-13).
+
+        `maps` are those that the node had during the step. A read lease counts only with `any_replica`. The check uses
+        the grants that were sent, and none of the node's own records of them.
+        """
+        for shard_map in maps:
+            if not shard_map.shards:
+                continue
+            entry, until_ms = shard_map.shards[shard], NEVER
+            if entry.primary == boot:
+                until_ms = self._lease_end_ms(boot, entry.replicas[1:], entry.changed, shard_map.version + 1)
+            elif any_replica and boot in entry.replicas:
+                until_ms = self._read_lease_end_ms(boot, shard, entry.epoch)
+            if now_ms <= until_ms + ROUNDING_MS:
+                return
+        raise Violation("invalid-lease", f"{self._processes[boot].pid} sent a result of shard {shard} without a lease")
 
     def check_reads(self, process: NodeProcess, now_ms: float) -> None:
         """Check that a backup serves reads only under a read lease for its current epoch (SAFETY 13)."""

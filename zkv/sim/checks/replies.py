@@ -1,4 +1,4 @@
-"""Check the replies of nodes, and the outcomes that clients derive from them (SAFETY 18, 24, 25, 27, 28).
+"""Check the replies of nodes, and the outcomes that clients derive from them (SAFETY 8, 11-14, 18, 24-28).
 
 A wrong reply often causes harm only if the correct one is lost and the client then gives up. These checks treat sending
 it as a violation.
@@ -7,6 +7,7 @@ it as a violation.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 from typing import Any, NamedTuple
 
 from zkv.core import operations
@@ -16,7 +17,8 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Reply, Request, read
 from zkv.core.shardmap import shards_of
 from zkv.sim.checks.committed_state import CommitChecker
-from zkv.sim.checks.in_step import CheckedClient
+from zkv.sim.checks.in_step import CheckedClient, CheckedNode
+from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.violations import Violation
 
 
@@ -37,17 +39,25 @@ class SeenRequest(NamedTuple):
     """Whether the request has writes. The retry of a pipeline may have a batch number but only reads left."""
     ordered: Sequence[Any]
     """The keys, if the operations must take effect in order; otherwise empty."""
+    leased: Sequence[int]
+    """The shard of each operation, if a result requires a lease; otherwise empty."""
+    any_replica: bool
+    """Whether a backup may serve the request."""
+    newest: Sequence[int]
+    """For a linearizable read of keys, the newest committed version of each when the request arrived."""
 
 
 class ReplyChecker:
     """Records the requests of a run, and checks the replies to them."""
 
-    def __init__(self, commits: CommitChecker) -> None:
-        self._commits = commits
+    def __init__(self, commits: CommitChecker, leases: LeaseChecker) -> None:
+        self._commits, self._leases = commits, leases
         self._requests: dict[tuple[Any, int, int], SeenRequest] = {}
         """(route, request number, attempt) -> the request."""
         self._shown: list[tuple[int, int]] = []
         """(shard, version) of each entry that was returned to a reader in this step."""
+        self._read: list[tuple[int, int, int]] = []
+        """(shard, version, oldest acceptable version) of each linearizable read that this step has answered."""
 
     def record_request(self, route: Any, core: Node, client: int, request: Request) -> None:
         """Record a request that a node has received."""
@@ -55,10 +65,15 @@ class ReplyChecker:
         places = range(len(of)) if indices is None else indices
         if batch:
             self._commits.attempts[client, batch].add(attempt)
-        shows = op not in operations.SHARD_READS
+        shows = op not in operations.SHARD_READS and op != operations.AWAIT
         # If the network delivers a request twice, the reply may belong to the first copy.
         earlier = self._requests.get((route, number, attempt))
         cluster_ms = core.state.cluster_ms if earlier is None else earlier.cluster_ms
+        # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
+        # That to an AWAIT has no data: it only prompts the client to try a pop.
+        leased = () if op in (operations.GET_STALE, operations.WATCH, operations.SURVEY, operations.AWAIT) else of
+        newest = list(map(self._commits.newest_version, leased, keys)) if shows and not batch else ()
+        newest = () if op == operations.RANGE else newest  # its key is only a bound
         self._requests[route, number, attempt] = SeenRequest(
             client,
             batch,
@@ -68,18 +83,26 @@ class ReplyChecker:
             is_multi_shard_scan=op == operations.SURVEY,
             writes=not operations.WRITES.isdisjoint(op if isinstance(op, bytes) else (op,)),
             ordered=keys if isinstance(op, bytes) else (),
+            leased=leased,
+            any_replica=op in operations.REPLICA_READS,
+            newest=newest if earlier is None else earlier.newest,
         )
 
-    def check_reply(self, route: Any, frame: bytes, core: Node) -> None:
+    def check_reply(self, route: Any, frame: bytes, core: CheckedNode, now_ms: float) -> None:
         """Check a reply that a node sends.
 
         The reply must not refuse a write that this attempt has applied (SAFETY 18, 25), return an expired entry (SAFETY
-        28), or acknowledge a write on a shard with too few in-sync replicas (SAFETY 27).
+        28), or acknowledge a write on a shard with too few in-sync replicas (SAFETY 27). A result needs a lease at the
+        true time `now_ms`, whichever path produced it (SAFETY 11, 13).
         """
         number, attempt, _, statuses, versions, values = read(Reply, frame)
         request = self._requests.get((route, number, attempt))
         if request is None:
             return
+        served = [status in (wire.OK, wire.UNMET) for status in statuses or bytes(len(request.leased))]
+        for shard in set(compress(request.leased, served)):
+            self._leases.check_served(core.boot, core.step_maps, shard, now_ms, any_replica=request.any_replica)
+        self._read += compress(zip(request.leased, versions, request.newest, strict=False), served)
         client, batch, places = request[:3]
         session = core.state.storage.sessions.find(client)
         if batch and session is not None and batch < session.watermark:
@@ -93,8 +116,11 @@ class ReplyChecker:
                 raise Violation("failed-write-applied", f"{core.name} replied with definite status {status} to {what}")
         if request.is_multi_shard_scan:
             for keys, packed, *_ in values or ():
-                of = shards_of(keys, len(core.map.shards)) if packed else ()
-                self._shown += zip(of, wire.unpack_u64(packed or b""), strict=True)
+                of = shards_of(keys or (), len(core.map.shards))
+                for shard in set(of):
+                    self._leases.check_served(core.boot, core.step_maps, shard, now_ms, any_replica=False)
+                if packed:
+                    self._shown += zip(of, wire.unpack_u64(packed), strict=True)
         all_ok = statuses or bytes(len(request.shards))
         reached: dict[Any, int] = {}
         for key, status, version in zip(request.ordered, all_ok, versions, strict=False):
@@ -126,7 +152,10 @@ class ReplyChecker:
                 self._shown.append((shard, version))
 
     def check_shown(self) -> None:
-        """Check that everything that this step returned to readers is committed (SAFETY 8, 14)."""
+        """Check that everything that this step returned to readers is committed and current (SAFETY 8, 14)."""
+        reads, self._read = self._read, []
+        for one in reads:
+            self._commits.check_fresh(*one)
         shown, self._shown = self._shown, []
         for shard, version in shown:
             self._commits.check_committed(shard, version)

@@ -1,4 +1,4 @@
-"""Determine which safety rules (docs/SAFETY.md) a run has exercised.
+"""Determine which safety rules (docs/internals/safety.md) a run has exercised.
 
 A rule matters only in certain situations, and the simulator counts how often each arises. A run without them would also
 pass if the rule were not implemented. A run therefore *exercises* a rule only if all of the rule's counters are
@@ -17,7 +17,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     4: ("cuts", "old routes refused"),
     5: ("held reads", "node crashes"),
     6: ("fenced entries",),
-    7: ("batches out of order",),
+    7: ("batches out of order", "streams that changed connection"),
     8: ("held reads",),
     9: ("conditions that failed", "takeovers"),
     10: ("clients asked for delete", "fills reported"),
@@ -34,7 +34,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     21: ("chunks taken",),
     22: ("fills reported", "fills struck"),
     23: ("fills reported", "retries found"),
-    24: ("retries found", "overtaken operations"),
+    24: ("retries found", "overtaken operations", "direct requests repeated"),
     25: ("calls failed", "duplicate requests"),
     26: ("late requests",),
     27: ("writes acknowledged early",),
@@ -51,6 +51,19 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     38: ("forbidden frames",),
     39: ("leaders deposed", "changes of former leaders refused"),
     40: ("swaps done without an answer",),
+    41: ("suffixes applied", "appends sent whole to learners", "chains compacted", "suffixes replayed without a base"),
+    42: ("clients asked for atomic", "transactions committed", "takeovers"),
+    43: ("attempts after a conflict", "attempts that locked first", "functions that raised"),
+    44: ("requests that waited for a lock", "locked keys seen expired"),
+    45: ("reads seen waiting for a lock", "scans beside transactions"),
+    46: ("transactions aborted by nodes", "intents discarded by nodes"),
+    47: ("intents applied by nodes", "takeovers"),
+    48: ("transactions with an unknown outcome", "retries found"),
+    49: ("bank totals checked in dumps", "shards copied for dumps"),
+    50: ("transactions on collections", "items accounted for", "takeovers"),
+    51: ("members collected", "takeovers", "fills reported"),
+    52: ("items popped", "retries found"),
+    53: ("claims lost",),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from zkv.core.keys import is_internal
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.linearizability import MANAGER, OK, History
@@ -37,7 +38,7 @@ class DumpedShard:
     shard: int
     position: int
     began_ms: float
-    """When the first page was requested."""
+    """When the dump last read the marks of the shards."""
     ended_ms: float
     """When the last page arrived."""
     cluster_ms: int
@@ -101,8 +102,8 @@ class WriteLedger:
             )
         by_key: dict[str, dict[int, LedgerRow]] = defaultdict(dict)
         for version in sorted(self.rows[shard], reverse=True):
-            if born < version <= position:
-                row = self.rows[shard][version]
+            row = self.rows[shard][version]
+            if born < version <= position and not is_internal(row.key):
                 by_key[row.key][version] = row
         for key, (version, value, expires_ms) in snapshot.rows.items():
             made = by_key[key].get(version)

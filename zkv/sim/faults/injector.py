@@ -261,7 +261,8 @@ class FaultInjector:
             self._isolate_process(process.pid)
 
     def _pause_process(self, process: Process) -> None:
-        kind = next(name for name, of in PAUSES.items() if isinstance(process, of))
+        # Any other process is part of a command, such as the time query of a dump.
+        kind = next((name for name, of in PAUSES.items() if isinstance(process, of)), "client pauses")
         self.sim.counters[kind] += 1
         process.pause()
         self.sim.clock.after(self._duration_ms(), process.resume)

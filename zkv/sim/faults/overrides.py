@@ -15,7 +15,7 @@ from zkv.core.manager.shards import scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, map_sync
 from zkv.core.node.replication import backfill, primary, read_leases, streams
-from zkv.core.node.serving import fair_queue, multi_shard_scan, scan, sessions, watch
+from zkv.core.node.serving import fair_queue, multi_shard_scan, ranges, scan, sessions, watch
 from zkv.core.node.storage import expiration, memory_limit
 from zkv.core.placement import rearrange
 from zkv.core.transport import fragments
@@ -35,7 +35,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (streams, "WINDOW_BATCHES", rng.choice((3, 4096, 4096))),
         (streams, "RESEND_BATCHES", rng.choice((1, 64))),
         (fragments, "FRAGMENT_BYTES", rng.choice((400, 256 * 1024, 256 * 1024))),
-        (routing, "BATCH_OPS", rng.choice((2, 1024))),
+        (routing, "BATCH_OPS", rng.choice((2, 1536))),
         (routing, "SMALL_OPS", rng.choice((0, 64, 64))),
         (sending, "ATTEMPT_MS", rng.choice((sending.ATTEMPT_MS, sending.ATTEMPT_MS, 20.0))),
         (sending, "SHARED_WINDOW", rng.choice((1, 1, 8))),
@@ -56,6 +56,8 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (idle_mode, "IDLE_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
         (manager_link, "IDLE_AFTER_MS", rng.choice((0.0, 50.0, 5000.0))),
         (read_leases, "EARLY_ACK_PAUSE_MS", copy.choice((0.0, 0.0, 1000.0))),
+        (sending, "STEP_OPS", copy.choice((1, 512, 512))),
+        (ranges, "PAGE_KEYS", copy.choice((1, 2, 1024, 1024))),
     ]
     with _overridden(chosen):
         yield

@@ -1,6 +1,7 @@
 """Mutations: deliberate bugs that show whether the simulator and the scenarios detect violations.
 
 - `catalog`: the registry, and mutations that break the safety rules and other guarantees.
+- `transaction_catalog`, `collection_catalog`: mutations that break the safety rules of transactions and collections.
 - `blind_catalog`: mutations that were written without knowledge of the checks.
 - `patch`: reversible changes to classes, modules and tables, with which mutations are applied.
 - `search`: the search for seeds that detect a mutation, or that cover rare situations.

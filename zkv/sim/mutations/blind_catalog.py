@@ -1,8 +1,8 @@
 """Define mutations that were written from the safety rules and the code, without knowledge of the checks.
 
 The author of a check is likely to choose mutations that the check detects. These avoid that bias. Each docstring gives
-the bug and a schedule in which it does harm. As in docs/SAFETY.md, M is the manager, P a primary, B and C its backups,
-L a learner and N a new primary; s and t are shards.
+the bug and a schedule in which it does harm. As in docs/internals/safety.md, M is the manager, P a primary, B and C its
+backups, L a learner and N a new primary; s and t are shards.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from zkv.core.node.serving.watch_history import History
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
+from zkv.sim.mutations import collection_catalog, transaction_catalog  # noqa: F401 - they register their mutations
 from zkv.sim.mutations.catalog import MUTATIONS, Mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -317,4 +318,4 @@ def new_walks_skip_where_they_begin(patch: Patch) -> None:
 
 
 __all__ = ["MUTATIONS"]
-"""Importing `MUTATIONS` from this module ensures that both catalogs are registered."""
+"""Importing `MUTATIONS` from this module ensures that all catalogs are registered."""

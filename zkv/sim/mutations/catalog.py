@@ -1,4 +1,5 @@
-"""Define the registry of mutations, and the mutations that break the rules of docs/SAFETY.md and other guarantees.
+"""Define the registry of mutations, and the mutations that break the rules of docs/internals/safety.md and other
+guarantees.
 
 A mutation is a function that uses a `Patch` to put one plausible bug into the production code. Its docstring describes
 that bug. A run without violations is evidence of correctness only if the same checks detect these bugs.
@@ -15,8 +16,10 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.client import failure_outcome
 from zkv.core.client.calls import Batch
+from zkv.core.client.fast_path import FastPath as ClientFastPath
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
+from zkv.core.client.sending import Sender
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist, Publish
 from zkv.core.manager.frame_handler import FrameHandler
@@ -43,7 +46,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.leases import LeaseGrants, Leases
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
-from zkv.core.node.replication.streams import InStream
+from zkv.core.node.replication.streams import InStream, OutStream
 from zkv.core.node.replication.tails import Tails
 from zkv.core.node.replication.takeover import Takeover, Takeovers
 from zkv.core.node.serving import scan
@@ -59,12 +62,15 @@ from zkv.core.node.storage.entries import is_live
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
+from zkv.core.node.storage.suffixes import Chains
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.node.storage.tombstone_gc import TombstoneCollector
+from zkv.core.node.transactions.dump_barrier import DumpBarrier
 from zkv.core.node.wal.port import WalPort
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump import load_batches
+from zkv.dump.barrier import Barrier
 from zkv.dump.load_batches import Batches
 from zkv.dump.snapshots import SnapshotWriter
 from zkv.sim.faults import random_reconfig
@@ -93,6 +99,7 @@ def _for_variant(variant: str) -> Callable[[Mutation], Mutation]:
 
 
 dump_mutation, disk_mutation, standby_mutation = map(_for_variant, ("dumps", "disks", "standbys"))
+transaction_mutation = _for_variant("transactions")
 
 
 @contextmanager
@@ -785,7 +792,50 @@ def rule_26_any_greeting_tells_the_time(patch: Patch) -> None:
 @mutation
 def rule_08_alone_before_the_commit(patch: Patch) -> None:
     """A get on the fast path returns uncommitted writes."""
-    patch.edit(FastPath, "try_get", " or version_of(entry) > primary.bases[shard] + group.committed", "")
+    patch.edit(FastPath, "try_get", "version_of(entry) > primary.bases[shard] + group.committed", "False")
+
+
+@mutation
+def rule_11_fast_path_ignores_lease(patch: Patch) -> None:
+    """The fast path serves a get after the primary's lease has expired."""
+    admits = "self.admission.admits_all(shards, state.map.version, op != GET, ttls is not None)"
+    patch.edit(FastPath, "_try_request", admits, f"({admits} or (op == GET and shards[0] in self.primary.active))")
+
+
+@mutation
+def rule_24_direct_request_overtakes(patch: Patch) -> None:
+    """A client uses the direct connection although its last request on the DEALER is unanswered."""
+    patch.edit(ClientFastPath, "send", "not link.is_answered", "False")
+
+
+@mutation
+def rule_24_direct_request_not_repeated(patch: Patch) -> None:
+    """A client continues on the DEALER without repeating its unanswered direct request there."""
+    patch.edit(Sender, "repeat_direct", "self.state.out.append((boot, link.direct_request.frame))", "pass")
+
+
+@mutation
+def rule_24_direct_request_not_awaited(patch: Patch) -> None:
+    """A client sends other requests on the DEALER while it still waits for the reply to a direct one."""
+    patch.edit(Sender, "send", "continue", "self._send_to(boot, link); continue")
+
+
+@mutation
+def rule_07_direct_batch_overtakes(patch: Patch) -> None:
+    """A stream uses the direct connection while a batch on the DEALER is unacknowledged."""
+    patch.edit(OutStream, "push", "self.acked >= self.dealer_seq", "True")
+
+
+@mutation
+def rule_07_dealer_batch_overtakes(patch: Patch) -> None:
+    """A stream sends a new batch on the DEALER while a direct one is unacknowledged."""
+    patch.edit(OutStream, "push", "self.acked < self.direct_seq", "False")
+
+
+@mutation
+def rule_07_waiting_batch_overtakes(patch: Patch) -> None:
+    """A stream releases its waiting batches before the last direct one is acknowledged."""
+    patch.edit(OutStream, "take_sendable", "self.acked < self.direct_seq", "False")
 
 
 @mutation
@@ -821,13 +871,35 @@ def rule_07_alone_takes_gaps(patch: Patch) -> None:
 @mutation
 def rule_28_alone_does_not_look(patch: Patch) -> None:
     """Operations on the fast path see expired entries."""
-    patch.edit(FastPath, "_is_eligible", "(self.expiration.is_behind or not state.cluster_ms)", "False")
+    patch.edit(FastPath, "_try_request", "self.expiration.is_behind", "False")
 
 
 @dump_mutation
 def dumps_of_several_moments(patch: Patch) -> None:
     """The snapshot of a shard continues after a takeover, with the current data of the new primary."""
     patch.edit(SnapshotWriter, "_write_page", "shard.position != version", "False")
+
+
+@dump_mutation
+def rule_49_marks_not_compared(patch: Patch) -> None:
+    """A dump accepts the snapshot of a shard that a transaction has entered since the cut."""
+    patch.edit(SnapshotWriter, "_write_page", "(mark or 0) != self._marks[shard.number]", "False")
+
+
+@dump_mutation
+def rule_49_mark_written_once(patch: Patch) -> None:
+    """A new primary leaves the mark of a shard as it is."""
+    old = "self._unread.get(shard) == epoch"
+    new = (
+        f"{old} or (shard in self.state.storage.store.locks.marks and epoch != wire.epoch_of(self.present(shard).mark))"
+    )
+    patch.edit(DumpBarrier, "before_prepare", old, new)
+
+
+@dump_mutation
+def rule_49_one_round(patch: Patch) -> None:
+    """A dump takes the marks of a single round as its cut."""
+    patch.edit(Barrier, "_drain", "marks == previous", "True")
 
 
 @dump_mutation
@@ -934,6 +1006,18 @@ def rule_39_told_before_it_is_durable(patch: Patch) -> None:
 def rule_40_unanswered_counts_as_done(patch: Patch) -> None:
     """A leader assumes that a compare-and-swap without a reply succeeded if the head still names it."""
     patch.edit(Election, "_observe", "(self._boot, self._writing.head.serial)", "(self._boot, head.serial)")
+
+
+@mutation
+def rule_41_suffixes_sent_to_learners(patch: Patch) -> None:
+    """A primary sends suffixes to a learner, which may not have been sent their bases yet."""
+    patch.edit(Primary, "send_as_suffixes", "if group.learners:", "if False:")
+
+
+@disk_mutation
+def rule_41_bases_compacted_away(patch: Patch) -> None:
+    """Compaction treats the whole value at the start of a chain as overwritten, and drops it."""
+    patch.set(Chains, "take", lambda self, shard, key: None)
 
 
 __all__ = ["MUTATIONS", "REQUIRED_VARIANT", "Patch", "mutated"]

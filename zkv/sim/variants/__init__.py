@@ -4,4 +4,5 @@
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `standby_run`: several managers share an unreliable state store.
+- `transaction_run`: transactions and ranges, in some seeds together with disks or standby managers.
 """

@@ -15,10 +15,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from zkv.core import operations
 from zkv.core.settings import ClusterSettings
+from zkv.linearizability import LOG
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, Process, SimDisk
 from zkv.sim.run import SimRun
+from zkv.sim.workload import APPEND
 from zkv.violations import Violation
 
 FAULT_PHASE_MS: Final = 6000.0
@@ -75,7 +78,9 @@ class DiskRun(SimRun):
         self.variant_rng = random.Random(seed ^ 0xD15C)
         self.fault_phase_ms = FAULT_PHASE_MS
         self.sim.supervised = False  # the supervisor crashes with the nodes
-        self.workload.log_keys = self.workload.counter_keys = []  # a power failure may lose the last appends
+        self.workload.counter_keys = []
+        self.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
+        self.workload.kinds += [APPEND] * 2
         self.pads_values = self.sim.settings.overflow == "disk"
         """Whether values are padded so that they are large enough to be spilled."""
         self.sim.spill_bytes = self.variant_rng.choice((1, 2000, 6000))
@@ -88,7 +93,7 @@ class DiskRun(SimRun):
 
     def _value(self, op: int) -> Any:
         value = super()._value(op)
-        return value + PADDING if self.pads_values and isinstance(value, str) else value
+        return value + PADDING if self.pads_values and isinstance(value, str) and op != operations.APPEND else value
 
     def _form(self) -> None:
         super()._form()

@@ -1,6 +1,6 @@
 """Simulated processes that run the logic of `zkv-admin dump` and `zkv-admin load` on a client core.
 
-As in the real commands, `zkv.dump.snapshots` and `zkv.dump.load_batches` decide which pages to fetch, what goes into
+As in the real commands, `zkv.dump.dumping` and `zkv.dump.load_batches` decide which pages to fetch, what goes into
 the dump, and what a load puts with which TTL. Each call of the blocking client is a call of a simulated process here,
 so a node can crash or the map can change between any two calls.
 
@@ -11,21 +11,22 @@ from __future__ import annotations
 
 import io
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from zkv.client.plans import Procedure
 from zkv.core import operations
-from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Welcome, encode, read
+from zkv.dump.dumping import Dumped, dump_procedure
 from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
 from zkv.dump.load_batches import Batch, Batches, OffsetClock, prepare_put, verify
-from zkv.dump.snapshots import SnapshotWriter
-from zkv.errors import Unavailable
+from zkv.errors import TimedOut, Unavailable
 from zkv.linearizability import LOADED, OK, Operation
 from zkv.sim.checks.write_ledger import DumpedShard
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
+from zkv.sim.transactions.interpreter import Interpreter
 from zkv.violations import Violation
 
 RESEND_MS: Final = 500.0
@@ -121,11 +122,13 @@ class Dump(Command):
         self._rng = rng
         self._at_once = at_once
         self._sink = io.BytesIO()
-        self._pages: SnapshotWriter | None = None
-        self._first_ms: dict[tuple[int, int], float] = {}
-        """(shard, attempt) -> when its first page was requested."""
-        self._last: dict[tuple[int, int], tuple[float, int]] = {}
-        """(shard, attempt) -> (true time, highest cluster time of any node) when its last page arrived."""
+        self._state: Dumped | None = None
+        self._requested: Sequence[int] = ()
+        """The shards whose pages are being fetched."""
+        self._cut_ms = sim.clock.now_ms
+        """When the last round of the barrier began. Every snapshot is from a later time."""
+        self._last: dict[int, tuple[float, int]] = {}
+        """Shard -> (true time, highest cluster time of any node) when its last page arrived."""
         super().__init__(sim, pid, on_done)
 
     @property
@@ -136,58 +139,37 @@ class Dump(Command):
     @property
     def restarts(self) -> int:
         """How often the snapshot of a shard was restarted."""
-        return 0 if self._pages is None else self._pages.state.restarts
+        return 0 if self._state is None else self._state.restarts
 
     def _begin(self, cluster_ms: int) -> None:
-        """Fetch the shard map, then write the header of the dump."""
+        Interpreter(self.client, self._run(cluster_ms), lambda: None, self._before_call).start()
 
-        def on_map() -> None:
-            if call.failures:
-                self._finish(False)
-                return
-            shard_map = self.client.core.map
-            head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, "the simulation")
-            self._pages = SnapshotWriter(self._sink, head, self._rng.getrandbits, concurrency=self._at_once)
-            self._request_pages()
-
-        call: Call = self.client.submit(operations.GET, [], None, TIMEOUT_MS, ([], on_map))
-
-    def _request_pages(self) -> None:
-        """Request the next pages, or finish if there are none."""
-        pages = self._pages
-        assert pages is not None
-        if pages.done:
-            self.sim.counters["pictures begun anew"] += self.restarts
+    def _run(self, cluster_ms: int) -> Procedure[None]:
+        try:
+            done = yield from dump_procedure(
+                MANAGER_PID,
+                self._sink,
+                cluster_ms,
+                self._on_progress,
+                timeout_s=TIMEOUT_MS / 1000,
+                clock=self.client.now_ms,
+                new_scan_id=self._rng.getrandbits,
+                concurrency=self._at_once,
+            )
+        except (TimedOut, Unavailable):
+            self._finish(False)
+        else:
+            self.sim.counters["dump snapshots restarted"] += done.restarts
             self._finish(True)
-            return
-        request = pages.next_request()
-        for name in zip(request.shards, request.attempts, strict=True):
-            self._first_ms.setdefault(name, self.sim.clock.now_ms)
 
-        def on_reply() -> None:
-            if call.failures:
-                self._finish(False)
-                return
-            for name in zip(request.shards, request.attempts, strict=True):
-                self._last[name] = self.sim.clock.now_ms, self._latest_ms()
-            versions, values, _, _ = call.columns()
-            try:
-                pages.write_pages(versions, values)
-            except Unavailable:
-                self.sim.counters["dumps given up"] += 1
-                self._finish(False)
-                return
-            self._request_pages()
+    def _before_call(self, _: ClientProcess, plan: Any) -> None:
+        self._requested = plan.shards if plan.op == operations.SCAN else ()
+        if plan.op == operations.BARRIER:
+            self._cut_ms = self.sim.clock.now_ms
 
-        call: Call = self.client.submit(
-            operations.SCAN,
-            request.prefixes,
-            request.values,
-            TIMEOUT_MS,
-            ([], on_reply),
-            operands=request.operands,
-            shards=request.shards,
-        )
+    def _on_progress(self, state: Dumped) -> None:
+        self._state = state
+        self._last.update(dict.fromkeys(self._requested, (self.sim.clock.now_ms, self._latest_ms())))
 
     def _latest_ms(self) -> int:
         nodes = [process for process in self.sim.nodes.values() if process.alive]
@@ -210,15 +192,15 @@ class Dump(Command):
                             raise Violation("wrong-dump", f"a dump has {key} twice in one snapshot: {content}")
                 elif isinstance(content, End):
                     name = content.shard, content.attempt
-                    ended_ms, cluster_ms = self._last[name]
-                    snapshot = DumpedShard(content.shard, content.position, self._first_ms[name], ended_ms, cluster_ms)
+                    ended_ms, cluster_ms = self._last[content.shard]
+                    snapshot = DumpedShard(content.shard, content.position, self._cut_ms, ended_ms, cluster_ms)
                     snapshot.rows = rows.get(name, {})
                     done.append(snapshot)
                 whole |= isinstance(content, Foot)
         except BadDump as error:
             if error.offset != len(self.data):  # a simulated dump can only be interrupted between two blocks
                 raise Violation("wrong-dump", f"an interrupted dump is corrupt, not just truncated: {error}") from error
-        if whole != (self._pages is not None and self._pages.done):
+        if whole != (self._state is not None and self._state.shards == self._state.total_shards):
             raise Violation("wrong-dump", f"an interrupted dump has a footer, or a complete dump lacks one: {done}")
         return done
 
@@ -231,7 +213,8 @@ def _rows_of(entries: Entries) -> Iterator[tuple[Any, tuple[int, Any, int]]]:
 def with_key_prefix(dump: bytes, prefix: str) -> bytes:
     """Return the dump with `prefix` added to each key.
 
-    Entries from earlier loads are omitted, because their number would grow with every round.
+    Entries from earlier loads are omitted, because their number would grow with every round. So are bytes keys,
+    which belong to the transactions.
     """
     sink = io.BytesIO()
     writer = Writer(sink)
@@ -239,7 +222,7 @@ def with_key_prefix(dump: bytes, prefix: str) -> bytes:
         if isinstance(content, Head):
             writer.head(content)
         elif isinstance(content, Entries):
-            kept = [(key, *row) for key, row in _rows_of(content) if not str(key).startswith(LOADED)]
+            kept = [(key, *row) for key, row in _rows_of(content) if type(key) is str and not key.startswith(LOADED)]
             if kept:
                 keys, versions, values, expiries = zip(*kept, strict=True)
                 packed = wire.pack_u64(versions), list(values), wire.pack_u64(expiries)
@@ -247,7 +230,7 @@ def with_key_prefix(dump: bytes, prefix: str) -> bytes:
                 writer.entries(Entries(content.shard, content.attempt, names, *packed))  # type: ignore[arg-type]
         elif isinstance(content, End):
             writer.end(content.shard, content.attempt, content.position)
-        else:
+        elif isinstance(content, Foot):
             writer.foot()
     return sink.getvalue()
 
@@ -357,7 +340,7 @@ class Load(Command):
             )
 
 
-def entries_of(dump: bytes) -> dict[str, tuple[Any, int]]:
+def entries_of(dump: bytes) -> dict[Any, tuple[Any, int]]:
     """Return key -> (value, expiry) for the valid entries of a dump, which are those of each shard's last attempt."""
     found: dict[str, tuple[Any, int]] = {}
     latest: dict[int, tuple[int, dict[str, tuple[Any, int]]]] = {}

@@ -79,6 +79,7 @@ class DumpRun(SimRun):
 
     def _form(self) -> None:
         super()._form()
+        self._latency_ms = self.sim.network.latency_ms
         setter = ClientProcess(self.sim, "client-setter", subscribed=True)
         self.sim.processes[setter.pid] = setter
         self._put_long_lived(setter)
@@ -125,7 +126,7 @@ class DumpRun(SimRun):
         def ended(done: bool) -> None:
             self.sim.counters["dumps" if done else "dumps that failed"] += 1
             if done:
-                self._last_dump, self._has_void_attempts = dump.data, bool(dump.restarts)
+                self._on_dumped(dump)
             self._schedule_command()
 
         dump = Dump(
@@ -133,6 +134,9 @@ class DumpRun(SimRun):
         )
         self.dumps.append(dump)
         return dump
+
+    def _on_dumped(self, dump: Dump) -> None:
+        self._last_dump, self._has_void_attempts = dump.data, bool(dump.restarts)
 
     def _load(self, dump: bytes, *, if_absent: bool = False) -> Load:
         self._started += 1
@@ -199,6 +203,7 @@ class DumpRun(SimRun):
     def _check_restore(self) -> None:
         """Dump the healed cluster, load the dump, and check that every entry is present."""
         sim = self.sim
+        sim.network.latency_ms = self._latency_ms  # a rare schedule makes a round trip outlast the scan timeout
         if not any(self._succeeds(self._dump()) for _ in range(ATTEMPTS)):
             raise Violation(
                 "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
@@ -243,7 +248,8 @@ class DumpRun(SimRun):
                 for key, (version, value, _) in snapshot.rows.items():
                     times = snapshot.began_ms, value, snapshot.ended_ms
                     read = Operation(dump.client.pid, "get", key, *times, OK, version)
-                    sim.history.operations[key].append(read)
+                    if isinstance(key, str):  # only the ledger knows the keys of transactions
+                        sim.history.operations[key].append(read)
         sim.counters["pictures"] += len(snapshots)
         super()._check()
         ledger.check(snapshots, sim.history, lambda key: shard_of(key, sim.settings.shards))
@@ -272,8 +278,8 @@ class DumpRun(SimRun):
         return put.expires_ms - off_ms <= row.expires_ms <= put.expires_ms + off_ms + took_ms
 
 
-def _is_loaded(key: str) -> bool:
-    return key.startswith(LOADED)
+def _is_loaded(key: str | bytes) -> bool:
+    return isinstance(key, str) and key.startswith(LOADED)
 
 
 def _may_have_written(put: LoadedPut, row: LedgerRow) -> bool:

@@ -220,7 +220,7 @@ class StandbyCluster(SimCluster):
             self.network.send(process.pid, pid, (process.pid.encode(), request))
         return leaders.current
 
-    def _deliver(self, sender: str, receiver: str, message: Any) -> None:
+    def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
         process = self.processes.get(receiver)
         if sender in self.pids and isinstance(process, NodeProcess | ClientProcess):
             leaders = self.leaders[receiver]
@@ -233,8 +233,8 @@ class StandbyCluster(SimCluster):
                     process.core.liveness.on_manager_changed()
                 process.wake_in(0.0)
             if not is_for_core:
-                return
-        super()._deliver(sender, receiver, message)
+                return False
+        return super()._deliver(sender, receiver, message)
 
     def has_manager(self) -> bool:
         return any(self.processes[pid].alive for pid in self.pids)

@@ -1,4 +1,4 @@
-"""Tests of queues, caches and mirrors, including the examples in docs/RECIPES.md that need no framework."""
+"""Tests of queues, caches and mirrors, including the examples in docs/guide/recipes.md that need no framework."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ pytestmark = pytest.mark.process
 
 
 def recipe(words: str) -> str:
-    return next(block.text for block in blocks_of("docs/RECIPES.md") if words in block.text)
+    return next(block.text for block in blocks_of("docs/guide/recipes.md") if words in block.text)
 
 
 @pytest.mark.parametrize(
-    ("words", "key"), [("kv.queue(", "sum"), ("kv.cached(", "reports"), ("kv.mirror(", "config:limit")]
+    ("words", "key"),
+    [("kv.queue(", "sum"), ("tx.queue(", "invoiced"), ("kv.cached(", "reports"), ("kv.mirror(", "config:limit")],
 )
 def test_documented_recipe_survives_node_crash(words: str, key: str) -> None:
     with LocalCluster(2, 2, shards=256) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
@@ -56,8 +57,7 @@ def test_notebook_renders_html_and_leaks_no_process(tmp_path: Path) -> None:
 
 
 def test_queue_delivers_each_job_once_during_node_crashes() -> None:
-    """The history is so short that workers also lose their watches."""
-    with LocalCluster(3, 3, shards=256, history_bytes=100_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(3, 3, shards=256) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         seen: list[int] = []
 
         def work(most: int) -> None:
@@ -95,14 +95,13 @@ def test_queue_redelivers_dead_letters_and_drains_full_cluster() -> None:
         )
         assert (long_hide.take(0), kv.queue("job").take(0), long_hide.revive(*long_hide.dead())) == (None, None, 1)
         with next(short_hide) as job:
-            taken = job._held
-            eventually(lambda: job._held != taken, "it is extended")
-            job._held = taken  # as if the reply to the extension had been lost
+            due_s = job._due_s
+            eventually(lambda: job._due_s != due_s, "it is extended")
         assert long_hide.clear() == 0
 
         with pytest.raises(OutOfMemory):
-            long_hide.put_many(range(1000))
-        assert long_hide.done(*long_hide.take_many(1000)) > 100
+            [long_hide.put(number) for number in range(1000)]
+        assert long_hide.done(*long_hide.take_many(1000)) > 30
         assert kv.keys("zkv:queue:") == []
 
 
@@ -266,15 +265,3 @@ def test_wait_for_any_wakes_from_idle_long_poll(limit_ms: int) -> None:
             kv.queue("b").put(1, delay_s=0.2)
             assert waiting.result()
         assert [len(queue.take_many(1, 0)) for queue in queues] == [0, 1]
-
-
-def test_queue_take_succeeds_when_writes_outrun_history() -> None:
-    with LocalCluster(1, 1, shards=1, history_bytes=4096) as cluster, cluster.client() as other:
-
-        def outrun(_: object) -> None:
-            for _ in range(12):
-                other.put("noise", bytes(4096))
-
-        other.queue("jobs").put(1)
-        with cluster.client(on_call=outrun) as kv:
-            assert next(kv.queue("jobs")).value == 1

@@ -78,6 +78,8 @@ class ClientHarness:
     def step(self, source: Address = MANAGER, *frames: bytes) -> None:
         """Run one step with these frames. A node replies to a HELLO immediately unless it is `silent`."""
         out = self.core.step([(source, frame) for frame in frames], self.now_ms)
+        while self.core.next_wake_ms <= self.now_ms and not self.core.finished:  # more batches are to be packed
+            out += self.core.step([], self.now_ms)
         self.sent += out
         for to, frame in out:
             if frame[3] == wire.HELLO and isinstance(to, int) and to != MANAGER and to not in self.silent:

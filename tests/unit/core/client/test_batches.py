@@ -266,7 +266,7 @@ def test_write_never_sent_to_silent_node_fails_as_not_executed() -> None:
 def test_expired_large_call_reports_shard_and_outcome_of_each_operation() -> None:
     """All operations fail in one step, and each failure still has the right shard and outcome."""
     harness = ClientHarness()
-    keys = [f"key{number}" for number in range(20_000)]
+    keys = [f"key{number}" for number in range(20 * routing.BATCH_OPS)]
     call = harness.put(*keys, timeout_ms=1000)
     harness.wait(1000)
     assert call.done

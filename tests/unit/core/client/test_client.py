@@ -68,6 +68,12 @@ def test_large_call_is_split_and_window_limits_requests_in_flight() -> None:
     assert len(harness.requests()) == 1
 
 
+def test_large_call_is_split_into_even_batches() -> None:
+    harness = ClientHarness()
+    harness.call(operations.GET, [S] * (BATCH_OPS + 2))
+    assert [len(request.keys) for request in harness.requests()] == [BATCH_OPS // 2 + 1] * 2
+
+
 @pytest.mark.parametrize("count", [2, SMALL_OPS + 1])
 def test_call_is_never_done_while_being_routed(count: int) -> None:
     """A waiting thread can check a call at any time, and takes the results as soon as it is done.

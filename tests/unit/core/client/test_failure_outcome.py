@@ -112,6 +112,17 @@ def test_call_fails_immediately_when_all_replicas_are_dead() -> None:
     assert (failure_of(call).shard, failure_of(call).unknown) == (0, True)
 
 
+def test_call_survives_a_lost_shard_that_a_later_map_of_the_same_step_restores(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness, frames = ClientHarness(), []
+    call = harness.put(S)
+    with monkeypatch.context() as patch:
+        patch.setattr(harness, "step", lambda _, frame: frames.append(frame))
+        harness.send_map(map_of((A, B), (C,), 2, a=DEAD, b=DEAD))
+        harness.send_map(map_of((C,), (C,), 3, a=DEAD, b=DEAD))
+    harness.step(MANAGER, *frames)
+    assert (len(frames), call.done) == (2, False)
+
+
 def test_call_waits_until_deadline_when_replicas_are_only_down() -> None:
     harness = ClientHarness()
     call = harness.put(S, timeout_ms=700)

@@ -116,6 +116,14 @@ def test_retries_are_limited_to_share_of_first_attempts_plus_burst() -> None:
     assert retries <= RETRY_BURST + 10_000 * retry_policy.RETRY_SHARE
 
 
+def test_progress_pays_for_one_retry() -> None:
+    budget = RetryBudget()
+    while budget.take(0.0):
+        pass
+    budget.on_progress()
+    assert [budget.take(0.0), budget.take(0.0)] == [True, False]
+
+
 def test_exhausted_retry_budget_refills_over_time() -> None:
     budget = RetryBudget()
     while budget.take(0.0):

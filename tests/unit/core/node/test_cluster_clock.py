@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zkv.core.manager.cluster_clock import ClusterClock as ManagerClock
-from zkv.core.node.cluster_clock import LATE_REPLY_MS, RETRY_MS, SYNC_INTERVAL_MS, ClusterClock
+from zkv.core.node.cluster_clock import LATE_REPLY_MS, RETRY_MS, SETTLING_MS, SYNC_INTERVAL_MS, ClusterClock
 from zkv.core.settings import ClusterSettings
 
 DRIFT = 0.1
@@ -123,6 +123,25 @@ def test_late_reply_is_not_matched_to_later_request() -> None:
         if tick:
             assert abs(clock.at(now_ms) - TRUE_MS - now_ms) <= 100, "no more than a step of this test"
     assert len(requests) > 20
+
+
+def test_initial_offset_from_late_replies_is_corrected_by_first_prompt_reply() -> None:
+    clock = ClusterClock(DRIFT)
+    clock.record_request(0.0)
+    clock.record_reply(0, 10.0)
+    exchange(clock, 1500.0, 100.0, 1510.0)  # both replies answer earlier requests
+    exchange(clock, 1520.0, 120.0, 1530.0)
+    exchange(clock, 2500.0, 2500.0, 2500.0)
+    assert clock.at(2500.0) == TRUE_MS + 2500
+
+
+def test_jump_at_manager_is_limited_after_settling_despite_slow_first_reply() -> None:
+    clock = ClusterClock(DRIFT)
+    exchange(clock, 0.0, 60_000.0, 60_000.0)
+    now_ms = 60_000.0 + SETTLING_MS
+    exchange(clock, now_ms, now_ms, now_ms)
+    exchange(clock, now_ms + 1000, now_ms + 1000, now_ms + 1000, TRUE_MS + 30_000)
+    assert clock.at(now_ms + 1000) == TRUE_MS + now_ms + 1100
 
 
 def test_slow_reply_without_time_delays_next_request() -> None:

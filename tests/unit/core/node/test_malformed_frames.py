@@ -14,12 +14,16 @@ from hypothesis import strategies as st
 
 from tests.scenario.harness import S2, Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, Frame
+from tests.scenario.transactions import PARTITION, RESOLVED_MS, ROW1, Steps, cluster, leftovers, live_nodes
 from tests.unit.core.frames import BODIES
 from zkv.core import operations
+from zkv.core.keys import END, INTERNAL_PREFIX, internal_key
+from zkv.core.limits import TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
 from zkv.core.node import map_sync
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import PARTS, AdoptPart, BackfillPart, WritesPart
+from zkv.core.protocol.steps import Step
 from zkv.core.shardmap import shard_of
 
 KINDS = sorted(wire.KIND_NAMES)
@@ -194,8 +198,8 @@ def test_frame_from_other_cluster_is_refused() -> None:
 def test_refusal_is_never_refused() -> None:
     """Otherwise two nodes of different clusters, one on the other's former port, would refuse each other forever."""
     bench = Bench(s="PB", t="PC")
-    for cluster, target in ((CLUSTER + 1, 0), (CLUSTER, 12345)):
-        frame = wire.encode(wire.REFUSED, cluster, bench.boot("B"), target, 1, [0, wire.WRONG_CLUSTER, "not here"])
+    for cluster_id, target in ((CLUSTER + 1, 0), (CLUSTER, 12345)):
+        frame = wire.encode(wire.REFUSED, cluster_id, bench.boot("B"), target, 1, [0, wire.WRONG_CLUSTER, "not here"])
         assert list(reply_kinds(bench, frame)) == []
 
 
@@ -323,3 +327,97 @@ def test_welcome_with_invalid_time_is_dropped(cluster_ms: Any) -> None:
     assert bench.node("P").state.counters["malformed frames"] == 1
     check_health(bench)
     assert bench.node("P").state.load().cluster_ms == bench.cluster_ms
+
+
+# --- steps of transactions, and RESOLVE -------------------------------------------------------------------------------
+
+RECORD = internal_key(0, b"t")
+STEP = Step([[S2, 0]], [], [[operations.PUT, S2, "v", 0, 0]], 0, [1], 0)
+
+
+def send_step(bench: Bench, op: int, step: Any, key: Any = RECORD, shard: int = 0) -> str:
+    """Send P a step that is packed without any check, and return its status."""
+    return bench.op(op, "P", [key], [step if isinstance(step, bytes) else wire.pack(step)], shards=[shard]).status
+
+
+INVALID_STEPS = {
+    "empty": b"",
+    "nested": b"\x91" * 2000 + b"\x01",
+    "huge-array": b"\xdd\xff\xff\xff\xff",
+    "map": {"reads": []},
+    "foreign-read": STEP._replace(reads=[[T, 0]]),
+    "internal-read": STEP._replace(reads=[[RECORD, 0]]),
+    "many-reads": STEP._replace(reads=[[S2, 0]] * TRANSACTION_KEYS),
+    "foreign-write": STEP._replace(ops=[[operations.PUT, T, "v", 0, 0]]),
+    "internal-write": STEP._replace(ops=[[operations.PUT, RECORD, "v", 0, 0]]),
+    "no-value": STEP._replace(ops=[[operations.PUT, S2, None, 0, 0]]),
+    "list-value": STEP._replace(ops=[[operations.PUT, S2, [1], 0, 0]]),
+    "long-ttl": STEP._replace(ops=[[operations.PUT, S2, "v", 0, TTL_LIMIT_MS + 1]]),
+    "nested-step": STEP._replace(ops=[[operations.ATOMIC, S2, b"", 0, 0]]),
+    "plain-range": STEP._replace(ranges=[[S.encode(), END, 0, b""]]),
+    "open-range": STEP._replace(ranges=[[PARTITION, END, 0, b""]]),
+    "long-range": STEP._replace(ranges=[[PARTITION, ROW1, 2**63, b""]]),
+    "many-ranges": STEP._replace(ranges=[[PARTITION, ROW1, 0, b""]] * (TRANSACTION_RANGES + 1)),
+    "unknown-home": STEP._replace(home=2),
+    "unknown-participant": STEP._replace(participants=[2]),
+    "negative-participant": STEP._replace(participants=[-1]),
+    "home-as-participant": STEP._replace(participants=[0]),
+}
+
+
+@pytest.mark.parametrize("name", INVALID_STEPS)
+def test_invalid_step_is_refused(name: str) -> None:
+    bench = cluster()
+    for op in (operations.ATOMIC, operations.LOCK, operations.PREPARE):
+        assert send_step(bench, op, INVALID_STEPS[name]) == "REFUSED"
+    assert send_step(bench, operations.PREPARE, STEP) == "OK"
+
+
+@given(st.sampled_from(sorted(operations.STEPS)), st.sampled_from(Step._fields), BODIES)
+def test_step_with_one_arbitrary_field_is_harmless(formed: Bench, op: int, name: str, value: Any) -> None:
+    send_step(formed, op, STEP._replace(**{name: value}))
+    Steps(formed).abort("s")
+    check_health(formed)
+
+
+@given(st.sampled_from(sorted(operations.EVALUATIONS)), st.integers(1, 4), BODIES)
+def test_operation_of_a_step_with_one_arbitrary_field_is_harmless(formed: Bench, op: int, at: int, value: Any) -> None:
+    fields = [op, S, 1, 0, 0]
+    fields[at] = value
+    send_step(formed, operations.ATOMIC, STEP._replace(reads=[], ops=[fields]))
+    check_health(formed)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [[4, b"t", 0, 1], [0, "t", 0, 1], [0, b"t" * 65, 0, 1], [2, b"t", 0, 0], [2, b"t", 2, 0], [2, b"t", 1, -2], [2]],
+)
+def test_invalid_resolve_is_dropped(body: list[Any]) -> None:
+    bench = cluster()
+    steps = Steps(bench).run(2)
+    data = wire.encode(wire.RESOLVE, CLUSTER, bench.boot("Q"), bench.boot("P"), 1, body)
+    bench.replay(Frame("Q", "P", b"Q", data))
+    assert bench.node("P").state.counters["malformed frames"] == 1
+    steps.run(start=2)
+
+
+def test_resolve_from_a_client_is_forbidden() -> None:
+    bench = cluster()
+    Steps(bench).run(3)
+    bench.replay(Frame("q", "Q", b"q", wire.encode(wire.RESOLVE, CLUSTER, LOW + ord("q"), 0, 1, [2, b"t", 0, 1])))
+    assert bench.node("Q").state.counters["forbidden frames"] == 1
+    assert leftovers([bench.node("Q")])
+
+
+@pytest.mark.parametrize(
+    "key", [S, INTERNAL_PREFIX, INTERNAL_PREFIX + b"\0", internal_key(1, b"t"), internal_key(0, b"t" * 65)]
+)
+def test_step_with_a_key_that_resolve_cannot_name_is_refused(key: Any) -> None:
+    assert send_step(cluster(), operations.PREPARE, STEP._replace(home=1, participants=[]), key) == "REFUSED"
+
+
+def test_intents_that_name_each_other_as_their_home_are_discarded() -> None:
+    bench = cluster()
+    assert Steps(bench, home="t").prepare("s").status == Steps(bench, home="s").prepare("t").status == "OK"
+    bench.advance(RESOLVED_MS)
+    assert not leftovers(live_nodes(bench))

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from zkv.core.limits import REASSEMBLY_TIMEOUT_MS, UNREAD_BYTES, UNREAD_TOTAL_BYTES
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, DirectPeer
 from zkv.core.protocol.wire import FRAGMENT_BYTES, Malformed
 from zkv.core.transport import reassembly
 from zkv.core.transport.fragment_window import FAST_LINK_TTL_MS, QUEUE_MS, SMALL_FRAGMENT_BYTES, WINDOW, WINDOW_BYTES
@@ -183,6 +183,14 @@ def test_lease_overtakes_large_batch_but_batch_does_not() -> None:
     link.run()
     assert [wire.KIND_NAMES[frame[3]] for frame in link.arrived] == ["LEASE", "BATCH", "BATCH"]
     assert link.arrived[1:] == [long, batch]
+
+
+def test_direct_batch_keeps_its_connection_during_transfer() -> None:
+    fragments = Fragments()
+    fragments.outgoing([(RECEIVER, frame_of(2, wire.BATCH))], 0.0)
+    batch = frame_of(0, wire.BATCH)
+    [(to, frame)] = fragments.outgoing([(DirectPeer(RECEIVER), batch)], 0.0)
+    assert (type(to), frame) == (DirectPeer, batch)
 
 
 def test_transfer_does_not_delay_other_destinations() -> None:

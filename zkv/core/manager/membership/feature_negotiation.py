@@ -15,7 +15,7 @@ from zkv.core import features
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.admission import Refusal
 from zkv.core.protocol import wire
-from zkv.core.shardmap import DEAD, Member
+from zkv.core.shardmap import DEAD, UP, Member
 
 
 class Release(NamedTuple):
@@ -23,11 +23,14 @@ class Release(NamedTuple):
 
     version: str
     features: frozenset[str]
+    enabled: frozenset[str]
+    """The features that it has seen enabled, possibly by a manager whose state is lost."""
 
     @classmethod
-    def announced(cls, version: str | None, supported: Iterable[str] | None) -> Release:
+    def announced(cls, version: str | None, supported: Iterable[str] | None, enabled: Iterable[str] = ()) -> Release:
         """Return the release that a JOIN or a HELLO names. Features that this manager does not know are dropped."""
-        return cls(version or features.UNANNOUNCED_VERSION, features.SUPPORTED.intersection(supported or ()))
+        known = features.SUPPORTED.intersection(supported or ())
+        return cls(version or features.UNANNOUNCED_VERSION, known, known.intersection(enabled))
 
 
 class FeatureNegotiation:
@@ -66,13 +69,26 @@ class FeatureNegotiation:
         if not ready:
             return None
         voters = _voters(members)
-        ready = ready.intersection(*map(self._supported_by, voters))
+        # A member that has been silent since the state was lost had supported the features that were in use before.
+        heard = [member for member in voters if member.state == UP or member.boot in self._releases]
+        used = {name for release in self._releases.values() for name in release.enabled}
+        restored = ready.intersection(used, *map(self._supported_by, heard))
+        ready = restored | ready.intersection(*map(self._supported_by, voters))
         if not ready or not voters:
             return None
         self.enabled |= ready
         names = sorted(ready)
         self._log.add("features", f"enabled features that all members support: {', '.join(names)}", features=names)
         return self.enabled
+
+    def is_undecided(self, members: Mapping[int, Member]) -> bool:
+        """Return whether features are disabled that no member is known to lack, as after the loss of the state."""
+        pending = features.SUPPORTED - self.enabled
+        return bool(pending) and all(
+            pending <= self._releases[member.boot].features
+            for member in _voters(members)
+            if member.boot in self._releases
+        )
 
     def status(self, members: Mapping[int, Member]) -> dict[str, Any]:
         """Return the fields of STATUS that describe versions and features."""

@@ -6,6 +6,7 @@ from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.takeover import Takeovers
 from zkv.core.node.state import NodeState
+from zkv.core.protocol.addresses import DirectPeer
 from zkv.core.protocol.messages import Ack
 from zkv.core.protocol.wire import Malformed
 
@@ -45,6 +46,14 @@ class AckHandler:
                     state.outbox.send_frame(peer, frame)
         if gap:
             self._retransmit(peer, stream.resend_for_gap(state.now_ms))
+
+    def on_direct_changed(self, peer: int, is_up: bool) -> None:
+        """Start or stop using the direct connection to `peer`, and retransmit what it may have lost."""
+        stream = self.state.peers.outgoing.get(peer)
+        if stream is not None:
+            stream.direct = DirectPeer(peer) if is_up else None
+            if not is_up:
+                self._retransmit(peer, stream.resend_direct(self.state.now_ms))
 
     def tick(self) -> float:
         """Retransmit the batches that peers have not acknowledged in time. Return when this is next due."""

@@ -234,7 +234,14 @@ class Backfills:
         in_flight = sum(len(backfill.in_flight) for backfill in backfills)
         window = WINDOW_CHUNKS + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
-            while in_flight < window and self._budget_bytes > 0 and (packed := self._next_chunk(backfill)):
+            stream = self.state.peers.stream_to(backfill.learner)
+            # If batches are waiting, the link is slower than the rate. Further chunks would only queue in the stream,
+            # which has to deliver them even if the backfill is aborted.
+            while (
+                in_flight < (WINDOW_CHUNKS if stream.waiting else window)
+                and self._budget_bytes > 0
+                and (packed := self._next_chunk(backfill))
+            ):
                 backfill.last_seq = self.state.peers.send_batch(backfill.learner, packed, commits=False)
                 backfill.in_flight.append((backfill.last_seq, now_ms))
                 in_flight += 1

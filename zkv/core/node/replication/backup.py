@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from zkv.core.node.replication.streams import InStream
 from zkv.core.node.serving.watch_history import Event
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import StoredEntry
+from zkv.core.node.storage.suffixes import Name, expand, stored_bases
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import (
@@ -28,8 +30,10 @@ from zkv.core.protocol.messages import (
     Fenced,
     HistoryPart,
     NoOpResultsPart,
+    Part,
     Refusal,
     SessionsPart,
+    SuffixesPart,
     Tail,
     TailPull,
     Tails,
@@ -40,6 +44,10 @@ from zkv.core.protocol.messages import (
 from zkv.core.protocol.wire import Malformed
 
 
+class _BaseUnavailable(Exception):
+    """A batch cannot be applied, because a value that it extends is not in memory."""
+
+
 class Backup:
     """The backup and learner role of one node."""
 
@@ -48,8 +56,8 @@ class Backup:
         self._acks_due: dict[int, Address] = {}
         """Sender -> route, for the acknowledgements to send at the end of this step."""
         self.distrusted: set[int] = set()
-        """Primaries that have sent an impossible commit position. This node stops replying to them, so that they
-        report it as silent and the manager changes the replicas of the shards that they share.
+        """Primaries that have sent an impossible commit position, or a suffix of a value that this node lacks. It stops
+        replying to them, so that they report it as silent and the manager changes the replicas of their shards.
         """
 
     # --- streams ---------------------------------------------------------------------------------------------------
@@ -69,13 +77,16 @@ class Backup:
             return
         try:
             self._apply_batch(stream, header, seq, frame)
+        except _BaseUnavailable:
+            stream.received = seq - 1  # the primary resends the batch
+            return
         except wire.UNPARSABLE:
             stream.received = seq - 1  # do not acknowledge the batch
             raise
         self.release(header, committed)
 
     def apply_single_write(self, route: Address, sender: int, seq: int, committed: int, part: WritesPart) -> None:
-        """Apply a stream's next batch for the fast path. It holds one write and was created under the current map."""
+        """Apply a stream's next batch for the fast path. It holds one part and was created under the current map."""
         state = self.state
         self._acks_due[sender] = route
         state.storage.apply(part)
@@ -87,13 +98,18 @@ class Backup:
         state = self.state
         self.forget_refusals(stream, header.map_version)
         kept: list[WritesPart] = []
-        for part in read_parts(frame):
+        parts = read_parts(frame)
+        expanded = self._expand(header, parts) if SuffixesPart in map(type, parts) else []
+        for part in parts:
             if type(part) is WritesPart:
                 if (writes := self._apply_writes(stream, header, seq, part)) is not None:
                     kept.append(writes)
                 continue
             state.timer.request()
             match part:
+                case SuffixesPart():
+                    if (writes := self._apply_appends(stream, header, seq, expanded.pop(), part)) is not None:
+                        kept.append(writes)
                 case AdoptPart():
                     self._adopt(stream, header, seq, part)
                 case ActivePart():
@@ -141,6 +157,49 @@ class Backup:
             if len(accepted) < len(part.shards):
                 part = part.pick(accepted)
         state.storage.apply(part)
+        return part
+
+    def _expand(self, header: wire.Header, parts: Sequence[Part]) -> list[WritesPart]:
+        """Return each `SuffixesPart` of a batch with whole values, last first, without applying anything (SAFETY 41).
+
+        Raises `_BaseUnavailable` unless all rows that will pass the epoch check have their bases.
+        """
+        state, stored = self.state, dict[Name, StoredEntry]()
+        for part in parts:
+            if isinstance(part, SuffixesPart):
+                stored |= stored_bases(state.storage.store, part)
+        loaded = state.storage.overflow.load_values(list(stored.values()))
+        if loaded is None:  # the values were spilled before overflow was turned off, and are being read now
+            raise _BaseUnavailable
+        known, expanded = dict(zip(stored, loaded, strict=True)), []
+        for part in parts:
+            if isinstance(part, WritesPart):
+                for shard, key, version, value in zip(part.shards, part.keys, part.versions, part.values, strict=True):
+                    known[shard, key] = version, value, 0
+            elif isinstance(part, SuffixesPart):
+                whole, lacking = expand(part, known)
+                if any(
+                    header.map_version == state.map.version
+                    or self._is_current_primary(header.sender, part.shards[row], wire.epoch_of(part.versions[row]))
+                    for row in lacking
+                ):
+                    state.counters["suffixes without a base"] += 1
+                    self.distrusted.add(header.sender)
+                    raise _BaseUnavailable
+                expanded.append(whole)
+        return expanded[::-1]
+
+    def _apply_appends(
+        self, stream: InStream, header: wire.Header, seq: int, part: WritesPart, short: SuffixesPart
+    ) -> WritesPart | None:
+        """Do what `_apply_writes` does, for a part that has arrived as `short`."""
+        if header.map_version != self.state.map.version:
+            accepted = self._filter_by_epoch(stream, header.sender, seq, part.shards, part.versions)
+            if not accepted:
+                return None
+            part, short = part.pick(accepted), short.pick(accepted)
+        self.state.storage.apply_appends(part, short)
+        self.state.counters["suffixes applied"] += 1
         return part
 
     def _apply_results(self, stream: InStream, part: NoOpResultsPart) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from zkv.core.node.serving.replies import Reply
-    from zkv.core.protocol.messages import Part
+    from zkv.core.protocol.messages import Part, SuffixesPart
 
 
 class Group:
@@ -32,6 +32,7 @@ class Group:
         "required",
         "shards",
         "source",
+        "suffixes",
         "until_ms",
         "waiters",
     )
@@ -64,6 +65,8 @@ class Group:
         """(counter, reply that waits for its commit), in counter order."""
         self.parts: list[Part] = []
         """The writes and notices of this step, to be sent at its end."""
+        self.suffixes: dict[int, SuffixesPart] = {}
+        """Index in `parts` -> the short form that is sent in place of that part (SAFETY 41)."""
         self.changed = 0
         """The newest map version that changed one of the shards. Only grants given under it or later cover the
         group.

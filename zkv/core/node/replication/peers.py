@@ -69,18 +69,26 @@ class Peers:
         `commits` means that the stream's commit point must wait for this batch. It is false for entries that are
         committed by a commit position instead, such as those that a takeover re-sends.
         """
-        stream = self.stream_to(peer)
+        stream = self.outgoing.get(peer) or self.stream_to(peer)
         seq = stream.next_seq()
         shard_map = self._context.map
         frame = b"".join(
             (
-                wire.encode_header(wire.BATCH, shard_map.cluster, self._context.boot, peer, shard_map.version),
+                wire.HEADER.pack(
+                    wire.MAGIC,
+                    wire.PROTOCOL,
+                    wire.BATCH,
+                    shard_map.cluster,
+                    self._context.boot,
+                    peer,
+                    shard_map.version,
+                ),
                 wire.STREAM.pack(seq, stream.committed),
                 packed,
             )
         )
         if stream.push(frame, self._context.now_ms):
-            self._outbox.send_frame(peer, frame)
+            self._outbox.send_frame((stream.direct_seq == seq and stream.direct) or peer, frame)
         if commits:
             stream.uncommitted.append(seq)
         elif not stream.uncommitted:

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from operator import attrgetter, itemgetter, or_
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter, ge, itemgetter, or_
 from typing import Any, Final
 
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
@@ -24,11 +24,14 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.replies import Reply
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.sizes import size_of_all
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import ActivePart, DropPart, NoOpResultsPart, WritesPart, packed_parts
+from zkv.core.protocol.messages import ActivePart, DropPart, NoOpResultsPart, SuffixesPart, WritesPart, packed_parts
 
 REPLIES_LIMIT: Final = 16_384
 """Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
+_ACKED: Final = attrgetter("acked")
+_COUNTER: Final = itemgetter(0)
 _FULL: Final = attrgetter("full")
 
 
@@ -96,7 +99,7 @@ class Primary:
         for group, counter in waits.items():
             # Keep counter order, so that commits pop from the head. A read may need a lower counter than earlier
             # replies.
-            insort(group.waiters, (counter, reply), key=itemgetter(0))
+            insort(group.waiters, (counter, reply), key=_COUNTER)
 
     def _send_reply(self, reply: Reply) -> None:
         """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
@@ -130,14 +133,13 @@ class Primary:
         first = self.counter + 1
         self.counter += len(shards)
         assert self.counter <= wire.COUNTER_MASK, "the version counter overflowed although writes were refused"
+        if len(shards) == 1:
+            return [self.bases[shards[0]] | first]
         return list(map(or_, map(self.bases.__getitem__, shards), range(first, first + len(shards))))
 
     def replicate(self, waits: dict[Group, int], part: WritesPart) -> None:
         """Queue each group's share of `part` for the next flush, and add the commits that it needs to `waits`."""
-        split: dict[Group | None, list[int]] = defaultdict(list)
-        for position, group in enumerate(map(self.group_of.__getitem__, part.shards)):
-            split[group].append(position)
-        for group, positions in split.items():
+        for group, positions in self._split_by_group(part.shards).items():
             assert group is not None, "writes must go to active shards"
             last = part.versions[positions[-1]] & wire.COUNTER_MASK
             if not group.members:
@@ -152,6 +154,32 @@ class Primary:
             self._dirty[group] = None
             if group.members:
                 waits[group] = last
+
+    def _split_by_group(self, shards: Sequence[int]) -> Mapping[Group | None, Sequence[int]]:
+        """Return the positions in `shards` that belong to each group."""
+        group_of = self.group_of
+        if len(shards) == 1:
+            return {group_of[shards[0]]: (0,)}
+        groups = [group_of[shard] for shard in shards]
+        if groups and groups.count(groups[0]) == len(groups):
+            return {groups[0]: range(len(groups))}
+        split: dict[Group | None, list[int]] = defaultdict(list)
+        for position, group in enumerate(groups):
+            split[group].append(position)
+        return split
+
+    def send_as_suffixes(self, short: SuffixesPart) -> None:
+        """Send `short` in place of the part just passed to `replicate`, to the groups that hold its bases (SAFETY 41).
+
+        In-sync backups have every earlier write before this one arrives. A learner may not have been sent the base yet.
+        """
+        for group, positions in self._split_by_group(short.shards).items():
+            if group is None or not any(short.bases[at] for at in positions):
+                continue
+            if group.learners:
+                self.state.counters["appends sent whole to learners"] += 1
+            elif group.backups:
+                group.suffixes[len(group.parts) - 1] = short.pick(positions)
 
     def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int) -> None:
         """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
@@ -171,18 +199,34 @@ class Primary:
         """Encode one batch per group and send it to all receivers. This must happen before the map changes."""
         state = self.state
         for group in self._dirty:
-            packed = packed_parts(group.parts)
+            if group.suffixes:
+                packed = packed_parts([group.suffixes.get(at, part) for at, part in enumerate(group.parts)])
+            else:
+                packed = packed_parts(group.parts)
             if not group.pending:
                 self._uncommitted_groups += 1
             group.pending.append(
                 (self.counter, tuple([state.peers.send_batch(peer, packed) for peer in group.receivers]))
             )
+            if group.suffixes:
+                self._record_omitted(group)
             if writes := [part for part in group.parts if type(part) is WritesPart]:
                 state.storage.tails.keep(group.source, self.counter, writes)
             group.parts = []
             if not group.members:
                 self._advance_commit(group)  # a sole replica commits immediately
         self._dirty.clear()
+
+    def _record_omitted(self, group: Group) -> None:
+        """Count the values that the group's last batch has shortened against the windows of its streams."""
+        size = 0
+        for at, short in group.suffixes.items():
+            whole = group.parts[at]
+            assert isinstance(whole, WritesPart)
+            size += size_of_all(whole.values) - size_of_all(short.values)
+        group.suffixes.clear()
+        for peer in group.receivers:
+            self.state.peers.outgoing[peer].record_omitted(size)
 
     def on_ack(self, peer: int) -> None:
         """Commit the batches that were waiting only for the acknowledgement just received from `peer`."""
@@ -221,7 +265,7 @@ class Primary:
             self._resolve(waiters.popleft()[1])
 
     def _acked_by_all(self, streams: Sequence[Any], seqs: Sequence[int]) -> bool:
-        return all(stream.acked >= seq for stream, seq in zip(streams, seqs, strict=True))
+        return all(map(ge, map(_ACKED, streams), seqs))
 
     def _resolve(self, reply: Reply) -> None:
         """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
@@ -262,7 +306,12 @@ class Primary:
     @property
     def is_full(self) -> bool:
         """Whether some backup's stream is full or the version counter is exhausted."""
-        return self.is_out_of_versions or any(map(_FULL, self.state.peers.outgoing.values()))
+        return self.counter >= COUNTER_LIMIT or any(map(_FULL, self.state.peers.outgoing.values()))
+
+    def has_full_stream(self, group: Group) -> bool:
+        """Return whether the stream to one of the group's own backups or learners is full."""
+        outgoing = self.state.peers.outgoing
+        return any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
     def is_covered(self, shard: int, group: Group) -> bool:
         """Return whether leases cover `shard` now (SAFETY 11, 12)."""

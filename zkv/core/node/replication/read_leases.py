@@ -113,6 +113,7 @@ class ReadLeases:
             version, expires_ms = version_of(entry), expires_ms_of(entry)
             may_read = self.is_in_sync(shard) if stale else self.may_read(shard)
             is_shown = may_read and location_of(entry) is None and not 0 < expires_ms <= near_ms
+            is_shown = is_shown and (stale or not store.locks.blocks(shard, key, writes=False))
             if is_shown and self.is_committed(shard, version, first):
                 reply.versions[position], reply.entries[position] = version, entry
                 state.counters["stale reads" if stale else "replica reads"] += 1

@@ -16,6 +16,8 @@ from itertools import islice
 from typing import Final
 
 from zkv.core.node.replication.flow_control import SendWindow
+from zkv.core.protocol.addresses import DirectPeer
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_WINDOW_BYTES
 from zkv.core.transport.rtt import RoundTrip
 
 WINDOW_BATCHES: Final = 4096
@@ -39,8 +41,13 @@ class OutStream:
         "acked",
         "bytes",
         "committed",
+        "dealer_seq",
+        "direct",
+        "direct_seq",
         "interval_ms",
         "last_seq",
+        "omitted",
+        "omitted_bytes",
         "progress_ms",
         "resend_upto",
         "resent_ms",
@@ -62,11 +69,21 @@ class OutStream:
         self.unacked: deque[tuple[int, bytes]] = deque()
         self.bytes = 0
         """The total size of the frames in `unacked`."""
+        self.omitted: deque[tuple[int, int]] = deque()
+        """(sequence number, size of the bases that its suffixes extend) for the frames in `unacked` that have any."""
+        self.omitted_bytes = 0
+        """The sum of those sizes. It counts against `WINDOW_BYTES`, because the tails hold whole values."""
         self.window = SendWindow()
         self.waiting: deque[bytes] = deque()
-        """The newest frames of `unacked`, which are not sent yet because of the window or a retransmission."""
+        """The newest frames of `unacked`, which wait for the window, a retransmission or the direct connection."""
         self.sent_seq = 0
         """The sequence number of the newest batch sent."""
+        self.direct: DirectPeer | None = None
+        """The address of the direct connection to the peer, while it is usable."""
+        self.direct_seq = self.dealer_seq = 0
+        """The newest batch sent on each connection. At most one of them is unacknowledged, except for a
+        retransmission.
+        """
         self.progress_ms = 0.0
         """When the retransmission timer was last started."""
         self.interval_ms = RESEND_MS
@@ -85,7 +102,7 @@ class OutStream:
     @property
     def full(self) -> bool:
         """Whether so much is unacknowledged that writes for this peer must be refused (backpressure)."""
-        return len(self.unacked) >= WINDOW_BATCHES or self.bytes >= WINDOW_BYTES
+        return len(self.unacked) >= WINDOW_BATCHES or self.bytes + self.omitted_bytes >= WINDOW_BYTES
 
     @property
     def _is_retransmitting(self) -> bool:
@@ -104,7 +121,8 @@ class OutStream:
     def push(self, frame: bytes, now_ms: float) -> bool:
         """Add the frame of the batch numbered by the last `next_seq`, and return whether it may be sent now.
 
-        If it may not, `take_sendable` returns it later.
+        It must take the direct connection if its number is then `direct_seq`. If it may not be sent, `take_sendable`
+        returns it later.
         """
         if not self.unacked:
             self.progress_ms = now_ms
@@ -112,20 +130,37 @@ class OutStream:
         self.unacked.append((self.last_seq, frame))
         size = len(frame)
         self.bytes += size
-        if self.is_held or not self.window.has_room(size):
+        is_direct = (
+            self.direct is not None
+            and self.acked >= self.dealer_seq
+            and size <= DIRECT_BYTES
+            and self.bytes <= DIRECT_WINDOW_BYTES
+        )
+        if self.is_held or not self.window.has_room(size) or (not is_direct and self.acked < self.direct_seq):
             self.waiting.append(frame)
             return False
+        if is_direct:
+            self.direct_seq = self.last_seq
+        else:
+            self.dealer_seq = self.last_seq
         self.sent_seq = self.last_seq
         self.window.record_sent(self.last_seq, size, now_ms)
         return True
 
+    def record_omitted(self, size: int) -> None:
+        """Record that the batch that was just pushed has suffixes in place of `size` more bytes of values."""
+        self.omitted.append((self.last_seq, size))
+        self.omitted_bytes += size
+
     def take_sendable(self, now_ms: float) -> list[bytes]:
-        """Remove and return the waiting batches that now fit into the window."""
+        """Remove and return the waiting batches that now fit into the window. They take the DEALER."""
         frames: list[bytes] = []
         waiting = self.waiting
-        while waiting and not self._is_retransmitting and self.window.has_room(len(waiting[0])):
+        if self._is_retransmitting or self.acked < self.direct_seq:
+            return frames
+        while waiting and self.window.has_room(len(waiting[0])):
             frames.append(waiting.popleft())
-            self.sent_seq += 1
+            self.dealer_seq = self.sent_seq = self.sent_seq + 1
             self.window.record_sent(self.sent_seq, len(frames[-1]), now_ms)
         return frames
 
@@ -143,6 +178,8 @@ class OutStream:
         unacked = self.unacked
         while unacked and unacked[0][0] <= received:
             self.bytes -= len(unacked.popleft()[1])
+        while self.omitted and self.omitted[0][0] <= received:
+            self.omitted_bytes -= self.omitted.popleft()[1]
         self.progress_ms = now_ms
         self.interval_ms = RESEND_MS
         return True
@@ -174,6 +211,12 @@ class OutStream:
     def resend_for_gap(self, now_ms: float) -> list[bytes]:
         """Return the batches to retransmit for a gap that the peer has reported. Repeated reports are rate-limited."""
         if not self.unacked or now_ms - self.resent_ms < max(GAP_MS, self.round_trip.bound_ms):
+            return []
+        return self._resend_from_start(now_ms)
+
+    def resend_direct(self, now_ms: float) -> list[bytes]:
+        """Return the batches to retransmit because the direct connection has been closed."""
+        if self.acked >= self.direct_seq or self._is_retransmitting:
             return []
         return self._resend_from_start(now_ms)
 

@@ -10,6 +10,7 @@
 - `deferred`: the requests that wait briefly for a takeover, a lease recall or a scan slot.
 - `scan`: pages through one shard with a hash cursor.
 - `multi_shard_scan`: returns many small shards in one reply.
+- `ranges`: reads tuple keys in order.
 - `watch`: serves watches as long polls.
 - `watch_history`: the recent writes from which watch events are taken.
 """

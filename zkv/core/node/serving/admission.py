@@ -9,9 +9,12 @@ commit.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from zkv.core import operations
+from zkv.core.limits import TTL_LIMIT_MS
+from zkv.core.node.collections.executor import CollectionExecutor
 from zkv.core.node.latency_stats import REQUEST_ID_BYTES
 from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -23,15 +26,19 @@ from zkv.core.node.serving.multi_shard_scan import MultiScanReply, MultiScans, p
 from zkv.core.node.serving.replies import Reply
 from zkv.core.node.serving.scan import Scans
 from zkv.core.node.serving.sessions import BatchRecord, Session
-from zkv.core.node.serving.validation import TTL_LIMIT_MS, Request, check_request, find_too_large, limit_details
+from zkv.core.node.serving.validation import Request, check_request, find_too_large, limit_details
 from zkv.core.node.serving.watch import Watches
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.transactions.dump_barrier import OLD_DUMP
+from zkv.core.node.transactions.lock_queue import LockQueue
+from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.access import ONLY_READS
 from zkv.core.protocol.addresses import Address, ReaderRoute
 from zkv.core.protocol.messages import read
+from zkv.core.protocol.steps import read_collection_ops, read_step
 from zkv.core.protocol.wire import Malformed
 
 _NEWEST: Final = 2**64
@@ -65,10 +72,20 @@ class Admission:
         self.executor = Executor(
             state, primary, expiration, memory, watches, self.scans, self.deferred, self.deduplicator
         )
+        self.lock_queue = LockQueue(state, primary, self._execute_after_lock)
+        self.steps = StepExecutor(primary, expiration, memory, self.lock_queue, self.scans.dumps)
+        self.collections = CollectionExecutor(self.steps)
         self._default_ack = wire.ACK_LEVELS[state.settings.ack]
 
     def handle(
-        self, source: Address, header: wire.Header, frame: bytes, *, may_wait: bool = True, busy_ms: int = 0
+        self,
+        source: Address,
+        header: wire.Header,
+        frame: bytes,
+        *,
+        may_wait: bool = True,
+        may_wait_for_lock: bool = True,
+        busy_ms: int = 0,
     ) -> None:
         """Execute or refuse one REQUEST, or defer it if `may_wait` is true. Raises `Malformed` if it is invalid.
 
@@ -76,6 +93,8 @@ class Admission:
         """
         message = read(messages.Request, frame)
         state = self.state
+        if self.lock_queue.waiting and may_wait_for_lock:
+            self.lock_queue.release_writes_of(header.sender)
         number, attempt, batch, watermark, deadline_ms, op = message[:6]
         shards, keys, values, ack, operands = (
             message.shards,
@@ -89,10 +108,12 @@ class Admission:
             header.sender, header.map_version, batch, watermark, op, message.indices, keys, values, operands, expiries
         )
         check_request(state.settings, request, shards)
+        if op in operations.PACKED:
+            request, ack = self._unpacked(request, shards), wire.ACK_ALL
         if ack == wire.WATCH_IDLE_POLL and op != operations.WATCH:
             raise Malformed("invalid ack mode: only a watch can be an idle long poll; use 0, 1 or 2")
         is_idle_poll = ack == wire.WATCH_IDLE_POLL and attempt == 1 and self._has_events(request, shards)
-        if may_wait and not is_idle_poll:
+        if may_wait and not is_idle_poll and op != operations.AWAIT:
             self._on_activity()
         if type(source) is ReaderRoute and request.writes:
             state.stats.rejections.counts["read-only"] += 1  # a usage error, so the connection stays open
@@ -119,6 +140,9 @@ class Admission:
             reply.busy_ms = busy_ms
             self._refuse_attempt(reply, request, wire.BUSY)
             return
+        if op == operations.AWAIT:
+            self.steps.item_waits.add(reply, keys[0])
+            return
         if state.storage.store.spilled_bytes and self._waits_for_values(source, header, frame, request, shards):
             return
         if op in operations.REPLICA_READS:
@@ -133,16 +157,23 @@ class Admission:
             multi_scan = MultiScanReply(
                 source, number, attempt, parse_shard_lists(operands, values, state.settings.shards), deadline_ms
             )
-            if not may_wait or not self.multi_scans.try_defer(multi_scan, header, frame):
+            if may_wait and self.multi_scans.try_defer(multi_scan, header, frame):
+                return
+            if not (may_wait_for_lock and self._waits_for_lock(reply, request, multi_scan.shards, header, frame)):
                 self.multi_scans.execute(multi_scan, request)
             return
         unserved = not self.primary.active.issuperset(shards) or state.now_ms >= self.primary.covered_until_ms
         if unserved and may_wait and not is_idle_poll and self.deferred.defer(shards, source, header, frame):
             return
         if op == operations.SCAN:
+            if self.scans.dumps.is_unsafe_dump(request, shards):
+                state.outbox.send(source, messages.Refused(number, wire.BAD_REQUEST, OLD_DUMP))
+                return
             if may_wait and self.deferred.throttle_scan(shards, source, header, frame):
                 return
             self.deferred.record_scan()
+        if may_wait_for_lock and self._waits_for_lock(reply, request, shards, header, frame):
+            return
         if reply.writes and (ack or self._default_ack) == wire.ACK_PRIMARY:
             self.read_leases.early_ack_ms = state.now_ms
             has_readers = self.read_leases.has_backup_readers
@@ -163,9 +194,37 @@ class Admission:
             return
         self._admit_and_execute(reply, request)
         state.stats.operations += len(keys)
-        if op != operations.SCAN:
+        if op != operations.SCAN and op not in operations.DUMP_CONTROL:
             self.deferred.record_request(header.sender)
         self.executor.flush_after(len(frame))
+
+    def _unpacked(self, request: Request, shards: Sequence[int]) -> Request:
+        """Return a request with the operations in its values unpacked. Raises one of `wire.UNPARSABLE`."""
+        op, values = request.op, request.values or ()
+        if op not in operations.STEPS:
+            return request._replace(values=list(map(partial(read_collection_ops, op), request.keys, values)))
+        if op not in operations.TAKES_VALUE:
+            return request
+        count = self.state.settings.shards
+        return request._replace(values=[read_step(*pair, count) for pair in zip(values, shards, strict=True)])
+
+    def admits_all(self, shards: Sequence[int], routed_by: int, writes: bool, uses_clock: bool) -> bool:
+        """Return whether this node may execute new operations on all of `shards` now (SAFETY 11, 19, 27, 28, 44).
+
+        This is the admission check of both the fast and the general path. If it fails, the general path decides for
+        each operation. `routed_by` is the version of the client's map.
+        """
+        state, primary = self.state, self.primary
+        return (
+            state.now_ms < primary.covered_until_ms
+            and routed_by >= primary.newest_term_start
+            and primary.active.issuperset(shards)
+            and len(primary.waiting) < REPLIES_LIMIT
+            and not self.lock_queue.waiting
+            and not (state.storage.store.locks.by_shard and state.storage.store.locks.any_in(shards))
+            and not (writes and (primary.is_under_replicated(shards) or primary.is_full))
+            and not ((uses_clock or state.storage.store.expiry.count > 0) and not state.cluster_ms)
+        )
 
     def _admit_and_execute(self, reply: Reply, request: Request) -> None:
         """Execute or refuse the operations of a validated request, and pass its reply to the primary."""
@@ -180,14 +239,9 @@ class Admission:
         record = session.records.get(request.batch) if session is not None else None
         # In the common case every operation may be executed, so that they need not be checked one by one.
         whole = (
-            state.now_ms < self.primary.covered_until_ms
-            and request.routed_by >= self.primary.newest_term_start
-            and self.primary.active.issuperset(shards)
+            self.admits_all(shards, request.routed_by, reply.writes, _uses_clock(request))
             and record is None
             and admission == wire.OK
-            and len(self.primary.waiting) < REPLIES_LIMIT
-            and not (reply.writes and (self.primary.is_under_replicated(shards) or self.primary.is_full))
-            and not self._lacks_clock(request)
             and not request.too_large
         )
         if whole:
@@ -195,7 +249,12 @@ class Admission:
         else:
             chosen = self._select_executable(reply, request, record, admission)
             whole = len(chosen) == len(shards)
-        waits = self.executor.execute(reply, request, chosen, whole=whole)
+        if request.op in operations.STEPS:
+            waits = self.steps.execute(reply, request, chosen)
+        elif request.op in operations.PACKED:
+            waits = self.collections.execute(reply, request, chosen)
+        else:
+            waits = self.executor.execute(reply, request, chosen, whole=whole)
         if session is not None and admission == wire.OK:
             session.record(request.batch).attempt = reply.attempt
         self.primary.reply_after_commit(reply, waits)
@@ -274,15 +333,34 @@ class Admission:
         except wire.UNPARSABLE:
             self.state.counters["malformed frames"] += 1  # a client error that was detected late
 
+    def _waits_for_lock(
+        self, reply: Reply, request: Request, shards: Sequence[int], header: wire.Header, frame: bytes
+    ) -> bool:
+        """Queue a request if a lock blocks it, or refuse it if the queue is full. Return whether it is blocked."""
+        if not (self.state.storage.store.locks.by_shard or self.lock_queue.waiting):
+            return False
+        waiter = self.lock_queue.waiter_for(request, shards, reply.deadline_ms, QueuedFrame(reply.route, header, frame))
+        if waiter is not None and not self.lock_queue.add(waiter):
+            self._refuse_attempt(reply, request, wire.BUSY)
+        return waiter is not None
+
+    def _execute_after_lock(self, one: QueuedFrame, busy_ms: int) -> None:
+        """Execute a request that has waited for a lock, or refuse it if `busy_ms` is not 0."""
+        self.handle(*one, may_wait=False, may_wait_for_lock=False, busy_ms=busy_ms)
+
     def _waits_for_values(
         self, source: Address, header: wire.Header, frame: bytes, request: Request, shards: Sequence[int]
     ) -> bool:
         """Queue a request if it needs values that are spilled to disk. Return whether it was queued."""
         needed = operations.NEEDS_VALUE
-        if isinstance(request.op, int):
+        names: Iterable[tuple[int, Any]]
+        if request.op in (operations.ATOMIC, operations.PREPARE):
+            steps = zip(shards, request.values or (), strict=True)
+            names = ((shard, one.key) for shard, step in steps for one in step.ops if one.op in needed)
+        elif isinstance(request.op, int):
             if request.op not in needed:
                 return False
-            names: Iterable[tuple[int, Any]] = zip(shards, request.keys, strict=True)
+            names = zip(shards, request.keys, strict=True)
         else:
             rows = zip(request.op, shards, request.keys, strict=True)
             names = ((shard, key) for op, shard, key in rows if op in needed)
@@ -308,7 +386,8 @@ class Admission:
         if record is not None and record.of_shards(set(reply.shards)) is not None:
             self._refuse_attempt(reply, request, wire.MAYBE)
         else:
-            reply.values = [limit_details(wire.NO_ROOM, self.memory)] * len(reply.shards)
+            details = limit_details(wire.NO_ROOM, self.memory)
+            reply.values = [[0, details] if request.op in operations.PACKED else details] * len(reply.shards)
             self._refuse_attempt(reply, request, wire.NO_ROOM)
 
     def _refuse(self, reply: Reply, status: int) -> None:
@@ -338,8 +417,12 @@ class Admission:
 
         If any stored entry has a TTL, every request needs cluster time, because the entry may have expired.
         """
-        if self.state.cluster_ms:
-            return False
-        op = request.op
-        asks = request.expiries is not None or op == operations.TTL or (isinstance(op, bytes) and operations.TTL in op)
-        return asks or self.state.storage.store.expiry.count > 0
+        return not self.state.cluster_ms and (_uses_clock(request) or self.state.storage.store.expiry.count > 0)
+
+
+def _uses_clock(request: Request) -> bool:
+    """Return whether a request sets or reads a time to live."""
+    op = request.op
+    if op in (operations.ATOMIC, operations.PREPARE):
+        return any(one.ttl_ms or one.op == operations.TTL for step in request.values or () for one in step.ops)
+    return request.expiries is not None or op == operations.TTL or (isinstance(op, bytes) and operations.TTL in op)

@@ -19,6 +19,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.deferred import DeferredRequests
+from zkv.core.node.serving.ranges import read_ranges
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
 from zkv.core.node.serving.scan import Budget, Scans
 from zkv.core.node.serving.validation import Request, limit_details
@@ -38,6 +39,7 @@ from zkv.core.node.storage.entries import (
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
+from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, shorten
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page, WritesPart
@@ -81,6 +83,9 @@ class Executor:
         """
         state, op, shards = self.state, request.op, reply.shards
         waits: dict[Group, int] = {}
+        if op == operations.RANGE:
+            return read_ranges(self.primary, self.expiration, reply, request, chosen)
+        whole = whole and not state.storage.store.locks.any_in(shards)
         if self.expiration.is_behind and op not in operations.SHARD_READS:
             self.expiration.expire_on_access(shards, request.keys)
         has_room = True
@@ -104,6 +109,9 @@ class Executor:
             self._execute_gets_and_puts(waits, reply, request)
         elif op == operations.SCAN:
             self._execute_scans(waits, reply, request, chosen)
+        elif op in operations.DUMP_CONTROL:
+            self.scans.dumps.execute(reply, request, chosen)
+            self.primary.depend_on_groups(waits, shards)
         elif op == operations.WATCH:
             self._begin_watches(waits, reply, request, chosen)
         else:
@@ -184,7 +192,7 @@ class Executor:
 
     def _execute_each(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
         """Execute the chosen operations one at a time. Each sees the effects of those before it."""
-        state = self.state
+        state, locks = self.state, self.state.storage.store.locks
         count, limit_bytes, cluster_ms = len(reply.shards), state.settings.value_limit_bytes, state.cluster_ms
         if not reply.versions:
             reply.versions = [0] * count
@@ -195,6 +203,8 @@ class Executor:
         versions: list[int] = []
         outcomes: list[Outcome] = []
         fresh: dict[Any, Entry] = {}
+        suffixes: dict[int, tuple[int, Any]] = {}
+        """Index in `done` -> (version of the base, suffix), for the appends that have a short form."""
         grown = handled = 0
         busy: set[int] = set()
         """Shards on which an operation was refused as BUSY. Later operations on them are refused to preserve order."""
@@ -210,6 +220,12 @@ class Executor:
                 continue
             entry = self._current_entry(shard, key, fresh)
             version = entry[0]
+            if locks.by_shard and (
+                locks.blocks(shard, key, writes=op in operations.WRITES) or 0 < entry[2] <= cluster_ms
+            ):  # only a lock can have kept an expired entry (SAFETY 44, 45)
+                reply.set_status(position, wire.BUSY)
+                busy.add(shard)
+                continue
             if op in operations.NEEDS_VALUE:
                 # The value is spilled and the disk queue is full, or this request has already copied too many bytes.
                 if entry[1] is SPILLED or handled > MAX_REPLY_BYTES:
@@ -224,9 +240,13 @@ class Executor:
                 reply.seen[position] = version
             if outcome.changes and self.memory.limited:
                 growth = self.memory.growth(key, entry, outcome)
-                outcome = outcome if self.memory.fits(grown + growth) or growth <= 0 else self._no_room(growth)
+                outcome = (
+                    outcome if self.memory.fits(grown + growth) or growth <= 0 else Outcome(self.memory.refusal(growth))
+                )
                 grown += growth if outcome.changes else 0
             if outcome.changes:
+                if op == operations.APPEND and self._has_short_form(entry[1]):
+                    suffixes[len(done)] = version, arguments.value
                 (version,) = self.primary.next_versions((shard,))
                 fresh[key] = version, outcome.value, outcome.expires_ms
                 done.append(position)
@@ -250,11 +270,21 @@ class Executor:
             columns = [reply.shards[at] for at in done], versions, [request.keys[at] for at in done]
             whole = request.indices is None and len(done) == count
             places = None if whole else [request.index_at(at) for at in done]
-            self._replicate(waits, request, places, *columns, *_columns_of(outcomes))
+            self._replicate(waits, request, places, *columns, *_columns_of(outcomes), suffixes)
         if overtaken:
             self.deduplicator.remember_overtaken(reply, request, overtaken)
         if not any(value is not None for value in reply.values):
             reply.values = None
+
+    def _has_short_form(self, base: str | bytes | None) -> bool:
+        """Return whether an append to the value `base` is sent and logged as its suffix (SAFETY 41)."""
+        if base is None or len(base) < MIN_BASE_BYTES or not self.state.may_send_suffixes:
+            return False
+        # Backups spill their copies first, and would have to read the base. Turning overflow off loads none.
+        if self.state.settings.overflow == "disk" or self.state.storage.overflow.was_on:
+            self.state.counters["appends sent whole for overflow"] += 1
+            return False
+        return True
 
     def _execute_scans(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
         """Execute the chosen SCANs."""
@@ -262,10 +292,10 @@ class Executor:
         prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
         reply.versions, reply.values = reply.versions or [0] * len(prefixes), reply.values or [None] * len(prefixes)
         for at in chosen:
-            if not self.expiration.catch_up():  # an expired entry must be deleted before a scan can pass it
+            shard = reply.shards[at]
+            if not self.expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
                 reply.values[at] = Page([], next=cursors[at])
                 continue
-            shard = reply.shards[at]
             found = self.scans.scan(
                 request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive
             )
@@ -294,13 +324,6 @@ class Executor:
             return True
         return self.memory.make_room(list(map(self.memory.size_of_new, keys, values, expiries)), keys)
 
-    def _no_room(self, growth: int) -> Outcome:
-        """Return the outcome of a write that would exceed the memory limit."""
-        if self.memory.is_evicting and growth <= self.memory.max_bytes:
-            return Outcome(wire.BUSY)  # eviction is incremental, so the next attempt finds more room
-        self.state.stats.refused += 1
-        return Outcome(wire.NO_ROOM)
-
     def _replicate(
         self,
         waits: dict[Group, int],
@@ -312,12 +335,19 @@ class Executor:
         values: Sequence[Any],
         results: Sequence[Any] | None,
         expiries: Sequence[int] | None,
+        suffixes: dict[int, tuple[int, Any]] | None = None,
     ) -> None:
-        """Apply writes to this node's state and queue them for replication."""
+        """Apply writes to this node's state and queue them for replication. See `shorten` for `suffixes`."""
         client, batch, watermark = request.client, request.batch, request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
-        self.state.storage.apply(part)
-        self.primary.replicate(waits, part)
+        if suffixes:
+            short = shorten(part, suffixes)
+            self.state.storage.apply_appends(part, short)
+            self.primary.replicate(waits, part)
+            self.primary.send_as_suffixes(short)
+        else:
+            self.state.storage.apply(part)
+            self.primary.replicate(waits, part)
 
     def _depend_on_versions(
         self, waits: dict[Group, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]

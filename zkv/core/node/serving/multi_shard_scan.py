@@ -123,7 +123,7 @@ class MultiScans:
         """Return those of `shards` that cannot be scanned now."""
         state, primary = self.state, self.primary
         lacks_clock = not state.cluster_ms and state.storage.store.expiry.count > 0
-        has_overdue = self.expiration.is_behind and not self.expiration.catch_up()
+        has_overdue = self.expiration.is_behind and not self.expiration.catch_up(shards)
         if lacks_clock or has_overdue or len(primary.waiting) >= REPLIES_LIMIT:
             return set(shards)  # an expired entry must be deleted before a scan can pass it
         if routed_by >= primary.newest_term_start and primary.covers(shards):

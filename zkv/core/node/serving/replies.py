@@ -12,11 +12,12 @@ from typing import Any, Final
 
 from zkv.core.node.storage.entries import (
     ABSENT,
+    SPILLED_MARK,
+    VALUE_OFFSET,
     StoredEntry,
     packed_values,
     size_of_all_stored,
     size_of_stored,
-    split_entry,
 )
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.messages import packed
@@ -82,6 +83,10 @@ class Reply:
 
     def body(self, now_ms: float) -> bytes:
         """Return the MessagePack body of the REPLY."""
+        if self.statuses is None and self.entries is None and len(self.versions) == 1:  # the reply to a single write
+            return wire.pack(
+                (self.request, self.attempt, int(now_ms), None, wire.ONE_U64.pack(*self.versions), self.values)
+            )
         statuses = None if self.statuses is None else bytes(self.statuses)
         versions = self.versions
         if statuses is not None and wire.BUSY in statuses:
@@ -140,7 +145,15 @@ class Reply:
         ]
 
 
-def single_get_body(request: int, attempt: int, entry: bytes, now_ms: float) -> bytes:
-    """Return the REPLY body for one packed entry. It equals the result of `Reply.body` but is faster to build."""
-    version, value = split_entry(entry)
-    return wire.pack((request, attempt, int(now_ms), None, version, None))[:-1] + _ARRAY_OF_ONE + value
+def single_get_body(request: int, entry: StoredEntry, now_ms: float) -> bytes | None:
+    """Return the REPLY body for the first attempt of one get, or None if the value is spilled or large.
+
+    It equals the result of `Reply.body`, but is faster to build.
+    """
+    if type(entry) is bytes:
+        if entry[VALUE_OFFSET] == SPILLED_MARK:
+            return None
+        return wire.pack((request, 1, int(now_ms), None, entry[:8], None))[:-1] + _ARRAY_OF_ONE + entry[VALUE_OFFSET:]
+    if size_of_stored(entry) > wire.SMALL_BYTES:
+        return None
+    return wire.pack((request, 1, int(now_ms), None, wire.ONE_U64.pack(entry[0]), (entry[1],)))

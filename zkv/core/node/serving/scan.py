@@ -10,7 +10,9 @@ from blocking other requests.
 
 The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
 request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
-position. A client that sees the position change restarts the shard.
+position. A client that sees the position change restarts the shard. The snapshot of a dump may be an earlier copy of
+the shard (`zkv.core.node.transactions.dump_barrier`). Only a frozen scan of all keys includes the members of
+collections.
 """
 
 from __future__ import annotations
@@ -24,10 +26,13 @@ from typing import Any, Final
 
 import xxhash
 
+from zkv.core.keys import is_internal
 from zkv.core.namespaces import hidden_from
+from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
 from zkv.core.node.storage.sizes import size_of_all
+from zkv.core.node.transactions.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 
@@ -73,29 +78,31 @@ class ShardScan:
     __slots__ = (
         "_counted",
         "_cursor",
+        "_members",
         "_overflow",
         "_part_bits",
         "_parts",
         "_sorted",
         "_unsorted",
         "epoch",
+        "mark",
         "mode",
         "position",
         "prefix",
         "used_ms",
     )
 
-    def __init__(self, state: NodeState, shard: int, prefix: Key, mode: int, cursor: int) -> None:
-        table = state.storage.store.tables[shard]
+    def __init__(self, state: NodeState, source: Snapshot, prefix: Key, mode: int, cursor: int) -> None:
+        table, self.epoch, self.position, self.mark = source
         self.mode = mode
         self.prefix = prefix
-        self.epoch = state.map.shards[shard].epoch
-        self.position = state.storage.store.positions[shard]
         self.used_ms = state.now_ms
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
-        self._unsorted: Iterator[Any] | None = iter(list(table.items()) if frozen else list(table))
+        table = table.copy() if frozen else table
+        self._members = DumpedMembers(table if frozen and not prefix else {})
+        self._unsorted: Iterator[Any] | None = iter(table.items() if frozen else list(table))
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
         self._part_bits = PART_BITS if len(table) > SORTED_AT_ONCE else WHOLE_BITS
         """A hash belongs to part `hash >> _part_bits`. A small table has a single part."""
@@ -116,6 +123,7 @@ class ShardScan:
                 (_hash_of(key), key, entry)
                 for key, entry in chunk  # an empty prefix selects str and bytes keys of all namespaces
                 if is_live(entry, cluster_ms)
+                and (not is_internal(key) or key in self._members)
                 and (not prefix or (type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)))
             ]
         else:
@@ -132,7 +140,7 @@ class ShardScan:
                 if row[0] >= cursor:
                     parts[row[0] >> self._part_bits].append(row)
         if len(chunk) < max_keys:
-            self._unsorted = None
+            self._unsorted, self._members = None, DumpedMembers({})
         return len(chunk)
 
     @property
@@ -223,6 +231,7 @@ class Scans:
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
+        self.dumps = DumpBarrier(state)
         self._scans: dict[tuple[int, int, int], ShardScan] = {}
         """(client, scan id, shard) -> scan, least recently used first."""
         self._step_ms = float("-inf")
@@ -247,7 +256,7 @@ class Scans:
         state = self.state
         left = self.remaining_keys(exclusive=exclusive)
         retry_page = Page([], next=cursor)
-        name = client, scan_id, shard
+        name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
         scan = self._scans.pop(name, None)
         if scan is not None and (scan.epoch != state.map.shards[shard].epoch or scan.prefix != prefix):
             scan = None
@@ -261,7 +270,8 @@ class Scans:
         if scan is None:
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page
-            scan = ShardScan(state, shard, prefix, scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), cursor)
+            source = self.dumps.snapshot(client, shard) if is_dump else self.dumps.present(shard)
+            scan = ShardScan(state, source, prefix, scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), cursor)
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
         position = scan.position if scan.mode == wire.SCAN_FROZEN else state.storage.store.positions[shard]
@@ -276,12 +286,15 @@ class Scans:
         values: Sequence[StoredEntry] | None = None
         if scan.mode != wire.SCAN_KEYS:
             if state.storage.overflow.is_gone(entries):  # compaction outran a frozen scan; the client restarts it
+                self.dumps.drop_copy(client, shard)
                 return 0, retry_page
             values = state.storage.overflow.load_values(entries)
             if values is None:
                 self._scans[name] = scan
                 return position, retry_page
         result = page_of(keys, values, after)
+        if is_dump:
+            result = result._replace(count=scan.mark)
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
             self._scans[name] = scan
@@ -300,6 +313,7 @@ class Scans:
 
     def drop_idle(self) -> None:
         """Drop the scans that have been unused for `IDLE_MS`. The node also calls this when no client is scanning."""
+        self.dumps.drop_idle()
         horizon_ms = self.state.now_ms - IDLE_MS
         for name, scan in list(self._scans.items()):
             if scan.used_ms > horizon_ms:

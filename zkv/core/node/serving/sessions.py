@@ -19,8 +19,11 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, Final, NamedTuple
 
+from msgpack import ExtType
+
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import CODE_POPPED
 from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
 
 RECORDS_LIMIT: Final = 4096
@@ -32,7 +35,8 @@ SESSIONS_LIMIT: Final = 100_000
 MAX_REFUSED_ATTEMPTS: Final = 16_384
 RESULTS_BYTES: Final = 64 * 1024 * 1024
 """Memory limit for results other than versions, such as counter values and previous values. Beyond it the oldest
-results are dropped: the session still shows that those writes were executed, but not what they returned.
+results are dropped: the session still shows that those writes were executed, but not what they returned. Popped
+items are never dropped; further pops are refused instead.
 """
 RESULTS_QUEUE_SLACK: Final = 1024
 """`Sessions._with_results` is pruned when it has grown to twice its last pruned length plus this many items."""
@@ -139,6 +143,12 @@ class BatchRecord:
         """Return the memory used by the results, excluding versions."""
         of_writes = sum(sum(map(size_of, part.results)) for part in self.parts if part.results is not None)
         return of_writes + sum(size_of(noop.result) for noop in self.noop_results.values())
+
+    @property
+    def has_popped(self) -> bool:
+        """Whether a result is an item that was removed from a collection, and so exists nowhere else."""
+        results = (result for part in self.parts for result in part.results or ())
+        return any(type(result) is ExtType and result.code == CODE_POPPED for result in results)
 
     def drop_results(self) -> None:
         """Drop the results, but remember which writes were executed."""
@@ -255,7 +265,7 @@ class Sessions:
         session = self.open(client, watermark, now_ms)
         if batch < session.watermark:
             return
-        session.record(batch).add(SessionPart(indices, shards, versions, results))
+        session.record(batch).add(wire.new_tuple(SessionPart, (indices, shards, versions, results)))
         session.count += len(versions)
         if results is not None:
             self._count_results(client, batch, results)
@@ -295,12 +305,19 @@ class Sessions:
         self._prune_at = 2 * len(kept) + RESULTS_QUEUE_SLACK
         if self._results_bytes <= RESULTS_BYTES:
             return
-        for (_, record), size in zip(kept, sizes, strict=True):
-            if self._results_bytes <= RESULTS_BYTES // 2:
-                break
-            record.drop_results()
-            self._results_bytes -= size
-            self._with_results.popleft()
+        self._with_results.clear()
+        for (name, record), size in zip(kept, sizes, strict=True):
+            if self._results_bytes <= RESULTS_BYTES // 2 or record.has_popped:
+                self._with_results.append(name)
+            else:
+                record.drop_results()
+                self._results_bytes -= size
+
+    def has_room_for_pop(self) -> bool:
+        """Return whether another result may be stored that is never dropped (SAFETY 52)."""
+        if self._results_bytes > RESULTS_BYTES:
+            self._make_room()
+        return self._results_bytes <= RESULTS_BYTES
 
     def clients(self) -> list[int]:
         """Return the ids of all clients that have a session."""

@@ -11,9 +11,19 @@ from typing import Any, Final, NamedTuple
 from msgpack import ExtType
 
 from zkv.core import operations
+from zkv.core.keys import (
+    TRANSACTION_ID_BYTES,
+    any_special,
+    internal_key,
+    is_internal,
+    is_tuple,
+    mark_key,
+    split_internal,
+)
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import FORGED_HEADER, is_header
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.core.shardmap import shard_of
@@ -22,7 +32,6 @@ OPS_LIMIT: Final = 16_384
 """Maximum number of operations in a request."""
 PAGES_LIMIT: Final = 64
 """Maximum number of SCAN or SURVEY operations in a request."""
-TTL_LIMIT_MS: Final = 2**42
 NONE: Final[frozenset[int]] = frozenset()
 
 
@@ -40,6 +49,7 @@ class Request(NamedTuple):
     """The index of each operation in its batch. None stands for 0 to n-1."""
     keys: Sequence[Any]
     values: Sequence[Any] | None
+    """For `operations.PACKED`, `Admission` replaces each value with its `Step` or its operations."""
     operands: Sequence[int] | None
     """Depending on the operation: expected versions, cursors, watch tokens or scan modes."""
     expiries: list[int] | None = None
@@ -76,6 +86,8 @@ def check_request(settings: ClusterSettings, request: Request, shards: Sequence[
         raise Malformed(f"operation {op!r} is unknown or cannot be combined with others")
     if op in (operations.SCAN, operations.SURVEY) and count > PAGES_LIMIT:
         raise Malformed(f"a request may ask for at most {PAGES_LIMIT} pages, not {count}")
+    if op == operations.AWAIT and count > 1:
+        raise Malformed(f"a request may wait for one key, not {count}")
     if op == operations.WATCH and len(set(shards)) != count:
         raise Malformed("invalid watch: a shard is listed more than once")
     if op in operations.SHARD_READS and operands is None:
@@ -88,10 +100,28 @@ def check_request(settings: ClusterSettings, request: Request, shards: Sequence[
     wrong_shard = op not in operations.SHARD_READS and shard_of(keys[0], settings.shards) != shards[0]
     if max(shards) >= settings.shards or wrong_shard:
         raise Malformed("invalid shard: it does not exist, or the first key does not hash to it")
+    if op in operations.STEPS:
+        if not all(
+            is_internal(key)
+            and key == internal_key(shard, split_internal(key)[1][:TRANSACTION_ID_BYTES])
+            and key != mark_key(shard)
+            for key, shard in zip(keys, shards, strict=True)
+        ):
+            raise Malformed(
+                f"invalid step: expected an internal key of its shard, with an id of up to {TRANSACTION_ID_BYTES} bytes"
+            )
+    elif any_special(keys) and any(map(is_internal, keys)):
+        raise Malformed("invalid key: internal keys are reserved for the steps of transactions")
+    if op == operations.RANGE and not (
+        all(map(is_tuple, keys)) and min(operands or (0,)) > 1 and set(map(type, values or (None,))) == {bytes}
+    ):
+        raise Malformed("invalid range: expected a tuple key, an upper bound and a positive limit")
     if not kinds.isdisjoint(operations.TAKES_VALUE):
         types = set(map(type, values or ()))
         if values is None or list in types or dict in types:
             raise Malformed("invalid values: expected one bytes, str, number, bool or extension value for each key")
+        if ExtType in types and any(map(is_header, values)):
+            raise Malformed(FORGED_HEADER)
         if type(None) in types and any(
             value is None and request.op_at(position) in operations.TAKES_VALUE for position, value in enumerate(values)
         ):
@@ -105,6 +135,8 @@ def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int
     larger than the value limit. A read or delete of an oversized key simply finds nothing. Raises `Malformed` if a key
     exceeds the maximum that any cluster allows.
     """
+    if request.op in operations.PACKED or request.op == operations.RANGE:
+        return NONE  # their values are not stored as they are; see `is_too_large` for the writes within a step
     keys, values, key_limit, value_limit = (
         request.keys,
         request.values,
@@ -120,8 +152,13 @@ def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int
         at
         for at, value in enumerate(values or ())
         if request.op_at(at) in operations.TAKES_VALUE - operations.SHARD_READS
-        and (_size(keys[at]) > key_limit or _size(value) > value_limit)
+        and is_too_large(settings, keys[at], value)
     )
+
+
+def is_too_large(settings: ClusterSettings, key: str | bytes, value: Any) -> bool:
+    """Return whether the key or the value of a write exceeds this cluster's limit."""
+    return _size(key) > settings.key_limit_bytes or _size(value) > settings.value_limit_bytes
 
 
 def _size(item: Any) -> int:

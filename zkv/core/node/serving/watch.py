@@ -4,7 +4,7 @@ A request carries a *token* for each shard, which is the version up to which the
 here until there is a newer event. The node keeps no other state for a watch, because the events come from the history
 that every replica keeps anyway (`watch_history`). A slow client therefore needs no buffer, and after a failover a
 client sends the same tokens to the new primary. If the history does not reach back to a token, the reply is GONE, so
-that a gap is never silent.
+that a gap is never silent. Its version is then the oldest token that the history can serve.
 
 Events are sent only after they commit, in version order within each shard and hence in order for each key.
 
@@ -33,7 +33,9 @@ MARGIN_MS: Final = 50.0
 POLLS_LIMIT: Final = 4096
 """Maximum number of waiting requests. Further requests get an immediate reply."""
 REPLY_BYTES: Final = 1024 * 1024
+"""Approximate maximum size of the events in a reply. The client gets the rest with its next request."""
 REPLY_EVENTS: Final = 4096
+"""Maximum number of events of one shard in a reply."""
 IDLE_MS: Final = 5000.0
 """A shard is no longer tracked once no client has watched it for this long."""
 UNTRACK_INTERVAL_MS: Final = 500.0
@@ -87,9 +89,8 @@ class Watches:
         wait_ms = {wire.WATCH_NO_WAIT: 0.0, wire.WATCH_IDLE_POLL: wire.IDLE_POLL_MS}.get(ack, WAIT_MS)
         until_ms = min(state.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
         poll = Poll(reply, prefixes, tokens, until_ms)
-        history.track(
-            dict(zip(reply.shards, tokens, strict=True)), state.now_ms + (ack == wire.WATCH_IDLE_POLL) * wait_ms
-        )
+        used_ms = state.now_ms + (ack == wire.WATCH_IDLE_POLL) * wait_ms
+        history.track(dict(zip(reply.shards, tokens, strict=True)), used_ms, state.storage.store.positions)
         if (
             self._collect_events(poll, self._changed_shards(poll))
             or len(self._polls) >= POLLS_LIMIT
@@ -131,7 +132,7 @@ class Watches:
         if history.tracks and state.now_ms >= self._untracked_ms + UNTRACK_INTERVAL_MS:
             self._untracked_ms = state.now_ms
             history.untrack(state.now_ms - IDLE_MS)
-        if self._polls or history.tracks:
+        if self._polls:
             state.timer.request()  # any commit may produce events
         return min((poll.until_ms for poll in self._polls), default=float("inf"))
 
@@ -168,6 +169,7 @@ class Watches:
         token = poll.tokens[index]
         if track is None or token < track.floor:
             reply.set_status(index, wire.GONE)
+            reply.versions[index] = max(token, self.state.storage.history.floor(shard))
             return 1
         committed, prefix = self.committed(shard), poll.prefixes[index]
         kind, hidden = type(prefix), hidden_from(prefix)

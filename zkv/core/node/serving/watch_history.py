@@ -21,6 +21,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core.node.storage.sizes import size_of
+from zkv.core.operations import RENEWED
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 
@@ -211,8 +212,11 @@ class History:
                 rows = [row for row in _events(part, begun) if number >= begun[row[0]]]
                 yield rows, len(part.shards)
 
-    def track(self, tokens: Mapping[int, int], used_ms: float) -> None:
-        """Track each shard in `tokens` from its token on, as far back as events are known, and until `used_ms`."""
+    def track(self, tokens: Mapping[int, int], used_ms: float, positions: Mapping[int, int] | None = None) -> None:
+        """Track each shard in `tokens` from its token on, as far back as events are known, and until `used_ms`.
+
+        The shards' current `positions` save a search of the history if nothing has been written since the tokens.
+        """
         lacking = {}
         for shard, token in tokens.items():
             known = self.tracks.get(shard)
@@ -223,7 +227,8 @@ class History:
                 lacking[shard] = Track(self.floor(shard), max(known.used_ms, used_ms))
             else:
                 known.used_ms = max(known.used_ms, used_ms)
-        if not lacking:
+        if not lacking or (positions and all(positions[shard] <= track.floor for shard, track in lacking.items())):
+            self.tracks.update(lacking)
             return
         for shard, track in lacking.items():
             inherited = self._inherited.get(shard)
@@ -266,7 +271,8 @@ class History:
 def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Event]]:
     removal = part.batch if part.client == SYSTEM else wire.DELETE_EVENT
     expiries = part.expiries or (0,) * len(part.shards)
-    rows = zip(part.shards, part.versions, part.keys, part.values, expiries, strict=True)
-    for shard, version, key, value, expires_ms in compress(rows, map(shards.__contains__, part.shards)):
-        kind = removal if value is None else wire.PUT_EVENT
-        yield shard, Event(version, kind, key, value, expires_ms)
+    results = part.results or (None,) * len(part.shards)
+    rows = zip(part.shards, part.versions, part.keys, part.values, expiries, results, strict=True)
+    for shard, version, key, value, expires_ms, result in compress(rows, map(shards.__contains__, part.shards)):
+        if result != RENEWED:
+            yield shard, Event(version, removal if value is None else wire.PUT_EVENT, key, value, expires_ms)

@@ -3,6 +3,9 @@
 - `storage`: `Storage`, which owns the data. Its methods apply changes and queue their WAL records.
 - `store`: one table per shard, with the shard's position and commit position.
 - `entries`: the packed form of an entry.
+- `ordered_index`: the tuple keys of each shard, in order.
+- `locks`: the locks of open transactions, derived from their records and intents.
+- `suffixes`: the short form of an append in the stream and the WAL.
 - `sizes`: memory accounting for keys and values.
 - `tombstones` tracks the tombstones of deleted keys, and `tombstone_gc` drops them.
 - `expiration`: deletes entries whose TTL has passed.

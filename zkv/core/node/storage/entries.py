@@ -10,7 +10,6 @@ A value that has been spilled to disk (see `overflow`) is replaced by a packed e
 
 Apart from that, the same contents are always stored in the same form, so equal entries compare equal and an entry's
 size follows from its contents. Redis stores small strings with their headers in a similar way (`embstr`).
-`experiments/memory/memory.py` compares the layouts.
 """
 
 from __future__ import annotations
@@ -37,16 +36,21 @@ StoredEntry = bytes | Entry
 """An entry in its stored form."""
 
 _HEAD: Final = Struct("<QQ")
-_VALUE: Final = _HEAD.size
+VALUE_OFFSET: Final = _HEAD.size
 _NIL: Final = 0xC0
 _NEVER: Final = bytes(8)
 
-_SPILLED: Final = 0xC1
+_BIN: Final = 0xC4
+_MAX_BIN_BYTES: Final = MAX_PACKED_BYTES - 2
+_PACK_BYTES: Final = [Struct(f"<QQB{length + 1}p").pack for length in range(_MAX_BIN_BYTES + 1)]
+"""Length of a bytes value -> a function that packs its whole entry. After `_BIN`, MessagePack has a Pascal string."""
+
+SPILLED_MARK: Final = 0xC1
 """Marks a spilled value and is followed by its `WalLocation`. MessagePack never uses this byte."""
 _LOCATION: Final = Struct("<IIII")
 SPILLED: Final = object()
 """The value that `unpack_entry` returns for a spilled entry."""
-SPILLED_ENTRY_BYTES: Final = BYTES_HEAD + _VALUE + 1 + _LOCATION.size
+SPILLED_ENTRY_BYTES: Final = BYTES_HEAD + VALUE_OFFSET + 1 + _LOCATION.size
 
 ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + bytes((_NIL,))
 """The entry of a key that was never written."""
@@ -54,9 +58,11 @@ ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + bytes((_NIL,))
 TUPLE_BYTES: Final = 64 + NUMBER_BYTES
 """Size of a tuple entry with its version but without its value."""
 
+_JOINED_AT_ONCE: Final = 256
+"""Number of entries that are joined to measure them. It bounds the temporary copy."""
+
 _version_part: Final = itemgetter(slice(8))
-_numbers_part: Final = itemgetter(slice(_VALUE))
-_value_part: Final = itemgetter(slice(_VALUE, None))
+_numbers_part: Final = itemgetter(slice(VALUE_OFFSET))
 
 
 class WalLocation(NamedTuple):
@@ -71,16 +77,23 @@ class WalLocation(NamedTuple):
 
 def pack_entry(version: int, value: Any, expires_ms: int) -> StoredEntry:
     """Return the stored form of an entry."""
-    if is_large(value):
+    if len(value) >= MAX_PACKED_BYTES if type(value) is bytes else is_large(value):
         return version, value, expires_ms
     packed = wire.pack(value)
     return _HEAD.pack(version, expires_ms) + packed if len(packed) <= MAX_PACKED_BYTES else (version, value, expires_ms)
 
 
 def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Iterable[int] | None) -> list[StoredEntry]:
-    """Return the stored forms of columns of entries. `expiries` may be None. The loop runs in C for small values."""
+    """Return the stored forms of columns of entries. `expiries` may be None. Small values are packed in bulk."""
     until = repeat(0) if expiries is None else expiries
     if values and not is_large(values[0]):
+        if type(values[0]) is bytes:
+            return [
+                _PACK_BYTES[length](version, expires_ms, _BIN, value)
+                if type(value) is bytes and (length := len(value)) <= _MAX_BIN_BYTES
+                else pack_entry(version, value, expires_ms)
+                for version, expires_ms, value in zip(versions, until, values, strict=False)
+            ]
         packed = list(map(wire.reusable_packer(), values))
         if max(map(len, packed)) <= MAX_PACKED_BYTES:
             return list(map(add, map(_HEAD.pack, versions, until), packed))
@@ -111,19 +124,19 @@ def unpack_entry(entry: StoredEntry) -> Entry:
     if isinstance(entry, tuple):
         return entry
     version, expires_ms = _HEAD.unpack_from(entry)
-    return version, SPILLED if entry[_VALUE] == _SPILLED else wire.unpack(entry[_VALUE:]), expires_ms
+    return version, SPILLED if entry[VALUE_OFFSET] == SPILLED_MARK else wire.unpack(entry[VALUE_OFFSET:]), expires_ms
 
 
 def spilled_entry(version: int, expires_ms: int, location: WalLocation) -> bytes:
     """Return the stored entry for a value that is spilled to `location`."""
-    return _HEAD.pack(version, expires_ms) + bytes((_SPILLED,)) + _LOCATION.pack(*location)
+    return _HEAD.pack(version, expires_ms) + bytes((SPILLED_MARK,)) + _LOCATION.pack(*location)
 
 
 def location_of(entry: StoredEntry) -> WalLocation | None:
     """Return the location of an entry's spilled value, or None if the value is in memory."""
-    if isinstance(entry, tuple) or entry[_VALUE] != _SPILLED:
+    if isinstance(entry, tuple) or entry[VALUE_OFFSET] != SPILLED_MARK:
         return None
-    return WalLocation(*_LOCATION.unpack_from(entry, _VALUE + 1))
+    return WalLocation(*_LOCATION.unpack_from(entry, VALUE_OFFSET + 1))
 
 
 def spilled_length(entry: StoredEntry) -> int:
@@ -153,15 +166,10 @@ def versions_of(entries: Sequence[StoredEntry]) -> list[int]:
 def packed_values(entries: Sequence[StoredEntry]) -> bytes:
     """Return the values of `entries` as a MessagePack array, ready to be put into a reply."""
     try:
-        return wire.pack_array(map(_value_part, entries), len(entries))
+        return wire.pack_array([entry[VALUE_OFFSET:] for entry in entries], len(entries))  # type: ignore[misc]
     except TypeError:  # some entry is a tuple
-        pieces = [entry[_VALUE:] if isinstance(entry, bytes) else wire.pack(entry[1]) for entry in entries]
+        pieces = [entry[VALUE_OFFSET:] if isinstance(entry, bytes) else wire.pack(entry[1]) for entry in entries]
         return wire.pack_array(pieces, len(pieces))
-
-
-def split_entry(entry: bytes) -> tuple[bytes, bytes]:
-    """Return a packed entry's version, as a column of one number, and its value, as MessagePack."""
-    return entry[:8], entry[_VALUE:]
 
 
 def version_of(entry: StoredEntry) -> int:
@@ -173,13 +181,13 @@ def expires_ms_of(entry: StoredEntry) -> int:
     """Return the expiry of an entry in cluster time, or 0 if it never expires."""
     if isinstance(entry, tuple):
         return entry[2]
-    until = entry[8:_VALUE]
+    until = entry[8:VALUE_OFFSET]
     return 0 if until == _NEVER else int.from_bytes(until, "little")
 
 
 def is_tombstone(entry: StoredEntry) -> bool:
     """Return whether an entry marks its key as nonexistent."""
-    return entry[1] is None if isinstance(entry, tuple) else entry[_VALUE] == _NIL
+    return entry[1] is None if isinstance(entry, tuple) else entry[VALUE_OFFSET] == _NIL
 
 
 def is_live(entry: StoredEntry | None, cluster_ms: int) -> bool:
@@ -196,6 +204,10 @@ def size_of_stored(entry: StoredEntry) -> int:
 
 def size_of_all_stored(entries: Sequence[StoredEntry]) -> int:
     """Return the sum of `size_of_stored` over `entries`."""
-    if set(map(type, entries)) <= {bytes}:
-        return BYTES_HEAD * len(entries) + sum(map(len, entries))
-    return sum(map(size_of_stored, entries))
+    size = BYTES_HEAD * len(entries)
+    try:  # joining checks the types and adds the lengths four times as fast as two passes do
+        for start in range(0, len(entries), _JOINED_AT_ONCE):
+            size += len(b"".join(entries[start : start + _JOINED_AT_ONCE]))  # type: ignore[arg-type]
+    except TypeError:  # some entry is a tuple
+        return sum(map(size_of_stored, entries))
+    return size

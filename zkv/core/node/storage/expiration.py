@@ -50,7 +50,7 @@ class Expiration:
         self._has_leftovers = False
         """Whether the last reclaim run left expired entries."""
         self._blocked: set[int] = set()
-        """Active shards whose expired entries cannot be deleted yet, because a backup's stream is full."""
+        """Active shards whose expired entries cannot be deleted yet, because of a full stream or of a lock."""
         self._lags: Counter[int] = Counter()
         """Lag in milliseconds -> number of entries in this window that were deleted that long after their expiry."""
         self._window_ms = 0.0
@@ -84,7 +84,7 @@ class Expiration:
             for shard, key in due:
                 if shard not in self.primary.active:
                     expiry.park(shard, key)
-                elif self._is_blocked(shard):
+                elif self._is_blocked(shard) or state.storage.store.locks.is_pinned(shard, key):
                     expiry.park(shard, key)
                     self._blocked.add(shard)
                 elif 0 < expires_ms_of(state.storage.store.tables[shard].get(key, ABSENT)) <= cluster_ms:
@@ -92,12 +92,12 @@ class Expiration:
             self._expire(ours, cluster_ms)
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
 
-    def catch_up(self) -> bool:
-        """Try to delete all expired entries, at most once per step. Return whether none remain."""
+    def catch_up(self, shards: Iterable[int]) -> bool:
+        """Try to delete all expired entries, at most once per step. Return whether none remain in `shards`."""
         if self._caught_up_ms != self.state.now_ms:
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
-        return not self._has_leftovers and not self._blocked
+        return not self._has_leftovers and self._blocked.isdisjoint(shards)
 
     @property
     def is_behind(self) -> bool:
@@ -109,8 +109,11 @@ class Expiration:
         group, outgoing = self.primary.group_of[shard], self.state.peers.outgoing
         return group is not None and any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
-    def expire_on_access(self, shards: Iterable[int], keys: Iterable[Key]) -> None:
-        """Delete those of the given entries that have expired, before an operation reads them."""
+    def expire_on_access(self, shards: Iterable[int], keys: Iterable[Key]) -> bool:
+        """Delete those of the given entries that have expired, before an operation reads them.
+
+        Return False if one of them remains, because a prepared transaction has locked it (SAFETY 44).
+        """
         state, active = self.state, self.primary.active
         cluster_ms, tables = state.cluster_ms, state.storage.store.tables
         overdue = {}
@@ -118,9 +121,12 @@ class Expiration:
             entry = tables[shard].get(key)
             if entry is not None and 0 < expires_ms_of(entry) <= cluster_ms and shard in active:
                 overdue[key] = shard
-        if overdue:
-            state.counters["expiries met"] += len(overdue)
-            self._expire([(shard, key) for key, shard in overdue.items()], cluster_ms)
+        if not overdue:
+            return True
+        state.counters["expiries met"] += len(overdue)
+        rows = [(shard, key) for key, shard in overdue.items() if not state.storage.store.locks.is_pinned(shard, key)]
+        self._expire(rows, cluster_ms)
+        return len(rows) == len(overdue)
 
     def _expire(self, rows: list[tuple[int, Key]], cluster_ms: int) -> None:
         if not rows:

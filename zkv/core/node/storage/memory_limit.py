@@ -25,10 +25,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from math import inf
 from typing import Any, Final
 
+from zkv.core.keys import is_internal
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import (
@@ -40,6 +41,7 @@ from zkv.core.node.storage.entries import (
     is_tombstone,
     pack_entry,
     size_of_stored,
+    unpack_entry,
 )
 from zkv.core.node.storage.key_filter import KeyFilter
 from zkv.core.node.storage.overflow import spillable_bytes_in
@@ -48,6 +50,7 @@ from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.node.storage.tombstone_gc import REMOVED_MS
 from zkv.core.operations import Outcome
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import header_of
 
 WRITE_THRESHOLD: Final = 0.9
 """The fraction of the limit that a primary's own writes may use."""
@@ -59,6 +62,8 @@ EVICTED_AT_ONCE: Final = 4096
 """Maximum number of entries evicted for one request. For each, up to `CANDIDATES_PER_VICTIM` entries are examined."""
 CANDIDATES_PER_VICTIM: Final = 8
 MIN_GENERATION_KEYS: Final = 1024
+ITEM_BYTES: Final = 200
+"""Approximate memory of an item of a collection that has a small value."""
 TOMBSTONE_LIFETIME_MS: Final = 2 * REMOVED_MS
 """The time after which the tombstones of evicted entries are assumed to have been dropped."""
 
@@ -102,6 +107,13 @@ class MemoryLimit:
         if not self.limited or more_bytes <= 0:
             return True
         return not self.state.wal.disk.is_full and self._bytes_over(self.max_bytes - more_bytes) <= 0
+
+    def refusal(self, growth: int) -> int:
+        """Return the status of a write that needs `growth` more bytes, which do not fit."""
+        if self.is_evicting and growth <= self.max_bytes:
+            return wire.BUSY  # eviction is incremental, so the next attempt finds more room
+        self.state.stats.refused += 1
+        return wire.NO_ROOM
 
     def _bytes_over(self, max_bytes: float) -> float:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
@@ -182,6 +194,7 @@ class MemoryLimit:
         state, tables = self.state, self.state.storage.store.tables
         victims: dict[tuple[int, Key], None] = {}
         freed = tombstones = 0
+        anchors = state.storage.store.collections.anchors
         open_shards = self._open_shards()
         candidates = (
             self._lru_candidates(limit * CANDIDATES_PER_VICTIM, include_recent)
@@ -192,11 +205,14 @@ class MemoryLimit:
             entry = tables[shard].get(key)
             if entry is None or is_tombstone(entry) or shard not in open_shards or key in spared:
                 continue
-            if (shard, key) in victims:
+            if (shard, key) in victims or is_internal(key) or state.storage.store.locks.is_pinned(shard, key):
                 continue
             victims[shard, key] = None
             freed += state.storage.store.size_of_entry(key, entry)
             tombstones += state.storage.store.size_of_entry(key, ABSENT)
+            if key in anchors.get(shard, ()) and (header := header_of(unpack_entry(entry)[1])):
+                freed += ITEM_BYTES * header.length  # the collector frees its members shortly
+                tombstones += ITEM_BYTES * header.length
             if freed >= excess_bytes or len(victims) >= limit:
                 break
         if victims:
@@ -250,7 +266,8 @@ class MemoryLimit:
         """Yield all entries of the active shards."""
         tables, active = self.state.storage.store.tables, self.primary.active
         for shard in sorted(active):
-            for key in list(tables[shard]):
+            has_members = shard in self.state.storage.store.collections.anchors
+            for key in list(filterfalse(is_internal, tables[shard]) if has_members else tables[shard]):
                 if shard not in active:
                     break
                 yield shard, key

@@ -18,6 +18,7 @@ from typing import Final
 
 import xxhash
 
+from zkv.core.keys import is_anchor, is_internal, is_member
 from zkv.core.node.serving.fair_queue import FairQueue, QueuedFrame
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES
 from zkv.core.node.storage.entries import (
@@ -35,6 +36,7 @@ from zkv.core.node.storage.entries import (
 )
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.node.storage.store import Store
+from zkv.core.node.storage.suffixes import Name
 from zkv.core.node.wal.records import WalRecord, entry_rows
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
@@ -51,9 +53,6 @@ READING_BYTES: Final = 64 * 1024 * 1024
 """Maximum bytes being read for requests at a time, unless one request needs more. They may exceed the memory limit."""
 SEARCH_PREFIX_BYTES: Final = 32
 """A value is located in packed WAL records by searching for a prefix of this length and comparing the rest."""
-
-Name = tuple[int, str | bytes]
-"""(shard, key)"""
 
 
 class _Request:
@@ -140,7 +139,7 @@ class Overflow:
         tables, spillable, at = self.store.tables, self._spillable, 0
         for record in records:
             for shard, key, version, value in entry_rows(record):
-                if not is_large(value):
+                if not _may_spill(key, value):
                     continue
                 entry = tables[shard].get(key, ABSENT)
                 if version_of(entry) != version:
@@ -240,10 +239,11 @@ class Overflow:
             if not request.left:
                 self._ready.append(request)
 
-    def load_values(self, entries: Sequence[StoredEntry]) -> Sequence[StoredEntry] | None:
+    def load_values(self, entries: Sequence[StoredEntry], *, keep: bool = False) -> Sequence[StoredEntry] | None:
         """Return `entries` with their spilled values loaded, for a caller that needs each value only once.
 
-        Return None if some values are still being read. The caller must then try again in a later step.
+        Return None if some values are still being read. The caller must then try again in a later step. With
+        `keep`, the values stay in the buffer for a while, for a caller that may have to start again.
         """
         if not self.was_on:
             return entries
@@ -253,8 +253,9 @@ class Overflow:
             self._read(entry).is_read_once = True
         if lacking:
             return None
-        found = {entry: self._read_once.pop(entry) for entry in missing}
-        self._read_once_bytes -= size_of_all_stored(list(found.values()))
+        found = {entry: self._read_once[entry] for entry in missing}
+        for entry in () if keep else found:
+            self._read_once_bytes -= size_of_stored(self._read_once.pop(entry))
         return [found.get(entry, entry) if isinstance(entry, bytes) else entry for entry in entries]
 
     def size_of_all(self, entries: Sequence[StoredEntry]) -> int:
@@ -283,8 +284,8 @@ class Overflow:
         reading, location = self._readings.pop(entry, None), location_of(entry)
         if reading is None or location is None:
             return  # the node has been reset since the read started
-        if content is not None and _checksum(content) == location.check:
-            self._store_value(entry, (version_of(entry), wire.unpack(content), expires_ms_of(entry)), reading)
+        if (whole := with_content(entry, location, content)) is not None:
+            self._store_value(entry, whole, reading)
         elif location.segment >= self.oldest_segment:
             self.damage = location
         for request in reading.requests:
@@ -325,9 +326,24 @@ class Overflow:
         self.spill()
 
 
+def with_content(entry: StoredEntry, location: WalLocation, content: bytes | None) -> StoredEntry | None:
+    """Return a spilled entry with the value that was read from `location`, or None if that is not intact."""
+    if content is None or _checksum(content) != location.check:
+        return None
+    return version_of(entry), wire.unpack(content), expires_ms_of(entry)
+
+
 def spillable_bytes_in(records: Iterable[WalRecord]) -> int:
     """Return the memory of the values that become spillable once `records` are appended."""
-    return sum(size_of(value) for record in records for *_, value in entry_rows(record) if is_large(value))
+    rows = (row for record in records for row in entry_rows(record))
+    return sum(size_of(value) for _, key, _, value in rows if _may_spill(key, value))
+
+
+def _may_spill(key: object, value: object) -> bool:
+    """Return whether a value may be spilled. Records, intents and anchors never are."""
+    return is_large(value) and (
+        not is_internal(key) or (isinstance(key, bytes) and is_member(key) and not is_anchor(key))
+    )
 
 
 def _find(packed: bytes, body: bytes, begin: int) -> int:

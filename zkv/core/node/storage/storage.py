@@ -6,10 +6,11 @@ queues the matching WAL record. WAL recovery replays the records through the sam
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any
 
+from zkv.core.keys import any_special, is_internal
 from zkv.core.node.context import NodeContext
 from zkv.core.node.replication.backfill_reuse import ReusableValues
 from zkv.core.node.replication.tails import ADOPTED, Tails
@@ -17,6 +18,7 @@ from zkv.core.node.serving.sessions import SessionPart, Sessions
 from zkv.core.node.serving.watch_history import SYSTEM, History
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.store import Store
+from zkv.core.node.storage.suffixes import Chains
 from zkv.core.node.storage.tombstones import Tombstones
 from zkv.core.node.wal.buffer import WalBuffer
 from zkv.core.node.wal.records import Entries, Positions, ShardsCleared
@@ -28,6 +30,7 @@ from zkv.core.protocol.messages import (
     NoOpResultsPart,
     Row,
     SessionsPart,
+    SuffixesPart,
     WritesPart,
 )
 
@@ -46,6 +49,7 @@ class Storage:
         self.tombstones = Tombstones(settings.tombstone_ms)
         self.history = History(settings.history_bytes)
         self.overflow = Overflow(self.store)
+        self.chains = Chains(self.store)
         self._own_limit_bytes = limit_bytes
         self.limit_bytes = 0
         """Memory limit for entries, or 0 for none. It restricts this node only as a primary; a backup accepts
@@ -87,6 +91,28 @@ class Storage:
             )
         self.history.add(part, size)
 
+    def apply_appends(self, part: WritesPart, short: SuffixesPart) -> None:
+        """Do what `apply` does, but log `short`, the short form of `part`, if the WAL allows it (SAFETY 41)."""
+        self.apply(part)
+        # A value can be spilled only if the WAL holds it in one piece.
+        if self._wal.is_recording and self._wal.takes_suffixes and not self.overflow.was_on:
+            self._wal.replace_last(short)
+            self.chains.record(short)
+            self._context.counters["suffixes logged"] += 1
+
+    def restore_appends(self, part: WritesPart, short: SuffixesPart, lacking: Sequence[int]) -> None:
+        """Load `part`, which replay has rebuilt from `short`, except for the values of the rows `lacking`.
+
+        Those writes still count for the positions, because compaction has logged their outcome later.
+        """
+        skipped = set(lacking)
+        if rows := [row for row in range(len(part.keys)) if row not in skipped]:
+            kept = part.pick(rows)
+            self.restore(Entries(kept.shards, kept.versions, kept.keys, kept.values, kept.expiries))
+        self.chains.record(short, skipped)
+        self.overflow.lacks_locations |= self.overflow.was_on
+        self.store.positions.update(zip(part.shards, part.versions, strict=True))
+
     def restore(self, record: Entries) -> None:
         """Load entries from the WAL into the store."""
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
@@ -96,12 +122,19 @@ class Storage:
 
     def _track_deletes(self, part: WritesPart) -> None:
         if part.client == SYSTEM:
-            ours = self._context.map.shards[part.shards[0]].primary == self._context.boot
-            self.tombstones.add_removed(self._context.now_ms, part, here=ours)
+            self._track_removals(part)
             return
         deletes = [position for position, value in enumerate(part.values) if value is None]
-        deleted = part if len(deletes) == len(part.values) else part.pick(deletes)
-        self.tombstones.add_deleted(self._context.now_ms, deleted.shards, deleted.versions, deleted.keys)
+        if any_special(part.keys) and (internal := [at for at in deletes if is_internal(part.keys[at])]):
+            self._track_removals(part.pick(internal))  # no condition can refer to their tombstones
+            deletes = [at for at in deletes if not is_internal(part.keys[at])]
+        if deletes:
+            deleted = part if len(deletes) == len(part.values) else part.pick(deletes)
+            self.tombstones.add_deleted(self._context.now_ms, deleted.shards, deleted.versions, deleted.keys)
+
+    def _track_removals(self, part: WritesPart) -> None:
+        ours = self._context.map.shards[part.shards[0]].primary == self._context.boot
+        self.tombstones.add_removed(self._context.now_ms, part, here=ours)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> None:
         """Apply the rows of a tail received during a takeover, skipping those that are already here (SAFETY 16)."""
@@ -135,6 +168,7 @@ class Storage:
             self.store.clear(shard)
             self.history.begin(shard, self.incarnation_floor(shard))
         self.sessions.forget(shards)
+        self.chains.forget(shards)
         self.tails.forget(shards)
 
     def advance_position(self, shard: int, position: int) -> None:

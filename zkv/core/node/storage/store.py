@@ -7,7 +7,7 @@ the cluster time in milliseconds from which the primary deletes the entry (SAFET
 
 `positions[shard]` is the version of the newest applied entry, and `committed[shard]` is the version up to which this
 replica knows the history to be committed (SAFETY 17). It never exceeds the position. `bytes` is the memory of all
-entries as computed by `sizes`, and is exact after every change.
+entries as computed by `sizes`, and is exact after every change. It includes the index of tuple keys.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, Final
 
+from zkv.core.keys import PREFIX, any_special, is_anchor, is_internal, is_member, is_tuple
+from zkv.core.node.collections.registry import Registry
 from zkv.core.node.storage.entries import (
     ABSENT,
     Entry,
     StoredEntry,
     expires_ms_of,
+    is_tombstone,
     pack_entries,
     pack_entry,
     reallocate,
@@ -30,6 +33,8 @@ from zkv.core.node.storage.entries import (
     unpack_entry,
     version_of,
 )
+from zkv.core.node.storage.locks import Locks
+from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol.messages import Row
@@ -39,12 +44,25 @@ MEMORY_OVERHEAD_BYTES: Final = {str: 151, bytes: 134}
 MOVED_BYTES: Final = 64 * 1024
 """Approximate size of the entries that one step of `defragment` moves."""
 MOVED_KEYS: Final = 256
+MAX_MOVED_ORDERED_KEYS: Final = 2**15
+"""`defragment` skips a shard with more tuple keys and members than this. They can all be in one table, which is copied
+in one piece: with two million keys, that would stop the node for half a second."""
 
 
 class Store:
     """The tables of all shards at one node. A shard without data is an empty dict of 64 bytes."""
 
-    __slots__ = ("bytes", "committed", "expiry", "positions", "spilled_bytes", "tables")
+    __slots__ = (
+        "bytes",
+        "collections",
+        "committed",
+        "expiry",
+        "index",
+        "locks",
+        "positions",
+        "spilled_bytes",
+        "tables",
+    )
 
     def __init__(self, shards: int) -> None:
         self.tables: list[dict[str | bytes, StoredEntry]] = [{} for _ in range(shards)]
@@ -54,6 +72,10 @@ class Store:
         self.spilled_bytes = 0
         """The total length of the values that are spilled to disk (see `overflow`)."""
         self.expiry = TimingWheel(self._expiry_of)
+        self.index = OrderedIndex()
+        self.collections = Registry()
+        self.locks = Locks()
+        """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
 
     def _expiry_of(self, shard: int, key: str | bytes) -> int:
         return expires_ms_of(self.tables[shard].get(key, ABSENT))
@@ -83,12 +105,13 @@ class Store:
         expiries: Sequence[int] | None,
     ) -> int:
         """Store columns of entries like `apply`, but without changing the positions."""
-        tables = map(self.tables.__getitem__, shards)
+        tables = self.tables
         fresh: list[Any] = []
         former: list[StoredEntry] = []
         entries = pack_entries(versions, values, expiries)
         if expiries is None and not self.expiry.count:
-            for table, key, entry in zip(tables, keys, entries, strict=True):
+            for shard, key, entry in zip(shards, keys, entries, strict=True):
+                table = tables[shard]
                 known = table.get(key)
                 table[key] = entry
                 if known is None:
@@ -97,7 +120,8 @@ class Store:
                     former.append(known)
         else:
             until = repeat(0) if expiries is None else expiries
-            for table, shard, key, entry, expires_ms in zip(tables, shards, keys, entries, until, strict=False):
+            for shard, key, entry, expires_ms in zip(shards, keys, entries, until, strict=False):
+                table = tables[shard]
                 known = table.get(key)
                 table[key] = entry
                 if known is None:
@@ -108,6 +132,11 @@ class Store:
                 if expires_ms:
                     self.expiry.add(shard, key, expires_ms)
                     self.bytes += EXPIRY_BYTES
+        if self.collections.anchors:
+            self.collections.record_writes(shards, keys)
+        if any_special(keys):
+            for shard, key in zip(shards, keys, strict=True):
+                self._derive(shard, key)
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
         size = size_of_all_stored(entries)
@@ -118,6 +147,10 @@ class Store:
         entry, table = pack_entry(version, value, expires_ms), self.tables[shard]
         known, table[key] = table.get(key), entry
         self.positions[shard] = version
+        if self.collections.anchors:
+            self.collections.record_writes((shard,), (key,))
+        if type(key) is bytes and key.startswith(PREFIX):
+            self._derive(shard, key)
         size = size_of_stored(entry)
         if known is None:
             self.bytes += size + size_of(key) + ENTRY_BYTES
@@ -132,6 +165,17 @@ class Store:
             self.bytes += EXPIRY_BYTES
         return size
 
+    def _derive(self, shard: int, key: Any) -> None:
+        """Update an index or the locks after the entry of `key` has changed, if it is a tuple or internal key."""
+        entry = self.tables[shard][key]
+        if is_tuple(key):
+            self.bytes += KEY_BYTES * self.index.update(shard, key, exists=not is_tombstone(entry))
+        elif is_member(key):
+            name = unpack_entry(entry)[1] if is_anchor(key) else None
+            self.bytes += self.collections.update_member(shard, key, exists=not is_tombstone(entry), anchor_value=name)
+        elif is_internal(key):
+            self.locks.update(shard, key, *unpack_entry(entry)[:2])
+
     def _forget_expiry(self, shard: int, key: str | bytes, expires_ms: int) -> None:
         if expires_ms:
             self.expiry.remove(shard, key, expires_ms)
@@ -143,6 +187,8 @@ class Store:
         self._account(shard, key, table.get(key), -1)
         table[key] = entry
         self._account(shard, key, entry, 1)
+        self.collections.record_writes((shard,), (key,))
+        self._derive(shard, key)
 
     def size_of_entry(self, key: str | bytes, entry: StoredEntry) -> int:
         """Return the memory used by an entry and its key."""
@@ -208,6 +254,8 @@ class Store:
         if self.expiry.count:
             for key, entry in table.items():
                 self._forget_expiry(shard, key, expires_ms_of(entry))
+        self.bytes -= KEY_BYTES * self.index.clear(shard) + self.collections.clear(shard)
+        self.locks.clear(shard)
         self.tables[shard] = {}
         self.positions[shard] = 0
         self.committed[shard] = 0
@@ -220,6 +268,8 @@ class Store:
         memory accounting and the expiries never change.
         """
         for shard in range(len(self.tables)):
+            if self.index.count_in(shard) + self.collections.members.count_in(shard) > MAX_MOVED_ORDERED_KEYS:
+                continue
             keys = list(self.tables[shard])
             keys.reverse()
             while keys:
@@ -241,7 +291,7 @@ class Store:
             if entry is None:
                 continue
             originals.append((key, entry))
-            key = reallocate(key)
+            key = key if is_tuple(key) or is_member(key) else reallocate(key)  # an index would keep the original alive
             table[key] = reallocate(entry)
             if self.expiry.count and (expires_ms := expires_ms_of(entry)):
                 self.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
@@ -261,5 +311,9 @@ class Store:
         return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes
 
     def count(self) -> int:
-        """Return the number of entries, including tombstones."""
-        return sum(map(len, self.tables))
+        """Return the number of entries, including tombstones but not the marks of shards."""
+        return sum(map(len, self.tables)) - len(self.locks.marks)
+
+    def count_keys(self) -> int:
+        """Return `count` without the members of collections, so that a collection counts once."""
+        return self.count() - self.collections.members.count()

@@ -26,6 +26,8 @@ class WalBuffer:
         """Whether this node has a WAL."""
         self.is_recording = exists
         """Whether `add` keeps records. WAL replay turns this off, because its records are in the WAL already."""
+        self.takes_suffixes = False
+        """Whether the WAL has a format that releases without `SuffixesPart` refuse to open."""
         self.records: list[WalRecord] = []
         """Read-only for other classes."""
         self.disk = DiskStatus()
@@ -38,6 +40,10 @@ class WalBuffer:
         """Queue a record for the next append."""
         if self.is_recording:
             self.records.append(record)
+
+    def replace_last(self, record: WalRecord) -> None:
+        """Replace the record that was just added with another form of it."""
+        self.records[-1] = record
 
     def take(self) -> list[WalRecord]:
         """Remove and return the records of the next append. There must be some."""

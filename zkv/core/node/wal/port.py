@@ -15,16 +15,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from zkv.core.keys import is_internal
 from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import WalLocation, is_tombstone
 from zkv.core.node.wal.disk_health import DiskHealth
 from zkv.core.node.wal.records import CopiesDiscarded, EntryRow, NodeStarted, WalRecord, pack_records, unpack_records
-from zkv.core.node.wal.recovery import RecoveredShards, WalAppend, read_appends, replay
+from zkv.core.node.wal.recovery import ReadValue, RecoveredShards, WalAppend, read_appends, replay
 from zkv.core.node.wal.rewrite import compact, rewrite, segment_header
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
 
@@ -55,13 +57,15 @@ class WalPort:
         is_copy: bool = False,
         whole: bool = True,
         is_incomplete: bool = False,
+        read: ReadValue = lambda _: None,
     ) -> None:
         """Rebuild this node's data by replaying the WAL. Call this before the first step.
 
         `written` yields the appends of earlier boots as (segment, offset, packed records). `newest` is the number and
         header of the last segment. `is_copy` means that those boots may still be running with a WAL of their own.
         `whole` means that nothing they wrote is missing. `is_incomplete` means that the WAL may have gaps, or that
-        they may have kept running after their last append. Raises one of `wire.UNPARSABLE` if the WAL is invalid.
+        they may have kept running after their last append. `read` fetches a value that was spilled during this replay.
+        Raises one of `wire.UNPARSABLE` if the WAL is invalid.
         """
         formers: dict[int, None] = {}
         self.state.wal.is_recording = False
@@ -88,12 +92,14 @@ class WalPort:
                     self.recovered.discarded.update(zip(*record, strict=True))
                 else:
                     try:
-                        replay(self.state, record, is_old=segment < last)
+                        replay(self.state, record, read, is_old=segment < last)
                     except wire.UNPARSABLE:
                         if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
                             raise
             self.state.storage.overflow.record_locations(records, body, segment, begin)
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
+        if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:
+            raise Malformed(f"the WAL has appends to {len(broken)} keys but lacks the values that they extend")
         self.recovered.is_incomplete = is_incomplete
         self.state.wal.is_recording = True
         self.recovered.advertise(self.state, self._manager_link)
@@ -104,17 +110,21 @@ class WalPort:
 
     def recovered_entries(self) -> int:
         """Return the number of entries that `recover` has loaded, including tombstones."""
-        return self.state.storage.store.count()
+        return self.state.storage.store.count_keys()
 
     def recovered_keys(self) -> dict[int, int]:
         """Return the number of keys in each recovered shard. This visits every entry."""
         tables = self.state.storage.store.tables
         return {
-            shard: len(tables[shard]) - sum(map(is_tombstone, tables[shard].values()))
+            shard: sum(not is_tombstone(entry) and not is_internal(key) for key, entry in tables[shard].items())
             for shard in self.recovered.shards
         }
 
     # --- appends ------------------------------------------------------------------------------------------------------
+
+    def allow_suffixes(self) -> None:
+        """Record that the WAL has format 3, so that no release that cannot read a `SuffixesPart` opens it."""
+        self.state.wal.takes_suffixes = True
 
     def take_records(self) -> bytes | None:
         """Return the packed WAL records to append before the last step's frames are sent, if any (SAFETY 34)."""
@@ -124,6 +134,17 @@ class WalPort:
         body = pack_records(records)
         self._last_append = records, body
         return body
+
+    @property
+    def may_send_before_sync(self) -> bool:
+        """Whether the step's batches may be sent once the last records are written, before they are synced.
+
+        This holds if the records are only writes. None of them is acknowledged until this node has synced it, and the
+        backups sync them meanwhile (SAFETY 34).
+        """
+        return not self.health.is_behind and all(
+            type(record) in (WritesPart, SuffixesPart) for record in self._last_append[0]
+        )
 
     def on_appended(self, location: tuple[int, int] | None) -> None:
         """Record the (segment, offset) of the last append, or None if it failed."""

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import Items, Number, Numbers, U16s, U64s, as_array
-from zkv.core.protocol.messages import CODECS, PARTS, AdoptPart, BackfillPart, Part, WritesPart
+from zkv.core.protocol.messages import CODECS, PARTS, AdoptPart, BackfillPart, Part, SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 
 
@@ -90,6 +90,7 @@ RECORD_TYPES: Final = (
     CopiesDiscarded,
     Entries,
     MapChanged,
+    SuffixesPart,
 )
 """The record types by their number, which is the first field of a packed record. The list starts with `PARTS`."""
 _NUMBER_OF: Final = {kind: number for number, kind in enumerate(RECORD_TYPES)}
@@ -133,9 +134,12 @@ def unpack_merged(bodies: Sequence[bytes]) -> list[WalRecord]:
 
 
 def entry_rows(record: WalRecord) -> Iterable[EntryRow]:
-    """Return the entries that a record contains."""
+    """Return the entries that a record contains with their whole values."""
     if isinstance(record, WritesPart | Entries):
         return zip(record.shards, record.keys, record.versions, record.values, strict=True)
+    if isinstance(record, SuffixesPart):
+        rows = zip(record.shards, record.keys, record.versions, record.values, strict=True)
+        return (row for row, base in zip(rows, record.bases, strict=True) if not base)
     if isinstance(record, BackfillPart):
         return zip(repeat(record.shard), record.keys, record.versions, record.values)
     if isinstance(record, AdoptPart):

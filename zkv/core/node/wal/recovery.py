@@ -7,13 +7,15 @@ shard to that former boot, and becomes a replica only when the map says so.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Final
 
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import MAX_PACKED_BYTES
+from zkv.core.node.storage.entries import MAX_PACKED_BYTES, WalLocation, location_of
+from zkv.core.node.storage.overflow import with_content
+from zkv.core.node.storage.suffixes import expand, join_runs, stored_bases
 from zkv.core.node.wal.records import (
     AT_ONCE,
     Entries,
@@ -25,11 +27,21 @@ from zkv.core.node.wal.records import (
     unpack_merged,
     unpack_records,
 )
-from zkv.core.protocol.messages import AdoptPart, BackfillPart, Join, NoOpResultsPart, SessionsPart, WritesPart
+from zkv.core.protocol.messages import (
+    AdoptPart,
+    BackfillPart,
+    Join,
+    NoOpResultsPart,
+    SessionsPart,
+    SuffixesPart,
+    WritesPart,
+)
 from zkv.core.shardmap import Delta, Shard, ShardMap
 
 WalAppend = tuple[int, int, bytes]
 """The WAL records of one step: (segment, offset, packed records)."""
+ReadValue = Callable[[WalLocation], bytes | None]
+"""Returns the bytes at a location of the WAL that is being replayed, or None if they cannot be read."""
 MAX_FORMER_BOOTS: Final = 16
 """The number of former boots reported to the manager, in addition to those that the map names."""
 
@@ -138,7 +150,21 @@ def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Se
             yield unpack_merged([one[2] for one in some]) if segment < newest else unpack_records(body), some[-1]
 
 
-def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
+def _replay_suffixes(state: NodeState, record: SuffixesPart, read: ReadValue) -> None:
+    """Apply the rows of `record` whose bases are present (SAFETY 41)."""
+    short = join_runs(record)
+    known = stored_bases(state.storage.store, short)
+    for name, entry in known.items():
+        if (location := location_of(entry)) is not None:  # overflow was turned on after the record was written
+            known[name] = with_content(entry, location, read(location)) or entry
+    part, lacking = expand(short, known)
+    state.storage.restore_appends(part, short, lacking)
+    state.storage.sessions.remember(*record[:6], state.now_ms, record.results)
+    state.counters["suffixes replayed"] += 1
+    state.counters["suffixes replayed without a base"] += len(lacking)
+
+
+def replay(state: NodeState, record: WalRecord, read: ReadValue, *, is_old: bool) -> None:
     """Apply one WAL record. `is_old` means that a later segment header, which holds all sessions, will follow."""
     match record:
         case Entries():
@@ -147,6 +173,8 @@ def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
             pass
         case WritesPart():
             state.storage.apply(record)
+        case SuffixesPart():
+            _replay_suffixes(state, record, read)
         case BackfillPart():
             state.storage.apply_chunk(record)
         case AdoptPart():

@@ -64,13 +64,22 @@ def _sessions(state: NodeState) -> list[SessionRow]:
 
 
 def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
-    """Queue a WAL record with those entries of an old segment that are still the newest of their keys."""
-    tables = state.storage.store.tables
+    """Queue a WAL record with those entries of an old segment that are still the newest of their keys.
+
+    An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41).
+    """
+    tables, chains = state.storage.store.tables, state.storage.chains
+    old = list(old)
     alive = [
         (shard, version, key, value, expires_ms_of(entry))
         for shard, key, version, value in old
         if version_of(entry := tables[shard].get(key, ABSENT)) == version
     ]
+    if chains:
+        for shard, key, version, _ in old:
+            if (whole := chains.take(shard, key)) is not None and whole[0] != version:
+                alive.append((shard, whole[0], key, whole[1], whole[2]))
+                state.counters["chains compacted"] += 1
     if alive:
         shards, versions, keys, values, expiries = zip(*alive, strict=True)
         state.wal.add(Entries(shards, versions, keys, values, expiries if any(expiries) else None))

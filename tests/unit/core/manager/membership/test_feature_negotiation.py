@@ -13,6 +13,7 @@ from zkv import Unsupported, UsageError, __version__
 from zkv.client.translate import error_of
 from zkv.core import features, operations
 from zkv.core.client.calls import UNREACHABLE, Call
+from zkv.core.keys import pack_tuple
 from zkv.core.manager.effects import Persist, Send
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.node.node import Node
@@ -64,6 +65,32 @@ def test_new_cluster_enables_all_features_with_its_first_map():
     assert harness.disk.features == enabled_by_welcome(harness) == features.SUPPORTED
 
 
+def test_manager_is_undecided_about_forgotten_features_until_it_knows_the_releases():
+    def is_undecided():
+        return features.UNDECIDED in dict(harness.request(wire.HELLO, "F", None, cluster=0))[wire.WELCOME][0]
+
+    harness = upgraded_cluster()
+    assert not is_undecided()
+    harness.disk = replace(harness.disk, features=frozenset())
+    harness.start_manager(2)
+    assert is_undecided()
+    harness.request(wire.HELLO, "A", 0)  # as zkv 0.1 does
+    assert not is_undecided()
+
+
+@pytest.mark.parametrize(("seen", "of_b", "expected"), [(ALL, ALL, ALL), ([], ALL, []), (ALL, [], [])])
+def test_forgotten_features_are_restored_without_a_dead_member_if_the_living_support_them(seen, of_b, expected):
+    harness = upgraded_cluster()
+    harness.report_dead("C")
+    harness.run(200)
+    harness.disk = replace(harness.disk, features=frozenset())
+    harness.start_manager(2)
+    harness.request(wire.HELLO, "A", [__version__, ALL, "", seen])
+    harness.request(wire.HELLO, "B", [__version__, of_b, "", []])
+    harness.run(2000)
+    assert sorted(harness.disk.features) == expected
+
+
 def test_features_stay_disabled_until_the_last_node_is_upgraded():
     harness = ManagerHarness(working=True)
     upgrade(harness, "A")
@@ -104,7 +131,7 @@ def test_restarted_manager_learns_versions_from_hello():
     upgrade(harness, "A")
     harness.start_manager(2)
     assert set(versions(harness).values()) == {None}
-    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", "a later field"])
+    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", [], "a later field"])
     harness.request(wire.HELLO, "B", 1234.5)
     assert versions(harness) == {"A": "9.1", "B": "0.1.0", "C": None}
 
@@ -130,7 +157,7 @@ def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
     harness.run(200)
     for reported, health, kept in ((trouble, "degraded", durability), ("", "healthy", "process")):
         for _ in range(2):
-            harness.request(wire.HELLO, "A", [__version__, ALL, reported])
+            harness.request(wire.HELLO, "A", [__version__, ALL, reported, []])
         status = harness.manager.status()
         node = status["nodes"][0]
         assert (status["health"], node["disk_trouble"], node["durability"]) == (health, reported, kept)
@@ -198,8 +225,8 @@ def talk(monkeypatch):
     return ClientHarness()
 
 
-def welcome(talk, *enabled):
-    body = [features.as_setting(enabled), "tcp://m:1", "tcp://m:2", 1, 0]
+def welcome(talk, *enabled, **settings):
+    body = [features.as_setting(enabled) | settings, "tcp://m:1", "tcp://m:2", 1, 0]
     talk.step(MANAGER, wire.encode(wire.WELCOME, CLIENTS_CLUSTER, 1, 0, 1, body))
 
 
@@ -216,12 +243,41 @@ def test_call_that_needs_a_missing_feature_fails_unsent_and_names_it(talk, op):
     assert talk.requests() == []
 
 
+@pytest.mark.parametrize("keys", [[pack_tuple((S, 1))], [S, pack_tuple((S, 1))], [b"a", pack_tuple((S, 1))]])
+def test_tuple_key_is_sent_only_once_the_cluster_has_transactions(talk, keys):
+    call = talk.call(operations.GET, keys)
+    welcome(talk, *features.SUPPORTED - {features.TRANSACTIONS})
+    error = error_of(failure_of(call), "tcp://m:1")
+    assert isinstance(error, Unsupported)
+    assert features.TRANSACTIONS in str(error)
+    assert talk.requests() == []
+    talk.wait(1000)
+    talk.call(operations.GET, keys)
+    welcome(talk, *features.SUPPORTED)
+    assert keys[-1] in [key for request in talk.requests() for key in request.keys]
+
+
 def test_client_asks_again_for_a_feature_that_was_missing_earlier(talk):
     welcome(talk)
     talk.wait(1000)
     call = talk.call(operations.APPEND, [S], ["x"])
     assert not call.done
     welcome(talk, "appending")
+    assert talk.request().op == operations.APPEND
+
+
+def test_call_waits_while_the_manager_is_undecided(talk):
+    call = talk.call(operations.APPEND, [S], ["x"])
+    welcome(talk, **{features.UNDECIDED: True})
+    assert not call.done
+    welcome(talk, "appending")
+    assert talk.request().op == operations.APPEND
+
+
+def test_client_keeps_a_feature_that_the_manager_has_forgotten(talk):
+    welcome(talk, "appending")
+    welcome(talk)
+    talk.call(operations.APPEND, [S], ["x"])
     assert talk.request().op == operations.APPEND
 
 

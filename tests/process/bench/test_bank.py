@@ -1,0 +1,81 @@
+"""The bank of the chaos test: a short run with killed and paused clients, and the checks of its records."""
+
+import time
+
+import pytest
+
+from tests.process.support import eventually
+from zkv.bench.chaos import bank as bank_module
+from zkv.bench.chaos.bank import Bank
+from zkv.bench.chaos.bank_check import check_bank
+from zkv.bench.chaos.check import ClusterRecords
+from zkv.bench.chaos.processes import WorkerPool
+from zkv.bench.chaos.recorder import Recorder
+from zkv.bench.chaos.teller import ACCOUNTS, LIST, TOTAL, Ended, Started, TellerJob, describe_wrong_balances
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.serializability import NOT_DONE, OK
+
+pytestmark = pytest.mark.process
+
+
+def checked(directory):
+    """Return the figures of the records in a directory, and the kinds of their violations."""
+    figures, violations = check_bank(ClusterRecords(directory, 0, evicts=False), lambda done, total: None)
+    return figures, [violation.kind for violation in violations]
+
+
+def test_bank_survives_killed_clients_and_notices_created_money(local_cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(bank_module, "INTERVALS_S", (0.3,))
+    monkeypatch.setattr(bank_module, "PAUSES_S", (0.1,))
+    cluster, records = local_cluster(2, 2, shards=8), tmp_path / "bank"
+    with AdminLink(cluster.manager) as link:
+        job = TellerJob("teller", cluster.manager, records, time.monotonic_ns(), 1, 1.0, {}, 50.0, link.map().cluster)
+    with WorkerPool() as pool:
+        bank = Bank(pool, job)
+        bank.open()
+        pool.wait_ready()
+
+        def has_done_everything():
+            bank.step()
+            figures, _ = checked(records)
+            kinds = (figures[name] for name in ("transfers", "audits", "list_transactions"))
+            return bank.counts["killed"] and bank.counts["paused"] and min(kinds) >= 3
+
+        eventually(has_done_everything, "tellers were killed and paused, and have committed each kind of transaction")
+        assert bank.close() == []
+    assert bank.check_final_state() == []
+    assert checked(records)[1] == []
+
+    with cluster.client() as kv:
+        kv.incr(ACCOUNTS[0])
+    assert bank.check_final_state() == []
+    assert checked(records)[1] == ["wrong-total"]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "reads", "kinds"),
+    [
+        (None, [" a", " b"], []),
+        (None, ["", ""], []),
+        (None, [" a", ""], ["dependency-cycle"]),
+        (OK, ["", ""], ["lost-write"]),
+        (NOT_DONE, [" a", " b"], ["failed-write-applied"]),
+    ],
+)
+def test_records_are_judged_with_a_killed_clients_outcome_as_unknown(tmp_path, outcome, reads, kinds):
+    writer, reader = Recorder(tmp_path, "writer", 0), Recorder(tmp_path, "reader", 0)
+    writer.write_now("group", Started("writer", LIST, 1.0, [("x", "a"), ("y", "b")]))
+    if outcome:
+        writer.write_now("group", Ended("writer", 2.0, outcome, 1, "", ()))
+    reader.write_now("group", Started("reader", LIST, 3.0, [("x", None), ("y", None)]))
+    reader.write_now("group", Ended("reader", 4.0, OK, 3, "", reads))
+    figures, found = checked(tmp_path)
+    assert found == kinds
+    assert (figures["transactions"], figures["conflicts"]) == (1 + (outcome == OK), 2)
+    assert figures["unknown"] == figures["interrupted"] == (outcome is None)
+
+
+@pytest.mark.parametrize("balances", [[TOTAL, 1], [TOTAL + 1, -1], [TOTAL, None]])
+def test_wrong_negative_or_missing_balance_is_described(balances):
+    assert describe_wrong_balances(balances)
+    assert not describe_wrong_balances([TOTAL - 1, 1])

@@ -1,0 +1,65 @@
+"""Dumps and loads of hashes, deques, sorted sets and queues."""
+
+import io
+import time
+
+import pytest
+
+from tests.support.collections import JOBS, KEYS, call, contents, fill
+from zkv import Client, TooLarge
+from zkv.core.settings import ClusterSettings
+from zkv.dump import rebuilding
+from zkv.dump.dumping import dump
+from zkv.dump.format import Members, Reader
+from zkv.dump.loading import check_limits, count, load, verify
+from zkv.errors import TimedOut
+
+pytestmark = pytest.mark.process
+
+
+def now_ms():
+    return time.time_ns() // 10**6
+
+
+def test_load_rebuilds_collections_with_each_option(local_cluster, monkeypatch):
+    file = io.BytesIO()
+    with Client(local_cluster(1, shards=4).manager) as kv:
+        fill(kv)
+        with Client(kv.manager, namespace="shop") as shop:
+            shop.deque("long").append(1)
+        before = contents(kv)
+        kv.deque("garbage").extend(range(4000))
+        kv.delete("garbage")
+        assert dump(kv, file).keys == KEYS + 1
+    data = file.getvalue()
+    summary = verify(io.BytesIO(data))
+    members = sum(len(block.values) for _, block in Reader(io.BytesIO(data)) if isinstance(block, Members))
+    assert members == sum(len(items) for _, items in before.values() if items != 1) + len(before[JOBS][1])
+    assert count(io.BytesIO(data), summary).keys == check_limits(io.BytesIO(data), summary, ClusterSettings(), now_ms())
+    with pytest.raises(TooLarge):
+        check_limits(io.BytesIO(data), summary, ClusterSettings(value_limit_bytes=50_000), now_ms())
+
+    with Client(local_cluster(1, shards=3).manager) as kv:
+
+        def run(clock=now_ms, **options):
+            return load(kv, io.BytesIO(data), summary, clock, **options)
+
+        kv.put("long", "a value")
+        assert run(prefix="ha") == (1, 0, 0, KEYS)
+        assert run(if_absent=True) == (KEYS - 1, 0, 2, 0)
+        assert kv.get("long") == "a value"
+        for _ in range(2):
+            assert run() == (KEYS + 1, 0, 0, 0)
+            assert contents(kv) == before
+        assert call(kv, JOBS, "queue.counts") == [3, 2, 0, 1]
+        assert kv.ttl("long") == pytest.approx(1000, abs=100)
+        assert run(lambda: now_ms() + 2_000_000, prefix="long").expired == 1
+
+        def fail_after_first(copy, calls=rebuilding._calls):
+            yield next(calls(copy))
+            raise TimedOut("no reply")
+
+        monkeypatch.setattr(rebuilding, "_calls", fail_after_first)
+        with pytest.raises(TimedOut):
+            run(prefix="long")
+        assert not kv.exists("long")

@@ -1,0 +1,343 @@
+"""The kombu transport, without Celery."""
+
+import gc
+import os
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+from kombu import Connection, Exchange, Queue
+from kombu.asynchronous import Hub
+
+from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
+from tests.process.support import WAIT_S, environment, eventually
+from zkv import LocalCluster, TimedOut, TooLarge, UsageError
+from zkv.integrations.clients import client_at, close_all
+from zkv.integrations.kombu import EXCHANGES, QUEUES
+
+pytestmark = pytest.mark.process
+
+NEWS, ORDERS = Exchange("news", "fanout"), Exchange("orders", "direct")
+QUICK = {"hide_s": 0.2}
+
+
+@pytest.fixture(scope="module")
+def url(nothing_is_left):  # noqa: F811
+    with LocalCluster(nodes=2, replicas=2, shards=16, secure=True) as cluster:
+        yield f"{cluster.manager.replace('tcp', 'zkv')}?secret={cluster.secret}&timeout_s=30"
+        close_all()
+
+
+@pytest.fixture(autouse=True)
+def kv(url):
+    client_at(url).flush("")
+    return client_at(url)
+
+
+@pytest.fixture
+def one(url):
+    with Connection(url) as connection:
+        yield connection
+
+
+@pytest.fixture
+def other(url):
+    with Connection(url) as connection:
+        yield connection
+
+
+def payloads(connection, queue):
+    """Remove the ready messages of a queue and return their payloads."""
+    channel = connection.default_channel
+    return [message.payload for message in iter(lambda: channel.basic_get(queue, no_ack=True), None)]
+
+
+def publish(connection, queue, *bodies, **options):
+    for body in bodies:
+        connection.Producer().publish(body, routing_key=queue, **options)
+
+
+def run_until(hub, holds):
+    tick = hub.call_repeatedly(0.02, lambda: None)
+    eventually(lambda: hub.run_once() or holds(), "the loop has delivered the messages")
+    tick.cancel()
+
+
+# --- redelivery
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_message_is_requeued_by_holder_and_not_by_forked_child(url, other):
+    with Connection(url) as holder:
+        holder.SimpleQueue("jobs").put(1)
+        assert not holder.SimpleQueue("jobs").get(timeout=WAIT_S).delivery_info["redelivered"]
+        if not (child := os.fork()):
+            try:
+                holder.SimpleQueue("jobs").put(2)
+                holder.close()
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        assert other.default_channel.queue_purge("jobs") == 1
+    message = other.default_channel.basic_get("jobs")
+    assert (message.payload, message.delivery_info["redelivered"]) == (1, True)
+
+
+def test_message_stays_held_during_cluster_restart(tmp_path):
+    with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as first, ThreadPoolExecutor() as threads:
+        port = int(first.manager.rpartition(":")[2])
+        with Connection(f"zkv://127.0.0.1:{port}", transport_options={"hide_s": 600}) as connection:
+            jobs = connection.SimpleQueue("jobs")
+            jobs.put(1)
+            held = jobs.get(timeout=WAIT_S)
+            first.close()
+            waiting = threads.submit(jobs.get, timeout=WAIT_S)
+            with LocalCluster(1, 1, shards=4, data_dir=tmp_path, port=port):
+                jobs.put(2)
+                assert waiting.result().payload == 2
+                held.ack()
+                waiting.result().ack()
+                assert not connection.transport.kv.keys("zkv:queue:")
+
+
+def test_forgotten_connection_returns_its_messages(url, other):
+    publish(other, "jobs", 1)
+    assert Connection(url, transport_options={"hide_s": 600}).SimpleQueue("jobs").get(timeout=WAIT_S).payload == 1
+    gc.collect()
+    assert eventually(lambda: payloads(other, "jobs"), "the message is back") == [1]
+
+
+def test_process_that_exits_without_closing_returns_its_messages(url, other):
+    publish(other, "jobs", 1)
+    program = f"""
+import kombu, zkv.integrations.kombu
+message = kombu.Connection({url!r}, transport_options=dict(hide_s=600)).SimpleQueue("jobs").get(timeout=60)
+"""
+    subprocess.run([sys.executable, "-c", program], env=environment(), timeout=2 * WAIT_S, check=True)
+    assert payloads(other, "jobs") == [1]
+
+
+def test_job_that_is_not_a_message_is_skipped_and_kept(one, kv, caplog):
+    kv.queue("kombu.jobs").put_many(["{", 7, "[]", '{"properties": {"expiration": "soon"}}'])
+    publish(one, "jobs", "good")
+    assert payloads(one, "jobs") == ["good"]
+    assert (kv.queue("kombu.jobs").counts()["delayed"], len(caplog.records)) == (4, 4)
+
+
+def test_consumer_warns_when_a_stall_has_cost_it_a_message(url, other, monkeypatch, caplog):
+    publish(other, "jobs", 1)
+    with Connection(url, transport_options=QUICK) as stalled:
+        with monkeypatch.context() as patch:
+            patch.setattr(stalled.transport.keeper, "_extend_due_jobs", lambda: None)
+            stalled.default_channel.basic_get("jobs")
+            eventually(lambda: other.default_channel.basic_get("jobs"), "the message is delivered again")
+        assert eventually(lambda: caplog.records, "the consumer warns")[0].args == (1, "kombu.jobs")
+
+
+def test_one_timeout_does_not_fail_the_connection(one):
+    """A call times out if its process is paused. Celery would reconnect, and miss the commands sent meanwhile."""
+    work = Mock(side_effect=[TimedOut("paused"), "result", TimedOut("down"), TimedOut("still down")])
+    assert one.transport.keeper.with_retries(work) == "result"
+    with pytest.raises(TimedOut):
+        one.transport.keeper.with_retries(work)
+
+
+def test_oversized_message_is_refused_with_its_size(one):
+    with pytest.raises(TooLarge, match=r"\b1747\d{4} bytes"):
+        publish(one, "jobs", "x" * (25 * 2**19))
+
+
+# --- broadcasts
+
+
+def test_subscription_outlasts_a_short_expires(one, kv):
+    Queue("inbox", NEWS, auto_delete=True, expires=10)(one).declare()
+    (key,) = kv.keys(QUEUES + "inbox#")
+    assert kv.ttl(key) > one.transport.hide_s
+
+
+def test_broadcast_reaches_every_subscriber_of_one_name_but_no_later_one(url, one, other):
+    inbox = Queue("inbox", NEWS, auto_delete=True)
+    for connection in (one, other):
+        inbox(connection).declare()
+    one.Producer(exchange=NEWS).publish("before")
+    with Connection(url) as late:
+        inbox(late).declare()
+        one.Producer(exchange=NEWS).publish("after")
+        received = [payloads(connection, "inbox") for connection in (one, other, late)]
+    assert received == [["before", "after"], ["before", "after"], ["after"]]
+
+
+def test_durable_queue_keeps_broadcasts_for_a_later_consumer(one, other):
+    one.Producer(exchange=NEWS).publish(1, declare=[Queue("archive", NEWS)])
+    Queue("archive", NEWS)(other).declare()
+    assert payloads(other, "archive") == [1]
+
+
+def test_closed_subscriber_leaves_no_binding_and_no_message(url, kv, other):
+    with Connection(url) as subscriber:
+        Queue("inbox", NEWS, auto_delete=True)(subscriber).declare()
+        other.Producer(exchange=NEWS).publish(1)
+    assert (kv.get(EXCHANGES + "news"), kv.keys("zkv:queue:")) == (set(), [])
+
+
+def test_messages_of_a_transient_queue_expire_after_its_connection(url, kv, other):
+    with Connection(url, transport_options=QUICK) as owner, Connection(url, transport_options=QUICK) as publisher:
+        Queue("replies", ORDERS, "key", auto_delete=True)(owner).declare()
+        publisher.Producer(exchange=ORDERS).publish(1, routing_key="key")
+        assert kv.keys("zkv:queue:")
+    eventually(lambda: not kv.keys("zkv:queue:") + kv.keys(QUEUES), "the queue expires")
+    assert other.default_channel.get_table("orders") == []
+
+
+def test_subscription_that_is_never_read_is_emptied(url, kv):
+    with Connection(url, transport_options=QUICK) as publisher:
+        publisher.Producer(exchange=NEWS).publish(1, declare=[Queue("inbox", NEWS, auto_delete=True)])
+        eventually(lambda: not kv.keys("zkv:queue:"), "the message is deleted")
+
+
+# --- expiry
+
+
+def test_expired_messages_are_dropped(one, kv):
+    publish(one, "jobs", "expired", expiration=0.001)
+    publish(one, "jobs", "fresh", expiration=600)
+    publish(one, "brief", "expired")
+    Queue("brief", message_ttl=0.001)(one).declare()
+    time.sleep(0.01)
+    assert (payloads(one, "jobs"), payloads(one, "brief"), kv.keys("zkv:queue:")) == (["fresh"], [], [])
+
+
+# --- applications and declarations
+
+
+def test_prefixes_separate_queues_and_bindings(url, kv):
+    with Connection(url, transport_options={"global_keyprefix": "a:"}) as a, Connection(url) as plain:
+        for connection in (a, plain):
+            connection.Producer(exchange=NEWS).publish(connection is a, declare=[Queue("jobs", NEWS)])
+        assert (payloads(a, "jobs"), payloads(plain, "jobs")) == ([True], [False])
+    assert sorted(kv.keys("a:")) == [f"a:{EXCHANGES}news", f"a:{QUEUES}jobs"]
+
+
+@pytest.mark.parametrize("options", [{"hide_s": "30"}, {"global_keyprefix": 1}, {"queue_order_strategy": "random"}])
+def test_invalid_transport_option_is_refused(url, options):
+    with pytest.raises(UsageError, match=next(iter(options))):
+        Connection(url, transport_options=options).connect()
+
+
+def test_alternative_url_keeps_its_namespace():
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(namespace="shop") as kv:
+        alternative = f"{cluster.manager.replace('tcp', 'zkv')}/shop"
+        with Connection([alternative.replace("shop", "first"), alternative]) as connection:
+            connection.switch(alternative)
+            publish(connection, "jobs", 1)
+        assert kv.queue("kombu.jobs").counts()["ready"] == 1
+
+
+def test_publisher_reads_no_jobs_of_the_backlog(one, kv):
+    backlog = kv.queue("kombu.backlog")
+    backlog.put_many(range(1000))
+    before = kv.stats()["operations"]
+    one.Producer().publish(1, routing_key="backlog", declare=[Queue("backlog", ORDERS, "key")])
+    assert kv.stats()["operations"] - before < 12
+    assert not backlog._migration.progress.has_scanned
+
+
+@pytest.mark.parametrize("flushed", ["", "kombu:", EXCHANGES, QUEUES])
+def test_publisher_restores_its_bindings_after_a_flush(one, kv, flushed):
+    producer, declare = one.Producer(exchange=ORDERS, routing_key="key"), [Queue("jobs", ORDERS, "key")]
+    producer.publish("before", declare=declare)
+    kv.flush(flushed)
+    producer.publish("after", declare=declare)
+    assert payloads(one, "jobs") == ["before", "after"][not flushed :]
+
+
+@pytest.mark.parametrize("auto_delete", [False, True])
+def test_consumer_restores_its_bindings_after_a_flush(one, other, kv, auto_delete):
+    with one.Consumer(Queue("inbox", NEWS, auto_delete=auto_delete)):
+        kv.flush("")
+        eventually(lambda: other.default_channel.get_table("news"), "the binding is back")
+        other.Producer(exchange=NEWS).publish(1)
+        assert payloads(one, "inbox") == [1]
+
+
+@pytest.mark.parametrize("remove", [Queue.delete, lambda queue: queue.unbind_from(ORDERS, "key")])
+def test_binding_that_another_connection_removes_is_not_restored(one, other, remove):
+    queue = Queue("jobs", ORDERS, "key")
+    queue(one).declare()
+    remove(queue(other))
+    one.Producer(exchange=ORDERS).publish(1, routing_key="key")
+    assert (one.default_channel.get_table("orders"), payloads(one, "jobs")) == ([], [])
+
+
+# --- consuming
+
+
+@pytest.mark.parametrize(("order", "expected"), [("round_robin", "baba"), ("priority", "bbaa"), ("sorted", "aabb")])
+def test_queue_order_strategy(url, order, expected):
+    received = []
+    with Connection(url, transport_options={"queue_order_strategy": order}) as connection:
+        for name in "aabb":
+            publish(connection, name, name)
+        with connection.Consumer([Queue("b"), Queue("a")], callbacks=[lambda body, _: received.append(body)]):
+            for _ in expected:
+                connection.drain_events(timeout=WAIT_S)
+            with pytest.raises(TimeoutError):
+                connection.drain_events(timeout=0)
+    assert "".join(received) == expected
+
+
+def test_event_loop_keeps_order_and_prefetch_limit(one, other, kv):
+    held, received = [], []
+    publish(other, "jobs", *range(100))
+    with closing(Hub()) as hub, one.Consumer(Queue("jobs"), on_message=held.append, prefetch_count=20):
+        one.register_with_event_loop(hub)
+        while len(received) < 100:
+            run_until(hub, lambda: len(held) >= 20)
+            assert (len(held), kv.queue("kombu.jobs").counts()["taken"]) == (20, 20)
+            received += [message.payload for message in held]
+            while held:
+                held.pop().ack()
+    assert (received, kv.keys("zkv:queue:")) == ([*range(100)], [])
+
+
+def test_event_loop_serves_a_consumer_that_is_added_while_it_waits(one, other):
+    received = []
+    with closing(Hub()) as hub, one.Consumer(Queue("first"), on_message=received.append):
+        one.register_with_event_loop(hub)
+        publish(other, "first", 1)
+        run_until(hub, lambda: received)
+        with one.Consumer(Queue("second"), on_message=received.append):
+            for count in (2, 3):
+                publish(other, "second", count)
+                run_until(hub, lambda count=count: len(received) == count)
+    assert [message.payload for message in received] == [1, 2, 3]
+
+
+def test_consumer_that_is_cancelled_in_a_batch_returns_the_rest(one, other):
+    received = []
+
+    def on_message(message):
+        received.append(message.payload)
+        message.ack()
+        if len(received) == 30:
+            consumer.cancel()
+
+    publish(other, "jobs", *range(60))
+    with closing(Hub()) as hub, one.Consumer(Queue("jobs"), on_message=on_message) as consumer:
+        one.register_with_event_loop(hub)
+        run_until(hub, lambda: len(received) >= 30)
+    assert (received, payloads(other, "jobs")) == ([*range(30)], [*range(30, 60)])
+
+
+def test_reply_queue_is_read_without_a_scan(one, monkeypatch):
+    monkeypatch.setattr("zkv.client.recipes.queues.old_format.OldJobs.scan", None)
+    with one.SimpleQueue(Queue("replies", ORDERS, "key", auto_delete=True, expires=10)) as replies:
+        with pytest.raises(replies.Empty):
+            replies.get(timeout=0.01)
+        replies.put(1)
+        assert replies.get(timeout=WAIT_S).payload == 1

@@ -1,0 +1,365 @@
+"""Direct connections between real processes: they come to be used, and no fault of theirs fails or repeats a call."""
+
+import asyncio
+import json
+import os
+import random
+import select
+import signal
+import socket
+import threading
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+import zmq
+
+import zkv
+from tests.process.jobs import no_new_process
+from tests.process.support import cluster_of_module, eventually, own_listeners, run, succeed
+from tests.support.measuring import rss_bytes
+from zkv.core.limits import DIRECT_CONNECTIONS
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import DirectPort, Hello, HelloAck, encode, read
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_HELLO
+from zkv.runtime.transport.direct_links import WORTHWHILE_FRAMES, DirectLinks
+from zkv.runtime.transport.zmtp import Stream
+
+pytestmark = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
+
+CALLS = 4 * WORTHWHILE_FRAMES
+TIMEOUT_S = 60
+
+
+@pytest.fixture(autouse=True)
+def timeout():
+    previous = signal.signal(signal.SIGALRM, lambda *_: pytest.fail(f"the test took more than {TIMEOUT_S} s"))
+    signal.alarm(TIMEOUT_S)
+    yield
+    signal.alarm(0)
+    signal.signal(signal.SIGALRM, previous)
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_left(cluster, monkeypatch):
+    """Replaces the check of conftest.py after each test, which would find the processes of `cluster`."""
+    for name in [name for name in os.environ if name.startswith("ZKV_")]:
+        monkeypatch.delenv(name)
+    yield from no_new_process()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=4, dead_ms=20_000) as cluster:
+        yield cluster
+
+
+class Counter:
+    """Increments one key with a blocking or an asyncio client, and checks that each increment counts once."""
+
+    def __init__(self, kv, wait):
+        self.kv, self.wait, self.key, self.count = kv, wait, os.urandom(8).hex(), 0
+
+    @property
+    def direct(self):
+        return self.kv._connection.links.direct
+
+    def add(self, times=1):
+        for _ in range(times):
+            self.count += 1
+            assert self.wait(self.kv.incr(self.key)) == self.count
+
+    def add_until(self, holds):
+        eventually(lambda: self.add(WORTHWHILE_FRAMES) or holds(), "the state of the direct connection")
+
+    def go_direct(self):
+        self.add_until(lambda: self.direct.ready)
+        self.add(2)
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def counter(request, cluster):
+    if request.param == "blocking":
+        with cluster.client() as kv:
+            yield Counter(kv, lambda result: result)
+    else:
+        with closing(asyncio.new_event_loop()) as loop:
+            kv = zkv.AsyncClient(cluster.manager)
+            yield Counter(kv, loop.run_until_complete)
+            loop.run_until_complete(kv.close())
+
+
+class Proxy:
+    """Stands between a client and a node's direct port. While `fault` is set, it applies that to each chunk."""
+
+    def __init__(self):
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.port = self.listener.getsockname()[1]
+        self.node_port = self.fault = None
+        self.faults, self.is_running = 0, True
+
+    def serve(self):
+        others, nodes = {}, set()
+        with ExitStack() as sockets:
+            while self.is_running:
+                for end in select.select([self.listener, *others], [], [], 0.01)[0][:1]:
+                    if end is self.listener:
+                        client = sockets.enter_context(end.accept()[0])
+                        node = sockets.enter_context(socket.create_connection(("127.0.0.1", self.node_port)))
+                        others |= {client: node, node: client}
+                        nodes.add(node)
+                    elif not self.forward(end, others[end], is_reply=end in nodes):
+                        others.pop(others[end]).close()
+                        others.pop(end).close()
+
+    def forward(self, source, target, is_reply):
+        """Pass on one chunk, and return whether the connection stays open."""
+        with suppress(ConnectionError):
+            data = source.recv(65536)
+            if data and self.fault is not None and is_reply == self.fault[0]:
+                self.faults += 1
+                if (data := self.fault[1](data)) is None:
+                    return True
+            target.sendall(data)
+            return bool(data)
+        return False
+
+
+FAULTS = {  # whether it affects replies or requests, and what becomes of a chunk: None drops it, and b"" closes
+    "requests stall": (False, lambda data: None),
+    "replies stall": (True, lambda data: None),
+    "broken before the request": (False, lambda data: b""),
+    "broken before the reply": (True, lambda data: b""),
+    "half a reply": (True, lambda data: data[: len(data) // 2]),
+    "garbage": (True, lambda data: b"\xfe" * 100),
+    "framed garbage": (True, lambda data: b"\x00\x00\x00\x03abc"),
+    "garbage after a header": (True, lambda data: data[: 2 + wire.HEADER.size].ljust(len(data), b"\xc1")),
+}
+
+
+def redirect(monkeypatch, new_port):
+    """Make clients connect to `new_port(port)` instead of a node's direct port."""
+    connect = DirectLinks.connect
+
+    def redirected(self, peer, host, reply):
+        connect(self, peer, host, encode(DirectPort(new_port(read(DirectPort, reply).port)), 0, peer, 0, 0))
+
+    monkeypatch.setattr(DirectLinks, "connect", redirected)
+
+
+@pytest.fixture
+def proxy(monkeypatch):
+    proxy = Proxy()
+    redirect(monkeypatch, lambda port: setattr(proxy, "node_port", port) or proxy.port)
+    thread = threading.Thread(target=proxy.serve, daemon=True)
+    with proxy.listener:
+        thread.start()
+        yield proxy
+        proxy.is_running = False
+        thread.join()
+
+
+def ask(endpoint, body):
+    """Send HELLO from a libzmq DEALER, and return the reply."""
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+        dealer.linger, dealer.rcvtimeo = 0, 20_000
+        dealer.connect(endpoint)
+        dealer.send(hello(body))
+        return dealer.recv()
+
+
+def hello(body):
+    return encode(Hello(body), 0, 7, 0, 0)
+
+
+def direct_port(node):
+    return read(DirectPort, ask(node["endpoint"], DIRECT_HELLO)).port
+
+
+def descriptors(pid="self"):
+    return len(os.listdir(f"/proc/{pid}/fd"))
+
+
+def connections_to(port):
+    """Return the number of established connections to a local port."""
+    rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
+    return sum(row[2].endswith(f":{port:04X}") and row[3] == "01" for row in rows)
+
+
+# --- use -------------------------------------------------------------------------------------------------------------
+
+
+def test_calls_come_to_use_it(counter, monkeypatch):
+    counter.go_direct()
+    sent, send = [], Stream.send
+    monkeypatch.setattr(Stream, "send", lambda self, frame: sent.append(frame[3]) or send(self, frame))
+    counter.add_until(lambda: sent.count(wire.REQUEST) >= CALLS)
+
+
+def test_replication_comes_to_use_it(cluster, monkeypatch):
+    monkeypatch.setattr(DirectLinks, "connect", lambda *_: None)  # so only the nodes connect
+    ports = [direct_port(node) for node in cluster.status()["nodes"]]
+    with cluster.client() as kv:
+        eventually(lambda: all([kv.put(f"r{n}", n) for n in range(CALLS)] + [*map(connections_to, ports)]), "streams")
+
+
+def test_libzmq_dealer_can_talk_to_it(cluster):
+    node = cluster.status()["nodes"][0]
+    for body in ("short", "long" * 100):
+        assert read(HelloAck, ask(f"tcp://127.0.0.1:{direct_port(node)}", body)).echo == body
+
+
+def test_large_values_and_getset_work_beside_it(counter):
+    kv, wait, key = counter.kv, counter.wait, counter.key
+    for size in (DIRECT_BYTES // 4, DIRECT_BYTES - 100, DIRECT_BYTES, 3_000_000):
+        counter.go_direct()
+        value = os.urandom(size)
+        wait(kv.put(key, value))
+        assert wait(kv.get(key)) == value
+        assert wait(kv.getset(key, counter.count)) == value
+
+
+def test_partition_applies_to_it(cluster, counter):
+    counter.go_direct()
+    cluster.partition("clients", apart_from=cluster.names)
+    try:
+        with pytest.raises(zkv.TimedOut):
+            counter.wait(counter.kv.incr(counter.key, timeout_s=0.3))
+    finally:
+        cluster.reconnect()
+    counter.add()
+
+
+def test_secret_turns_it_off():
+    with zkv.LocalCluster(nodes=1, secure=True) as cluster, cluster.client() as kv:
+        counter = Counter(kv, lambda result: result)
+        counter.add(CALLS)
+        assert not counter.direct.by_fd
+        assert len(own_listeners(cluster.status()["nodes"][0]["pid"])) == 1
+
+
+def test_flag_turns_it_off(tmp_path):
+    where = "--run-dir", str(tmp_path / "run")
+    try:
+        succeed(
+            "launch", "start", "--nodes", "1", "--port", "0", "--durability", "none", "--no-direct", "--detach", *where
+        )
+        (node,) = json.loads(succeed("launch", "status", "--json", *where))["nodes"]
+        assert len(own_listeners(node["pid"])) == 1
+        assert read(HelloAck, ask(node["endpoint"], DIRECT_HELLO)).echo == DIRECT_HELLO
+    finally:
+        run("launch", "stop", *where)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_forked_child_closes_it_and_parent_goes_on(counter):
+    counter.go_direct()
+    (link,) = counter.direct.ready.values()
+    if (pid := os.fork()) == 0:
+        os._exit(link.socket.fileno() != -1 or os.path.exists(f"/proc/self/fd/{link.fd}"))
+    assert os.waitpid(pid, 0)[1] == 0
+    assert not link.wait(0)  # it has not been shut down
+    counter.add(CALLS)
+
+
+def test_close_leaves_no_descriptor(cluster):
+    def use():
+        with cluster.client() as kv:
+            Counter(kv, lambda result: result).go_direct()
+
+    use()
+    before = descriptors()
+    use()
+    eventually(lambda: descriptors() <= before, "closed descriptors")
+
+
+# --- faults of the connection ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_silent", [False, True], ids=["refused", "silent"])
+def test_calls_succeed_with_the_port_blocked(counter, monkeypatch, is_silent):
+    with socket.socket() as blocked:
+        blocked.bind(("127.0.0.1", 0))
+        if is_silent:
+            blocked.listen()
+        attempts = []
+        redirect(monkeypatch, lambda port: attempts.append(port) or blocked.getsockname()[1])
+        counter.add_until(lambda: attempts)
+        counter.add(CALLS)
+        assert not counter.direct.ready
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("is_ready", [False, True], ids=["handshake", "call"])
+def test_each_call_counts_once_despite_a_fault(proxy, counter, fault, is_ready):
+    if is_ready:
+        counter.go_direct()
+    proxy.fault = FAULTS[fault]
+    while not proxy.faults:
+        counter.add()
+    counter.add(2)
+
+
+# --- bad input for the listener --------------------------------------------------------------------------------------
+
+
+def greeted(port):
+    stream = Stream(socket.create_connection(("127.0.0.1", port)))
+    stream.greet(b"DEALER")
+    stream.socket.settimeout(20)
+    return stream
+
+
+def wait_until_closed(connection):
+    with suppress(ConnectionError):
+        while connection.recv(65536):
+            pass
+
+
+@pytest.fixture
+def port(cluster):
+    """The direct port of a node, which must keep serving, and have its memory and descriptors back after the test."""
+    node = cluster.status()["nodes"][0]
+    port, before, resident = direct_port(node), descriptors(node["pid"]), rss_bytes(node["pid"])
+    yield port
+    eventually(lambda: descriptors(node["pid"]) <= before + 2, "closed descriptors")
+    assert rss_bytes(node["pid"]) < resident + 32 * 2**20
+    assert read(HelloAck, ask(f"tcp://127.0.0.1:{port}", 1)).echo == 1
+    with cluster.client() as kv:
+        assert all(kv.put(f"after{n}", n) for n in range(CALLS))
+
+
+BAD_INPUT = {
+    "garbage": random.Random(1).randbytes(1000),
+    "framed garbage": b"\x00\x03abc",
+    "oversized": b"\x02" + (2**40).to_bytes(8, "big"),
+    "another kind": bytes((0, wire.HEADER.size)) + wire.encode_header(wire.MAP_PULL, 0, 7, 0, 0),
+    "malformed requests": (b"\x00\x04" + wire.encode_header(wire.REQUEST, 0, 7, 0, 0)[:4]) * 200,
+}
+
+
+@pytest.mark.parametrize("name", BAD_INPUT)
+def test_listener_closes_connection_with_bad_input(port, name):
+    with greeted(port).socket as connection:
+        connection.settimeout(5)  # sooner than an idle connection is closed
+        connection.sendall(BAD_INPUT[name])
+        wait_until_closed(connection)
+
+
+def test_listener_closes_connection_with_unread_replies(port):
+    stream, frame = greeted(port), hello("x" * (DIRECT_BYTES // 2))
+    with stream.socket:
+        assert not all(stream.send(frame) for _ in range(10_000))
+        wait_until_closed(stream.socket)
+
+
+def test_listener_limits_connections_with_partial_frames(cluster, port):
+    with ExitStack() as sockets:
+        for _ in range(DIRECT_CONNECTIONS + 20):
+            connection = sockets.enter_context(greeted(port).socket)
+            with suppress(ConnectionError):
+                connection.sendall(b"\x02" + DIRECT_BYTES.to_bytes(8, "big") + bytes(DIRECT_BYTES - 1))
+        wait_until_closed(connection)
+        eventually(lambda: connections_to(port) <= DIRECT_CONNECTIONS, "the limit")
+        with cluster.client() as kv:
+            Counter(kv, lambda result: result).add(CALLS)

@@ -1,0 +1,187 @@
+"""`zkv export` and `zkv import` with a real cluster and a real Redis."""
+
+import json
+import pickle
+from collections import OrderedDict
+from datetime import UTC, datetime
+from decimal import Decimal
+from math import inf
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import redis
+from click.testing import CliRunner
+
+from tests.support.collections import JOBS, KEYS, contents, fill
+from tests.support.processes import Children, free_ports
+from tests.support.services import missing, until
+from zkv import Client
+from zkv.cli.client import main
+from zkv.core.protocol import wire
+from zkv.dump import loading
+from zkv.errors import TimedOut
+from zkv.transfer import staging
+from zkv.transfer.exporting import scan_records
+
+pytestmark = pytest.mark.process
+needs_redis = pytest.mark.skipif(bool(missing("redis-server")), reason=missing("redis-server") or "")
+
+
+@pytest.fixture
+def cluster(local_cluster):
+    return local_cluster(1, value_limit_bytes=2**16)
+
+
+@pytest.fixture
+def kv(cluster):
+    with Client(cluster.manager, codec=SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)) as client:
+        yield client
+
+
+@pytest.fixture
+def run(cluster):
+    def run(*arguments, stdin=None, status=0):
+        result = CliRunner().invoke(main, [*map(str, arguments), "--manager", cluster.manager, "--json"], input=stdin)
+        assert result.exit_code == status, result.stderr
+        return result
+
+    return run
+
+
+def stored(kv):
+    return {(one.namespace, one.key): wire.pack(one.value) for one in scan_records(kv, "")}
+
+
+def test_export_and_import_keep_all_keys_values_and_ttls(cluster, kv, run, tmp_path):
+    values = [None, -0.0, float("nan"), 2**64 - 1, 10**5000, "é\n\u2028", b"\xff", b"text", (1, [2]), {1: 2}, {3}]
+    values += [{"type": "base64", "value": "AA=="}, np.arange(6).reshape(2, 3), Decimal("1.10"), datetime.now(UTC)]
+    values += [OrderedDict(a=1), range(3)]
+    kv.mput({f"v{index}": value for index, value in enumerate(values)} | {"": 1, b"": 2, b"\xff": 3, b"v1": 4})
+    kv.put("session", 1, ttl_s=1000)
+    with Client(cluster.manager, namespace="shop") as shop:
+        shop.mput({"v1": 5, b"v1": 6})
+    before = stored(kv)
+    assert json.loads(run("export", tmp_path / "keys.jsonl").stdout)["keys"] == len(before) == len(values) + 7
+    kv._flush_all()
+    run("import", tmp_path / "keys.jsonl")
+    assert stored(kv) == before
+    assert (kv.ttl("session"), kv.ttl("v1"), kv.get("v16")) == (pytest.approx(1000, abs=100), inf, range(3))
+
+
+def test_collections_round_trip_and_a_missing_part_is_refused(kv, run):
+    fill(kv)
+    before, lines = contents(kv), run("export").stdout.splitlines(keepends=True)
+    assert len(lines) > KEYS
+    kv._flush_all()
+    for at in (at for at, line in enumerate(lines) if json.loads(line)["key"] == "long"):
+        run("import", "-", stdin="".join(lines[:at] + lines[at + 1 :]), status=2)
+    run("import", "-", stdin="".join(lines * 2), status=2)
+    assert not contents(kv)
+    for duplicates in ("first", "last"):
+        assert (
+            json.loads(run("import", "-", "--duplicates", duplicates, stdin="".join(lines * 2)).stdout)["keys"] == KEYS
+        )
+        assert contents(kv) == before
+    run("import", "-", "--namespace", "shop", stdin=run("export", "--prefix", "ha").stdout)
+    assert json.loads(run("export", "--namespace", "shop").stdout)["collection"] == "hash"
+
+
+def test_commands_and_mirrors_show_collections(kv, run):
+    fill(kv)
+    hash_, long, jobs, plain = map(json.loads, run("mget", "replaced", "long", JOBS, "plain").stdout.splitlines())
+    assert (hash_["collection"], hash_["items"], jobs["length"], plain["value"]) == ("hash", [["new", 2]], 6, 1)
+    assert (long["length"], long["items"], len(jobs["items"])) == (4201, ["first", *range(19)], 6)
+    assert json.loads(run("scan", "lo").stdout).items() >= {"collection": "deque", "length": 4201}.items()
+    assert json.loads(run("range", "board").stdout)["collection"] == "sorted set"
+    text = CliRunner().invoke(main, ["get", "hash", "--manager", kv.manager]).stdout
+    assert "(1, 2)" in text
+    assert "\x1b" not in text
+    kv.wait(["long"])
+    with kv.mirror("lo") as mirror:
+        assert dict(mirror) == {"ng": ("deque", 4201)}
+    assert json.loads(run("flush", "--all", "--yes").stdout)["deleted"] == KEYS
+
+
+def test_namespace_and_prefix_select_and_redirect_keys(kv, run):
+    run("import", "-", "--namespace", "shop", stdin="key,value\na1,x\nb1,y\n")
+    run("import", "-", "--namespace", "copy", stdin=run("export", "--namespace", "shop", "--prefix", "a").stdout)
+    assert set(stored(kv)) == {("shop", "a1"), ("shop", "b1"), ("copy", "a1")}
+    run("import", "-", "--namespace", "other", stdin=run("export").stdout, status=2)
+
+
+def test_value_above_the_clusters_limit_stops_the_import_before_any_write(kv, run):
+    result = run("import", "-", stdin=f"key,value\na,1\nb,{'x' * 2**17}\n", status=2)
+    assert (json.loads(result.stdout)["line"], stored(kv)) == (3, {})
+
+
+def test_if_absent_keeps_existing_keys_and_expired_entries_are_counted(kv, run):
+    kv.put("a", "old")
+    lines = [{"key": "a"}, {"key": "b", "ttl": 500}, {"key": "c", "expires_at": "2001-01-01T00:00:00Z"}]
+    result = run("import", "-", "--if-absent", stdin="\n".join(json.dumps(line | {"value": 1}) for line in lines))
+    assert json.loads(result.stdout).items() >= {"keys": 1, "kept": 1, "expired": 1}.items()
+    assert (kv.mget(["a", "b", "c"]), kv.ttl("b")) == (["old", 1, None], pytest.approx(500, abs=100))
+
+
+def test_failure_halfway_reports_the_keys_by_outcome(kv, run, monkeypatch):
+    write = loading._BatchWriter.__call__
+    lost = loading._Outcome(loading.Loaded(0, 0, 0, 0), 1, TimedOut("no reply"))
+    monkeypatch.setattr(staging, "BATCH_KEYS", 1)
+    monkeypatch.setattr(loading, "CONCURRENT_CALLS", 1)
+    monkeypatch.setattr(loading._BatchWriter, "__call__", lambda self, b: lost if b.keys == ["b"] else write(self, b))
+    result = run("import", "-", stdin="key,value\na,1\nb,2\nc,3\n", status=4)
+    assert json.loads(result.stdout).items() >= {"done": 1, "unknown": 1, "not_done": 1}.items()
+
+
+def start_redis(children, port, *options):
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", *options]
+    children.start_listening(f"redis{port}", command, port)
+
+
+@needs_redis
+def test_redis_strings_and_collections_are_copied_and_other_types_are_counted(kv, run):
+    (port,) = free_ports(1)
+    with Children() as children, redis.Redis("127.0.0.1", port, db=2, password="hunter2") as source:
+        start_redis(children, port, "--requirepass", "hunter2")
+        source.mset({f"k{index}": index for index in range(2500)} | {b"\xff": b"\xfe"})
+        source.set("session", "é", ex=1000)
+        source.hset("hash", mapping={f"f{index}": index for index in range(700)} | {b"\xff": b"\xfe", "": ""})
+        source.rpush("list", *range(512))
+        source.expire("list", 1000)
+        source.sadd("set", "b", "a")
+        source.zadd("zset", {f"m{index}": index / 2 for index in range(600)} | {"top": inf})
+        source.xadd("stream", {"a": 1})
+        url = f"redis://:hunter2@127.0.0.1:{port}/2"
+        result = run("import", url)
+        assert json.loads(result.stdout).items() >= {"keys": 2506, "skipped": {"stream": 1}}.items()
+        assert dict(kv.hash("hash").items()) == {f"f{n}": str(n) for n in range(700)} | {b"\xff": b"\xfe", "": ""}
+        assert list(kv.deque("list")) == list(map(str, range(512)))
+        assert (kv.ttl("list"), kv.ttl("hash")) == (pytest.approx(1000, abs=100), inf)
+        assert sorted(kv.sorted_set("set").top(5)) == [("a", 0), ("b", 0)]
+        assert (len(kv.sorted_set("zset")), kv.sorted_set("zset").top(2)) == (601, [("top", inf), ("m599", 299.5)])
+        assert kv.mget(["k7", b"\xff", "session"]) == ["7", b"\xfe", "é"]
+        assert (kv.ttl("session"), kv.ttl("k7")) == (pytest.approx(1000, abs=100), inf)
+        run("import", url, "--binary", "--match", "k7")
+        assert kv.keys(b"k") == [b"k7"]
+        failed = run("import", url.replace("hunter2", "hunter3"), status=3)
+        invalid = run("import", url.replace("hunter2", "hunter/2"), status=2)
+        assert not any("hunter" in one.stdout + one.stderr for one in (result, failed, invalid))
+
+
+@needs_redis
+def test_redis_cluster_is_read_from_all_primaries(kv, run):
+    first, second, *buses = free_ports(4)
+    with Children() as children, redis.Redis("127.0.0.1", first) as a, redis.Redis("127.0.0.1", second) as b:
+        for port, bus in zip((first, second), buses, strict=True):
+            options = f"--cluster-enabled yes --cluster-port {bus} --cluster-config-file {port}.conf"
+            start_redis(children, port, *options.split())
+        a.execute_command("CLUSTER", "ADDSLOTS", *range(8192))
+        b.execute_command("CLUSTER", "ADDSLOTS", *range(8192, 16384))
+        a.execute_command("CLUSTER", "MEET", "127.0.0.1", second, buses[1])
+        until(lambda: all(one.cluster("info")["cluster_state"] == "ok" for one in (a, b)), "the cluster forms")
+        a.set("b", 1)  # slot 3300
+        b.set("a", 2)  # slot 15495
+        b.sadd("d", 3)  # slot 11298
+        assert json.loads(run("import", f"redis://127.0.0.1:{first}").stdout)["keys"] == 3
+    assert kv.sorted_set("d").top(2) == [("3", 0)]
+    assert kv.mget(["b", "a"]) == ["1", "2"]

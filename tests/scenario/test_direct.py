@@ -1,0 +1,146 @@
+"""Scenarios for the direct connection and the fast paths, on the simulator and with all of its checks."""
+
+import pytest
+
+from tests.scenario.managed_cluster import ManagedCluster
+from zkv.core.client.calls import Call
+from zkv.core.operations import GET, INCR, PUT
+from zkv.core.transport.direct import DIRECT_BYTES
+from zkv.sim.checks.in_step import CheckedClient, CheckedNode
+from zkv.sim.cluster import SimCluster
+
+KEY = "key"
+
+
+class DirectCluster(ManagedCluster):
+    """One shard on two nodes, and a client. The direct connections to the primary and to the backup are ready."""
+
+    node_class, client_class = CheckedNode, CheckedClient
+    check_frame, step_process, persist = SimCluster.check_frame, SimCluster.step_process, SimCluster.persist
+
+    def __init__(self):
+        super().__init__(nodes=2, shards=1, scatter_width=1)
+        self.direct.is_enabled = True
+        self.form()
+        self.caller = self.client()
+        self.primary, self.backup = (self.by_boot[boot] for boot in self.map.shards[0].replicas)
+        self.put(self.caller, {KEY: 0})
+        self.advance(100.0)
+        assert self.to_primary.is_ready
+        assert self.to_backup.is_ready
+
+    @property
+    def to_primary(self):
+        return self.direct.connections[self.caller.pid, self.primary.pid]
+
+    @property
+    def to_backup(self):
+        return self.direct.connections[self.primary.pid, self.backup.pid]
+
+    def call(self, op, value=None, *, timeout_ms=2000.0, wait_ms=10.0, fast=True, client=None):
+        """Start a call on `KEY`, on the fast path if it may take that, and let `wait_ms` pass."""
+        client = client or self.caller
+        now_ms = client.now_ms()
+        call = Call(op, [KEY], None if value is None else [value], now_ms, now_ms + timeout_ms)
+        if fast and (sent := client.core.send_fast(call, now_ms)):
+            self.from_client(client, *sent)
+            client.wake_at(client.core.next_wake_ms)
+        else:
+            client.core.submit(call)
+            client.wake_in(0.0)
+        self.advance(wait_ms)
+        return call
+
+    def stall(self, connection, ms):
+        connection.stalled_until_ms = self.clock.now_ms + ms
+
+    def value_of(self, call):
+        assert self.until(lambda: call.done)
+        assert not call.failures
+        return call.columns()[1][0]
+
+
+@pytest.fixture
+def cluster():
+    return DirectCluster()
+
+
+def test_rule_11_fast_path_serves_no_get_after_lease_has_expired(cluster):
+    cluster.network.partition((cluster.primary.pid, cluster.backup.pid), hold=False)
+    cluster.manager.pause()
+    cluster.advance(2 * cluster.settings.lease_ms)
+    reads = [cluster.call(GET, timeout_ms=100.0, wait_ms=150.0) for _ in range(8)]
+    assert all(read.failures for read in reads)
+
+
+@pytest.mark.parametrize("timeout_ms", [1.0, 2000.0], ids=["abandoned", "awaited"])
+def test_rule_24_read_follows_write_on_stalled_direct_connection(cluster, timeout_ms):
+    cluster.stall(cluster.to_primary, 300.0)
+    cluster.call(PUT, 1, timeout_ms=timeout_ms, wait_ms=1.5)
+    assert cluster.counters["direct requests"] == 1
+    seen = cluster.value_of(cluster.call(GET))
+    assert seen == 1 or timeout_ms == 1.0
+    cluster.advance(400.0)
+    assert cluster.value_of(cluster.call(GET)) == seen
+
+
+def test_rule_24_read_avoids_direct_connection_after_abandoned_write_on_dealer(cluster):
+    """The client cannot tell that the write was lost. It could as well be on its way."""
+    cluster.network.partition((cluster.caller.pid, cluster.primary.pid), hold=False)
+    assert cluster.call(PUT, 1, timeout_ms=5.0, fast=False).failures
+    cluster.caller.core.disconnected(cluster.primary.boot)
+    cluster.network.heal()
+    cluster.caller.wake_in(0.0)
+    cluster.advance(300.0)
+    assert cluster.value_of(cluster.call(GET)) == 0
+    assert not cluster.counters["direct requests"]
+    assert cluster.value_of(cluster.call(GET)) == 0
+    assert cluster.counters["direct requests"] == 1
+
+
+@pytest.mark.parametrize("fault", ["stall", "break"])
+def test_rule_24_increment_repeated_on_dealer_counts_once(cluster, fault):
+    cluster.stall(cluster.to_primary, 200.0)
+    call = cluster.call(INCR, 1)
+    if fault == "break":
+        cluster.direct.reset(cluster.caller.pid, cluster.primary.pid)
+    assert cluster.value_of(call) == 1
+    assert cluster.counters["direct requests repeated"] == 1
+    cluster.advance(300.0)
+    assert cluster.value_of(cluster.call(GET)) == 1
+
+
+def test_reply_too_long_for_direct_connection_arrives_on_dealer(cluster):
+    cluster.put(cluster.caller, {KEY: "x" * DIRECT_BYTES})
+    assert cluster.value_of(cluster.call(GET)) == "x" * DIRECT_BYTES
+    assert cluster.counters["direct requests repeated"] == 1
+
+
+@pytest.mark.parametrize("slow", ["direct", "dealer"])
+def test_rule_07_stream_changes_connection_without_gap(cluster, slow):
+    clients = [cluster.client(f"writer{number}") for number in range(3)]
+    for client in clients:
+        cluster.put(client, {KEY: 0})
+    small, large = 1, "x" * DIRECT_BYTES
+    if slow == "direct":
+        # The first batch is acknowledged while the second is still on its way, and the third waits for both.
+        cluster.direct.latency_ms, values = (10.0, 10.0), (small, small, large)
+    else:
+        cluster.network.latency_ms, values = (10.0, 10.0), (large, small, small)
+    calls = [
+        cluster.call(PUT, one, wait_ms=6.0, fast=False, client=by) for one, by in zip(values, clients, strict=True)
+    ]
+    for call in calls:
+        cluster.value_of(call)
+    assert cluster.counters["streams that changed connection"]
+    assert not cluster.backup.core.state.counters["batches out of order"]
+
+
+def test_rule_07_batch_lost_with_direct_connection_is_resent(cluster):
+    cluster.stall(cluster.to_backup, 10_000.0)
+    call = cluster.call(PUT, 1)
+    assert not call.done
+    cluster.direct.reset(cluster.primary.pid, cluster.backup.pid)
+    cluster.advance(30.0)
+    assert call.done
+    assert not call.failures

@@ -1,0 +1,225 @@
+"""Tests of dumps beside transactions and tuple keys (SAFETY 49)."""
+
+import io
+from itertools import count
+
+import pytest
+
+from tests.scenario.harness import S2, T2, S, T
+from tests.scenario.transactions import NEW, OLD, ROW1, Runner, Steps, cluster, put, values, write_both
+from zkv.core.keys import mark_key
+from zkv.core.node.transactions import dump_barrier
+from zkv.core.operations import ABORT, BARRIER, COLLECTION, PREPARE, RELEASE, SCAN
+from zkv.core.protocol import wire
+from zkv.dump import dumping
+from zkv.dump.format import START
+from zkv.dump.load_batches import Batches, verify
+from zkv.errors import Unavailable
+
+
+class Dumper(Runner):
+    """Runs the production dump, one shard at a time."""
+
+    def at(self, op, number, action):
+        """Call `action` before the call with this number among those with the operation `op`."""
+        earlier = self.before
+        self.before = lambda sent: (earlier(sent), sent == op and self.sent.count(op) == number and action())
+
+    def dump(self):
+        """Return the dumped entries."""
+        sink, ids = io.BytesIO(), count(1)
+        options = {"timeout_s": 5.0, "clock": self.clock_ms, "new_scan_id": lambda _: next(ids), "concurrency": 1}
+        self.done = self._run(dumping.dump_procedure(self.manager, sink, 0, lambda _: None, **options))
+        self.data = sink.getvalue()
+        batches = Batches(io.BytesIO(self.data), verify(io.BytesIO(self.data)))
+        entries = {key: value for batch in batches for key, value in zip(batch.keys, batch.values, strict=True)}
+        assert len(entries) == self.done.keys
+        return entries
+
+    def both(self):
+        entries = self.dump()
+        return [entries[S], entries[T]]
+
+
+def marked_cluster():
+    """Return a cluster in which a transaction has written S2 and T2, so that both shards have a mark."""
+    bench = cluster()
+    steps = Steps(bench, "earlier")
+    assert [steps.prepare("s", put(S2)).status, steps.prepare("t", put(T2)).status] == ["OK", "OK"]
+    steps.run(start=2)
+    return bench
+
+
+def fail_over_t(bench):
+    bench.crash("Q")
+    bench.change(t="C", dead="Q")
+    bench.advance(1000)
+
+
+def block(bench, ms, client="d"):
+    assert bench.op(BARRIER, "P", [""], None, operands=[ms], shards=[0], client=client).status == "OK"
+
+
+def copies(bench):
+    nodes = map(bench.node, "PQ")
+    return [
+        one for node in nodes for dump in node.admission.scans.dumps._dumps.values() for one in dump.pinned.values()
+    ]
+
+
+@pytest.mark.parametrize("make", [cluster, marked_cluster])
+def test_rule_49_transaction_between_two_snapshots_is_left_out(make):
+    bench = make()
+    dumper = Dumper(bench)
+    dumper.at(SCAN, 2, Steps(bench).run)
+    assert dumper.both() == OLD
+    assert values(bench) == NEW
+    assert dumper.done.restarts == 0
+    assert not copies(bench)
+
+
+@pytest.mark.parametrize(("stop", "expected"), [(1, OLD), (2, OLD), (3, NEW), (4, NEW)])
+def test_rule_49_dump_waits_for_the_transaction_of_a_dead_client(stop, expected):
+    bench = cluster()
+    Steps(bench).run(stop)
+    assert Dumper(bench).both() == expected
+
+
+def test_rule_49_lost_copy_restarts_all_shards():
+    bench = marked_cluster()
+    dumper = Dumper(bench)
+    dumper.at(SCAN, 2, lambda: (Steps(bench).run(), fail_over_t(bench)))
+    assert dumper.both() == NEW
+    assert dumper.done.restarts == 2
+
+
+def test_rule_49_new_primary_writes_the_mark_again():
+    bench = marked_cluster()
+    dumper = Dumper(bench)
+    dumper.at(SCAN, 2, lambda: (fail_over_t(bench), Steps(bench).run()))
+    assert dumper.both() == NEW
+
+
+def test_rule_49_transaction_within_a_round_is_noticed():
+    """The BARRIER to Q is delayed until the block at P has expired and a transaction has run."""
+    bench = marked_cluster()
+    dumper, fault = Dumper(bench), bench.hold("c", "Q", "REQUEST")
+
+    def submit(call):
+        del dumper.submit
+        dumper.submit(call)
+        bench.advance(600)
+        Steps(bench).run()
+        bench.heal(fault)
+
+    dumper.submit = submit
+    assert dumper.both() == NEW
+
+
+@pytest.mark.parametrize("make", [cluster, marked_cluster])
+def test_failover_without_a_transaction_does_not_restart_the_dump(make):
+    bench = make()
+    dumper = Dumper(bench)
+    dumper.at(SCAN, 2, lambda: fail_over_t(bench))
+    assert dumper.both() == OLD
+    assert dumper.done.restarts == 0
+
+
+def test_dump_fails_when_its_copies_keep_getting_lost(monkeypatch):
+    monkeypatch.setattr(dumping, "ATTEMPTS", 3)
+    monkeypatch.setattr(dump_barrier, "MAX_DUMPS", 0)
+    bench, names = cluster(), count()
+    dumper = Dumper(bench)
+    dumper.before = lambda op: op == SCAN and Steps(bench, f"t{next(names)}").run()
+    with pytest.raises(Unavailable):
+        dumper.dump()
+    assert dumper.sent.count(SCAN) == 3
+
+
+def test_block_holds_only_new_transactions_across_shards():
+    bench = cluster()
+    opened = Steps(bench).run(1)
+    block(bench, 500)
+    assert Steps(bench, "u").prepare("s", put(S2)).status == "BUSY"
+    assert Steps(bench, "u").lock("s", put(S2)).status == "BUSY"
+    assert Steps(bench, "u").atomic("s", put(S2)).status == "OK"
+    assert Steps(bench, "v", home="t").prepare("s", put(S2)).status == "OK"
+    opened.run(start=1)
+
+
+def test_transaction_waits_until_the_block_of_a_dead_dump_expires():
+    bench = cluster()
+    runner = Runner(bench)
+    block(bench, 500)
+    runner.transact(write_both)
+    assert bench.now_ms >= 500
+    assert (runner.sent.count(PREPARE), runner.sent.count(ABORT), values(bench)) == (2, 0, NEW)
+
+
+def test_renewed_block_does_not_starve_transactions():
+    bench = cluster()
+    for _ in range(2):
+        block(bench, 10**9)
+        bench.advance(0.6 * dump_barrier.MAX_BLOCK_MS)
+    assert Steps(bench).prepare("s", put(S)).status == "OK"
+
+
+def test_release_ends_only_the_block_of_its_own_dump():
+    bench = cluster()
+    for client in "de":
+        block(bench, 500, client)
+    for client, status in (("d", "BUSY"), ("e", "OK")):
+        bench.op(RELEASE, "P", [""], None, operands=[0], shards=[0], client=client)
+        assert Steps(bench).prepare("s", put(S)).status == status
+
+
+def test_copies_of_dead_dumps_are_limited_and_expire(monkeypatch):
+    monkeypatch.setattr(dump_barrier, "IDLE_MS", 100.0)
+    bench = cluster()
+    for client in "defghi":
+        block(bench, 0, client)
+    Steps(bench).run()
+    assert len(copies(bench)) == dump_barrier.MAX_DUMPS
+    assert len(set(map(id, copies(bench)))) == 1
+    bench.advance(3000)
+    assert not copies(bench)
+
+
+def test_old_dump_is_refused_where_it_could_be_wrong():
+    bench = cluster()
+    assert bench.scan("P", mode=wire.SCAN_FROZEN).status == "OK"
+    bench.put("P", [ROW1], ["row"])
+    assert bench.scan("P", mode=wire.SCAN_FROZEN).status == "REFUSED"
+    assert bench.scan("Q", "t", mode=wire.SCAN_FROZEN).status == "OK"
+    Steps(bench).run()
+    assert bench.scan("Q", "t", mode=wire.SCAN_FROZEN).status == "REFUSED"
+    bench.advance(10)
+    assert bench.scan("Q", "t", mode=wire.SCAN_ENTRIES).status == "OK"
+
+
+def test_step_cannot_name_the_mark():
+    assert marked_cluster().op(ABORT, "P", [mark_key(0)], None).status == "REFUSED"
+
+
+def test_internal_keys_are_not_counted():
+    bench = cluster()
+    Steps(bench).run(1)
+    node = bench.node("P")
+    node.wal.recovered.shards = {0}
+    assert node.wal.recovered_keys() == {0: 1}
+
+
+def test_format_is_raised_only_by_tuple_keys():
+    bench = marked_cluster()
+    dumper = Dumper(bench)
+    dumper.at(SCAN, 1, lambda: bench.put("P", [ROW1], ["row"]))
+    for version in (1, 2):  # the first dump meets the key after it has written its version
+        assert dumper.dump().keys() == {S, S2, T, T2, ROW1}
+        assert START.unpack_from(dumper.data)[1] == version
+
+
+def test_old_dump_is_refused_by_a_shard_with_a_collection():
+    bench = cluster()
+    assert bench.op(COLLECTION, "P", [S2], [wire.pack(["deque.push", [1], False, None])]).status == "OK"
+    assert bench.scan("P", mode=wire.SCAN_FROZEN).status == "REFUSED"
+    assert sorted(bench.scan("P", mode=wire.SCAN_ENTRIES).value[0]) == sorted([S, S2])

@@ -1,0 +1,167 @@
+"""Each condition of a node's fast path is the only one that declines some frame.
+
+The conditions are read from the source, so a new one fails here until it has a case. A case changes a frame that the
+fast path accepts, or the node's state. The fast path must decline it, and must not once the condition is removed.
+"""
+
+from operator import attrgetter
+
+import pytest
+
+from tests.scenario.harness import Bench, S, T
+from tests.scenario.parts import CLUSTER, LOW
+from tests.support.conditions import conditions_of, remove
+from zkv.core import operations as ops
+from zkv.core.keys import internal_key
+from zkv.core.node import fast_path
+from zkv.core.node.fast_path import FastPath
+from zkv.core.node.serving import admission
+from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
+from zkv.core.protocol.collections import HASH, Header
+from zkv.core.protocol.messages import Request
+from zkv.core.shardmap import shard_of
+
+CLIENT = LOW + ord("x")
+GET = {"op": ops.GET, "batch": 0, "values": None}
+BATCH, ACK = {"base": "BATCH"}, {"base": "ACK"}
+CASES = {
+    "try_handle": {
+        "len(frame)": {"values": ["x" * wire.SMALL_BYTES]},
+        "map_version !=": {"map_version": 2},
+        "cluster !=": {"cluster": CLUSTER + 1},
+        "target": {"target": LOW},
+        "protocol": {"protocol": wire.PROTOCOL + 1},
+        "magic": {"magic": b"??"},
+        "_handlers": {"kind": wire.HELLO},
+        "ClientRoute": BATCH | {"source": ClientRoute(b"P")},
+    },
+    "_try_request": {
+        "type(request)": {"request": "1"},
+        "attempt == 1": {"attempt": 2},
+        "indices": {"indices": wire.pack_u16([3])},
+        "type(keys)": GET | {"keys": next(key for key in "abcdefgh" if shard_of(key, 2) == 0)},
+        "type(key) in": GET | {"keys": [[]]},
+        "len(key)": {".fast_path._max_key_chars": 1},
+        "deadline_ms": {"deadline_ms": 0},
+        "not is_eligible": {"attempt": 2},
+        "INTERNAL_PREFIX": GET | {"keys": [internal_key(0, b"T")]},
+        "SYSTEM": GET | {"sender": SYSTEM},
+        "members": GET | {"sender": LOW + ord("B")},
+        "shard_of": {"keys": [T]},
+        "admits_all": {".primary.covered_until_ms": 0.0},
+        "is_behind": {".state.storage.store.expiry.count": 1, ".expiration.is_behind": True},
+        "try_get": {"ack": wire.ACK_PRIMARY},
+    },
+    "admits_all": {
+        "covered_until_ms": GET | {".primary.covered_until_ms": 0.0},
+        "routed_by": {".primary.newest_term_start": 2},
+        "active": {".primary.active": set()},
+        "REPLIES_LIMIT": {".primary.waiting": dict.fromkeys(range(admission.REPLIES_LIMIT))},
+        "lock_queue": {".admission.lock_queue.waiting": [None]},
+        "any_in": {".state.storage.store.locks.by_shard": {0: {}}},
+        "is_under_replicated": {".primary._under_replicated": {0}},
+        "uses_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
+    },
+    "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
+    "try_write": {
+        "_WRITES": {"op": ops.APPEND},
+        "watermark": {"watermark": 10},
+        "_acks": {"ack": wire.ACK_PRIMARY},
+        "type(values)": {"values": "v"},
+        "is_header": {"values": [Header(HASH, 1, 1, 0).packed()]},
+        "type(value) ": {"values": [[1]]},
+        "TAKES_VALUE": {"values": None},
+        "TTL_LIMIT_MS": {"ttls": wire.pack_u64([fast_path.TTL_LIMIT_MS + 1])},
+        "ReaderRoute": {"source": ReaderRoute(b"x")},
+        "session is None": {"sender": CLIENT + 1},
+        "refused_attempts": {".state.storage.sessions.refused_attempts": {(CLIENT, 9): None}},
+        "session.records": {"batch": 5},
+        "admission_status": {"batch": 2},
+        "_has_room": {".state.storage.limit_bytes": 1, ".fast_path._has_room": lambda: False},
+        "SPILLED": {"op": ops.GETSET, "before": "spilled"},
+        "not changes": {"op": ops.INCR, "values": [1]},
+    },
+    "_try_batch": {
+        "found is None": BATCH | {"before": "two parts"},
+        "stream is None": BATCH | {"sender": LOW},
+        "refused": BATCH | {"before": "refused"},
+        "distrusted": BATCH | {".backup.distrusted": {LOW + ord("P")}},
+        "received": BATCH | {"before": "repeated"},
+        "bases": BATCH | {".primary.bases": []},
+    },
+    "_try_ack": {
+        "stream is None": ACK | {"sender": LOW, "source": LOW},
+        "source": ACK | {"source": b"B"},
+        "type(received)": ACK | {"body": [0.5, False, []]},
+        "gap": ACK | {"body": [0, True, []]},
+        "refusals": ACK | {"body": [0, False, [[0, 1, 1]]]},
+        "is_held": ACK | {"before": "held"},
+    },
+}
+"""Method -> a part of a condition's source -> its case. A case sets fields of the frame, or attributes of the node."""
+METHODS = {name: FastPath for name in vars(FastPath) if "try_" in name} | {"admits_all": admission.Admission}
+
+
+def prepare(monkeypatch, case):
+    """Return the node, the source and the frame of a case."""
+    bench, base, before = Bench(s="PB", t="PB"), case.get("base"), case.get("before")
+    bench.put("P", S, case.get("stored", "old"), batch=5, watermark=3)
+    node = bench.node("B" if base == "BATCH" else "P")
+    if base or before == "uncommitted":
+        held = bench.hold(kind=base or "BATCH").held
+        bench.put("P", [S], ["new"], batch=6, watermark=3)
+    if base:
+        source, frame = held[0].source, held[0].data
+    else:
+        request = Request(1, 1, 9, 0, bench.clock_ms("P") + 100, ops.PUT, None, bytes(2), [S], ["v"], 0, None, None)
+        body = [case.get(name, value) for name, value in request._asdict().items()]
+        source, frame = b"x", wire.encode(wire.REQUEST, CLUSTER, CLIENT, node.boot, 1, body)
+    if before == "repeated":
+        node.state.peers.incoming[bench.boot("P")].received += 1
+    elif before == "two parts":
+        start = wire.HEADER.size + wire.STREAM.size
+        frame = frame[:start] + wire.pack(2 * wire.unpack(frame[start:]))
+    elif before == "refused":
+        node.state.peers.incoming[bench.boot("P")].refused = {0: (1, 1)}
+    elif before == "held":
+        node.state.peers.outgoing[bench.boot("B")].waiting.append(frame)
+    elif before == "spilled":
+        monkeypatch.setattr(fast_path, "unpack_entry", lambda _: (1, fast_path.SPILLED, 0))
+    for path in (path for path in case if path.startswith(".")):
+        parent, _, name = path[1:].rpartition(".")
+        owner = attrgetter(parent)(node)
+        is_property = isinstance(getattr(type(owner), name, None), property)
+        monkeypatch.setattr(type(owner) if is_property else owner, name, case[path])
+    names = "magic", "protocol", "kind", "cluster", "sender", "target", "map_version"
+    header = wire.HEADER.pack(*map(case.get, names, wire.HEADER.unpack_from(frame)))
+    return (
+        node,
+        case.get("source", source),
+        header + (wire.pack(case["body"]) if "body" in case else frame[len(header) :]),
+    )
+
+
+@pytest.mark.parametrize("case", [{}, GET, BATCH, ACK], ids=["put", "get", "batch", "ack"])
+def test_fast_path_accepts_unchanged_frame(monkeypatch, case):
+    node, source, frame = prepare(monkeypatch, case)
+    assert node.fast_path.try_handle(source, frame)
+
+
+@pytest.mark.parametrize(
+    ("method", "index", "text"), [one for method, owner in METHODS.items() for one in conditions_of(owner, method)]
+)
+def test_condition_alone_declines_its_case(monkeypatch, method, index, text):
+    parts = [part for part in CASES[method] if part in text]
+    assert parts, "add a case for this condition to CASES, or delete the condition if it is redundant"
+    node, source, frame = prepare(monkeypatch, CASES[method][parts[0]])
+    path = node.fast_path
+    assert not path.try_handle(source, frame)
+    remove(monkeypatch, METHODS[method], method, index)
+    path._handlers = {kind: getattr(path, handler.__name__) for kind, handler in path._handlers.items()}
+    try:
+        is_declined = not path.try_handle(source, frame)
+    except (AssertionError, AttributeError, *wire.UNPARSABLE, LookupError):
+        is_declined = False  # the condition protects the code that follows it
+    assert not is_declined

@@ -1,0 +1,81 @@
+"""Directed runs of the production transaction client, for failures that the simulator has found."""
+
+import random
+from itertools import count
+
+import pytest
+
+from zkv.core.manager import idle_mode
+from zkv.core.node import manager_link
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.transactions import resolver
+from zkv.core.settings import ClusterSettings
+from zkv.sim.cluster import SimCluster
+from zkv.sim.processes import ClientProcess
+from zkv.sim.transactions.functions import Actions
+from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.timeline import Timeline
+
+
+def formed_cluster(**settings):
+    sim = SimCluster(1, ClusterSettings(**{"nodes": 3, "replicas": 2, "shards": 6} | settings))
+    sim.run(2000.0)
+    return sim
+
+
+def put_all(sim, keys, *, lasting_ms=6000.0, dies_before=None):
+    """Put `keys` in one transaction. Return a list with its error or None, which is empty if it did not end."""
+    client = sim.processes["client"] = ClientProcess(sim, "client", subscribed=True)
+    actions, ended = Actions(sim, random.Random(1), Timeline(sim.commit_checker), expires=False), []
+
+    steps = count(1)
+
+    def function(tx):
+        for key in keys:
+            tx.put(key, "value")
+        yield from ()
+
+    def procedure():
+        ended.append((yield from actions.transact(client, function, 5.0)))
+
+    Interpreter(client, procedure(), lambda: None, lambda *_: next(steps) == dies_before and client.kill()).start()
+    sim.run(sim.clock.now_ms + lasting_ms)
+    client.kill()
+    return ended
+
+
+def open_transactions(sim):
+    return [shard for one in sim.nodes.values() for shard in one.core.state.storage.store.locks.by_shard]
+
+
+def some_keys(prefix, total=12):
+    return [b"%b%d" % (prefix, number) for number in range(total)]
+
+
+def test_transaction_of_several_shards_commits_when_nodes_are_far_apart():
+    sim = formed_cluster(round_trip_ms=350, heartbeat_ms=200, suspect_ms=900, dead_ms=2000, lease_ms=1500)
+    sim.network.latency_ms = (170.0, 175.0)
+    assert put_all(sim, some_keys(b"key")) == [None]
+
+
+@pytest.mark.parametrize("step", [3, 5], ids=["before the commit", "before the record is deleted"])
+def test_nodes_that_become_idle_between_retries_resolve_a_transaction(monkeypatch, step):
+    monkeypatch.setattr(idle_mode, "IDLE_AFTER_MS", 50.0)
+    monkeypatch.setattr(manager_link, "IDLE_AFTER_MS", 50.0)
+    monkeypatch.setattr(resolver, "RETRY_MS", 900.0)
+    sim = formed_cluster(heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200)
+    assert put_all(sim, some_keys(b"key"), dies_before=step) == []
+    assert open_transactions(sim) == []
+
+
+def test_transaction_that_needs_half_of_the_memory_limit_evicts_enough():
+    sim = formed_cluster(shards=1, memory_limit_bytes=5000, eviction="lru")
+    assert put_all(sim, some_keys(b"old", 15), lasting_ms=1000.0) == [None]
+    assert put_all(sim, some_keys(b"new", 15)) == [None]
+
+
+def test_full_stream_to_an_unrelated_peer_does_not_stop_the_resolver(monkeypatch):
+    monkeypatch.setattr(Primary, "is_full", True)
+    sim = formed_cluster()
+    assert put_all(sim, some_keys(b"key"), dies_before=3, lasting_ms=3000.0) == []
+    assert open_transactions(sim) == []

@@ -1,0 +1,51 @@
+"""Collections of every kind, for the tests of the tools that copy them."""
+
+from zkv.client.collections.stored_items import ItemPages
+from zkv.client.recipes.queues.layout import QueueKeys
+from zkv.client.scan import ALL_PREFIXES, Scan
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import QUEUE, header_of
+
+KEYS = 7
+"""The number of keys that `fill` stores."""
+JOBS = QueueKeys("jobs").collection
+
+
+def call(kv, key, *arguments):
+    return kv._run(kv._call_collection(key, arguments))
+
+
+def fill(kv):
+    kv.put("plain", 1)
+    kv.hash("hash").update({"a": None, b"\xff": (1, 2), 3: b"x", 2**60: {"k": [1]}, 1.5: "\x1b[2J", "": float("inf")})
+    kv.touch("hash", ttl_s=1000)
+    kv.deque("long").extend(range(4200))
+    kv.deque("long").appendleft("first")
+    kv.touch("long", ttl_s=1000)
+    kv.deque(b"wide").extend([bytes([n]) * 60_000 for n in range(20)])
+    kv.sorted_set(("board", 1)).update({"ada": 1.5, b"bob": float("-inf"), 7: 2**63})
+    kv.hash("replaced").update({"old": 1})
+    kv.delete("replaced")
+    kv.hash("replaced").update({"new": 2})
+    jobs = [[b"z", "held", 9, 0, 0, False], [b"y", "one", 0, 0, 2, False], [b"\xff", "two", 0, 0, 0, False]]
+    jobs += [[b"w", "urgent", 5, 0, 0, False], [b"d", "later", 0, 900_000, 1, False], [b"x", "dead", 0, 0, 5, True]]
+    call(kv, JOBS, "queue.put", jobs)
+    call(kv, JOBS, "queue.take", 1, 300_000, None)
+
+
+def contents(kv):
+    """Return stored key -> (whether it expires, its value or items). Jobs are by due time, in units of five minutes."""
+    found = {}
+    for prefix in ALL_PREFIXES:
+        scan = Scan(wire.SCAN_ENTRIES, prefix, stored=True)
+        while not scan.done:
+            for page in kv._next_pages(scan):
+                for key, value, expiry in zip(page.keys, page.values, page.expiries or [0] * 512, strict=False):
+                    if header := header_of(value):
+                        value = [item for items in ItemPages(kv, key, header.kind, stored=True) for item in items]
+                        assert len(value) == header.length
+                        if header.kind == QUEUE:
+                            value = [(*job[:3], round(job[3] / 300_000), *job[4:]) for job in value]
+                            value.sort(key=lambda job: job[3])
+                    found[key] = bool(expiry), value
+    return found

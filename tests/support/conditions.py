@@ -1,0 +1,48 @@
+"""Find the conditions in the source of a method, and replace the method with a copy that lacks one of them."""
+
+import ast
+import copy
+import inspect
+import textwrap
+
+DECLINING = ("return False", "return None", "direct = None")
+"""The statements with which a fast path declines."""
+
+
+def source_of(owner, method):
+    return textwrap.dedent(inspect.getsource(getattr(owner, method)))
+
+
+def parse(owner, method):
+    """Return the tree of a method, and (condition, the constant that removes it) for each of its conditions."""
+    tree, found = ast.parse(source_of(owner, method)), []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.If) and ast.unparse(node.body[0]) in DECLINING:
+            found += [(one, False) for one in (node.test.values if is_joined(node.test, ast.Or) else [node.test])]
+        elif isinstance(node, ast.Return | ast.Assign) and is_joined(node.value, ast.And):
+            found += [(one, True) for one in node.value.values]
+    return tree, found
+
+
+def is_joined(node, operator):
+    return isinstance(node, ast.BoolOp) and isinstance(node.op, operator)
+
+
+def conditions_of(owner, method):
+    """Return (method, index, source) for each condition of a method."""
+    return [(method, index, ast.unparse(one)) for index, (one, _) in enumerate(parse(owner, method)[1])]
+
+
+def remove(monkeypatch, owner, method, index):
+    tree, found = parse(owner, method)
+    condition, constant = found[index]
+    # Keep evaluating the condition, because it may assign a name.
+    values = [copy.copy(condition), ast.Constant(constant)]
+    condition.__class__, condition.op, condition.values = ast.BoolOp, ast.Or() if constant else ast.And(), values
+    redefine(monkeypatch, owner, method, ast.unparse(tree))
+
+
+def redefine(monkeypatch, owner, method, source):
+    namespace = {}
+    exec(f"from __future__ import annotations\n{source}", getattr(owner, method).__globals__, namespace)
+    monkeypatch.setattr(owner, method, namespace[method])

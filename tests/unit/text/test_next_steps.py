@@ -1,0 +1,75 @@
+"""`status` says what to do in every state that is not healthy."""
+
+import re
+
+import pytest
+
+from tests.unit.cli.test_main import find_command
+from tests.unit.text.golden_files import check_golden
+from tests.unit.text.test_cluster import GOLDEN, LOST, TWO, node, status
+from zkv.cli.common.live import COLOURS
+from zkv.core.manager.membership.disk_reports import TROUBLES
+from zkv.text.cluster import node_table, status_text
+from zkv.text.next_steps import next_steps
+
+FORMING = {"health": "forming", "expected_nodes": 3}
+UNAVAILABLE = LOST | {"health": "unavailable"}
+DEGRADED = {"health": "degraded", "short_shards": 16}
+LAYOUT = {"layout": {"file": "map.json", "accepted_ms": 0, "refused": None, "warnings": []}}
+
+
+def second_node(**changes):
+    return {"nodes": [TWO[0], node("server2", 8, 8, **changes)]}
+
+
+STATES = {
+    "forming, nodes missing": FORMING,
+    "forming, named nodes missing": FORMING | LAYOUT | {"expected_nodes": 2},
+    "forming, WAL replay": FORMING | {"reading": {"server3": 0.5}},
+    "forming, nodes of several clusters": FORMING | {"recovery": "RECOVERY"},
+    "healing, takeover": {"health": "healing", "inactive_shards": 8},
+    "healing, backfill": {"health": "healing", "short_shards": 8},
+    "degraded, node dead": DEGRADED | second_node(state="dead"),
+    "degraded, node down": DEGRADED | second_node(state="down"),
+    "degraded, too few nodes": DEGRADED | {"nodes": TWO[:1]},
+    "degraded, drain": DEGRADED | second_node(draining=True) | {"draining": ["server2"]},
+    "degraded, shard map file": DEGRADED | LAYOUT | second_node(state="dead"),
+    **{f"degraded, disk {one}": {"health": "degraded"} | second_node(disk_trouble=one) for one in (*TROUBLES, "new")},
+    "unavailable, replicas dead": UNAVAILABLE,
+    "unavailable, data on disk": UNAVAILABLE | second_node(state="dead", disk=True),
+    "unavailable, node awaited": UNAVAILABLE | {"awaited": [{"name": "server2"}]},
+    "unavailable, WAL replay": UNAVAILABLE | {"reading": {"server2": 0.5}},
+    "unavailable, map recovery": UNAVAILABLE | {"recovery": "RECOVERY"},
+    "unavailable, withheld": LAYOUT | {"health": "unavailable", "withheld_shards": 1},
+    "unavailable, lost and withheld": UNAVAILABLE | LAYOUT | {"withheld_shards": 1},
+    "health of a newer manager": {"health": "other"},
+}
+
+
+def test_healthy_cluster_gets_no_advice():
+    assert next_steps(status(*TWO)) == []
+
+
+def test_states_cover_every_health():
+    assert {state["health"] for state in STATES.values()} >= COLOURS.keys() - {"healthy"}
+
+
+@pytest.mark.parametrize("name", STATES)
+def test_status_gives_advice_that_names_existing_commands(name):
+    found = status(*TWO) | STATES[name]
+    steps = next_steps(found)
+    assert steps
+    for step in steps:
+        assert step in status_text(found)
+        for program, subcommand in re.findall(r"zkv-(admin|launch) ([a-z-]+)", step):
+            assert find_command(program, subcommand)
+
+
+def test_advice_matches_golden_file():
+    lines = [line for name, state in STATES.items() for line in (f"== {name}", *next_steps(status(*TWO) | state))]
+    check_golden(GOLDEN / "next_steps.txt", "\n".join(lines))
+
+
+def test_node_that_has_died_several_times_has_one_row():
+    nodes = [*TWO, *(node("server3", 0, 0, state="dead", endpoint=f"tcp://127.0.0.1:{port}") for port in (1, 2))]
+    assert [row[2] for row in node_table(status(*nodes))[1] if row[0] == "server3"] == ["tcp://127.0.0.1:2"]

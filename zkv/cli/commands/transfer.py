@@ -1,0 +1,300 @@
+"""`zkv export` and `zkv import`. The formats are in `zkv.transfer`, which is imported only when a command runs."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from zkv.cli.common.client_context import ClientContext, decode_argument, operation, ttl_option, tuple_option
+from zkv.cli.common.options import UserPath
+from zkv.cli.common.output import echo
+from zkv.cli.common.progress_line import counter
+from zkv.errors import Unavailable, UsageError
+from zkv.text.key_lines import key_text
+from zkv.text.render import as_json, counted
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from zkv.core.settings import ClusterSettings
+    from zkv.transfer.records import ReadOptions, Record
+
+STDIO: Final = "-"
+
+
+@operation("""\
+  zkv-client export keys.jsonl                   write all keys of all namespaces
+  zkv-client export --prefix user: | jq .value   write to standard output
+  zkv-client export --namespace shop | zkv-client import - --namespace staging
+
+FILE is replaced only when the export is complete, and has mode 0600. An export is not a snapshot: a key that
+changes meanwhile appears in its old or its new state. A large collection takes several lines.
+""")
+@click.argument("file", default=STDIO, type=UserPath(allow_dash=True))
+@click.option(
+    "--prefix", default="", metavar="PREFIX", help="Export only the keys and partitions that start with PREFIX."
+)
+@tuple_option
+def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> None:
+    """Write keys, values and TTLs to FILE as JSON Lines.
+
+    Without FILE, write to standard output. `zkv import` reads the lines back without loss.
+    """
+    from zkv.cli.common.partial_work import Report, print_result, report_on_failure
+    from zkv.dump.atomic_file import AtomicFile
+    from zkv.transfer.exporting import scan_records
+    from zkv.transfer.jsonl import format_line
+    from zkv.transfer.records import starts_key
+
+    context, keys = ClientContext(ctx, options), 0
+    start = context.key(prefix)
+    if file.lower().endswith((".csv", ".tsv", ".xlsx")):
+        raise UsageError(
+            f"an export is JSON Lines, which the name {file} does not suggest: use a name ending in .jsonl"
+        )
+    target = None if file == STDIO else AtomicFile(file)
+
+    def report() -> Report:
+        state = "complete" if target and target.committed else "unchanged"
+        return Report(f"{file} is {state}" if target else "the export is incomplete", {"outcome_unknown": False})
+
+    with ExitStack() as stack:
+        stack.enter_context(report_on_failure(report, json=context.json and bool(target), about=[{"file": file}]))
+        sink = stack.enter_context(target) if target else sys.stdout.buffer
+        with context.open() as kv, counter("{:,} keys exported", of_output=not target) as show:
+            for record in scan_records(kv, start, _warn_of_change):
+                sink.write(format_line(record))
+                show(keys := keys + starts_key(record))
+        if target:
+            target.commit()
+        sys.stdout.flush()
+    text = f"{counted(keys, 'key')} exported" + f" to {file}" * bool(target)
+    summary = as_json({"file": file, "ok": True, "keys": keys}) if context.json else text
+    (print_result if target else partial(echo, err=True))(summary)
+
+
+def _warn_of_change(key: Any) -> None:
+    advice = "items may be missing or repeated; `zkv admin dump` takes a snapshot"
+    echo(f"the collection {key_text(key)} changed while it was exported: {advice}", err=True)
+
+
+def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
+    if value in ("tab", "\\t"):
+        return "\t"
+    if value is not None and (len(value) != 1 or value in '"\r\n'):
+        raise click.BadParameter(f"{value!r} cannot separate cells: give one character, or `tab`")
+    return value
+
+
+@operation("""\
+  zkv-client import keys.jsonl                   lines of `zkv export`, or such as {"key": "a", "value": 1}
+  zkv-client import products.csv                 the first column is the key, and the second is the value
+  zkv-client import products.csv --dry-run       print what would be stored
+  zkv-client import products.csv --key-column sku --as-dict --key-prefix product:
+  zkv-client import redis://localhost:6379/0     copy strings, hashes, lists and sets; needs zkv[redis]
+
+The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Existing keys are
+overwritten, and entries that have expired are skipped. An import that stops early reports how many keys it wrote,
+and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUTH.
+""")
+@click.argument("source", type=UserPath(allow_dash=True, readable=False))
+@click.option("--dry-run", is_flag=True, help="Print the entries as JSON Lines and write nothing; needs no cluster.")
+@click.option("--if-absent", is_flag=True, help="Do not overwrite existing keys.")
+@click.option(
+    "--duplicates",
+    type=click.Choice(["refuse", "first", "last"]),
+    default="refuse",
+    show_default=True,
+    help="What to do if a file has different values for one key.",
+)
+@click.option("--key-prefix", default="", metavar="TEXT", help="Put TEXT before each key or partition.")
+@ttl_option(help="The TTL of entries that have none.")
+@click.option("--format", type=click.Choice(["jsonl", "csv"]), help="[default: by the file's name or content]")
+@click.option("--encoding", metavar="NAME", help="The file's encoding.  [default: detected]")
+@click.option(
+    "--delimiter", metavar="CHAR", callback=_delimiter, help="CSV: a character or `tab`.  [default: detected]"
+)
+@click.option("--header/--no-header", default=None, help="CSV: whether there is a header.  [default: detected]")
+@click.option("--skip-lines", type=click.IntRange(min=0), default=0, metavar="N", help="Ignore the first N lines.")
+@click.option("--key-column", metavar="COLUMN", help="The key's column (name, or number from 1) or JSON field.")
+@click.option("--value-column", metavar="COLUMN", help="The value's column or JSON field.")
+@click.option("--ttl-column", metavar="COLUMN", help="The column or JSON field with the TTL in seconds.")
+@click.option("--as-dict", is_flag=True, help="Store each whole row or JSON object as a dict.")
+@click.option("--tuple-keys", is_flag=True, help="""Parse each key as a tuple: ('events', 5) or ["events", 5].""")
+@click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
+@click.option("--binary", is_flag=True, help="Redis: store all keys and values as bytes, even if they are UTF-8.")
+def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, **options: Any) -> None:
+    """Store the keys of a JSON Lines or CSV file, or of Redis.
+
+    SOURCE is a file, - for standard input, or a redis:// URL.
+    """
+    from zkv.cli.common.partial_work import describe_tally, report_on_failure
+    from zkv.dump.loading import ClusterTime, write_batches
+    from zkv.dump.scratch import temporary_database
+    from zkv.dump.tally import Tally
+    from zkv.transfer.records import ReadOptions
+    from zkv.transfer.staging import Staging
+
+    context, tally = ClientContext(ctx, options), Tally()
+    reading = ReadOptions(*(options[name] for name in ReadOptions._fields))
+    is_url = bool(re.match(r"\w+://", source))
+    _check_options(reading, is_url, options)
+    notes: list[str] = []
+    fields: dict[str, Any] = {"dry_run": dry_run}
+    report = partial(describe_tally, tally, "key", "imported", "repeat the command to import the rest")
+    with report_on_failure(report, json=context.json, about=[fields]), ExitStack() as stack:
+        stack.enter_context(_recording_line(fields))
+        if is_url:
+            from zkv.transfer.redis_source import RedisSource
+
+            timeout_s = min(options["timeout"] or 5.0, 3600.0)
+            redis = RedisSource(source, match=options["match"], binary=options["binary"], timeout_s=timeout_s)
+            source, fields["skipped"] = redis.name, redis.skipped
+        fields["source"] = source
+        settings, cluster_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
+        now_ms = ClusterTime(cluster_ms).now_ms
+        records = redis.records(now_ms, notes) if is_url else _read_file(stack, source, reading, notes)
+        duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
+        staging = Staging(stack.enter_context(temporary_database()), settings, now_ms, duplicates)
+        adjust = _adjuster(context.named_namespace if dry_run else context.location.namespace, options)
+        with counter("{:,} entries checked") as show:
+            for number, record in enumerate(records, 1):
+                staging.add(adjust(record))
+                show(number)
+        staging.finish()
+        notes += ["the source has no entries"] * (not staging.keys)
+        if dry_run:
+            keys = _print_unexpired(staging.records(), now_ms())
+            expired, kept = staging.keys - keys, 0
+        else:
+            tally.total = staging.keys
+            with context.open(subscribe=True) as kv, counter(f"{{:,}} of {staging.keys:,} keys imported") as show:
+                keys, expired, kept, _ = write_batches(
+                    kv,
+                    staging.batches(),
+                    now_ms,
+                    if_absent=if_absent,
+                    show=show,
+                    tally=tally,
+                    collections=staging.collections(),
+                )
+        fields |= {"ok": True, "keys": keys, "expired": expired, "kept": kept, "duplicates": staging.repeated}
+        echo(as_json({**fields, "notes": notes}) if context.json else _summary(fields, notes), err=dry_run)
+
+
+import_.name = "import"
+
+
+@contextmanager
+def _recording_line(fields: dict[str, Any]) -> Iterator[None]:
+    """If the block refuses the input, add the number of the line to the fields of the JSON error."""
+    from zkv.transfer.records import BadInput
+
+    try:
+        yield
+    except BadInput as error:
+        fields["line"] = error.line
+        raise
+
+
+def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) -> None:
+    for name in reading._fields if is_url else ("match", "binary"):
+        if options[name] != reading._field_defaults.get(name) and (is_url or options[name]):
+            kind = "a Redis URL" if is_url else "a file"
+            raise click.UsageError(f"--{name.replace('_', '-')} does not apply to {kind}: remove it")
+    if reading.as_dict and reading.value_column:
+        raise click.UsageError("--as-dict and --value-column cannot be used together")
+
+
+def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
+    """Return the cluster's settings and its time, which a newly started manager must first learn from the nodes."""
+    from zkv.runtime.client.admin_link import AdminLink
+
+    deadline_s = time.monotonic() + context.timeout_s
+    with AdminLink(context.location.managers, timeout_s=min(context.timeout_s, 60.0)) as link:
+        settings = link.settings()
+        while not (cluster_ms := link.cluster_ms()):
+            if time.monotonic() >= deadline_s:
+                raise Unavailable(f"the manager has not learned the cluster time in {context.timeout_s:g} s")
+            time.sleep(0.1)
+    return settings, cluster_ms
+
+
+def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
+    import shutil
+    import tempfile
+
+    from zkv.transfer.csv_rows import read_csv
+    from zkv.transfer.jsonl import read_jsonl
+    from zkv.transfer.text_input import TextInput
+
+    if name == STDIO and sys.stdin is None:
+        raise UsageError("standard input is closed: provide the input through a pipe or a file")
+    try:
+        file = sys.stdin.buffer if name == STDIO else stack.enter_context(open(name, "rb"))  # noqa: SIM115
+    except OSError as error:
+        raise UsageError(f"{name} cannot be read: {error.strerror}") from None
+    if name == STDIO or not file.seekable():  # detecting the encoding and the layout takes several passes
+        pipe, file = file, stack.enter_context(tempfile.TemporaryFile(prefix="zkv-import-"))  # noqa: SIM115
+        shutil.copyfileobj(pipe, file)
+        file.seek(0)
+    text = TextInput(file, name, options, notes)
+    return read_csv(text, options, notes) if text.format == "csv" else read_jsonl(text.lines(), options)
+
+
+def _adjuster(namespace: str | None, options: dict[str, Any]) -> Callable[[Record], Record]:
+    """Return a function that applies the namespace, --key-prefix and --ttl to a record."""
+    from zkv.transfer.records import BadInput, ttl_to_ms
+
+    prefix = decode_argument(options["key_prefix"])
+    if isinstance(prefix, bytes):
+        raise UsageError(f"--key-prefix {prefix!r} is not valid text: use UTF-8")
+    ttl_ms = 0 if options["ttl_s"] is None else ttl_to_ms(options["ttl_s"])
+
+    def prefixed(key: Any) -> Any:
+        if isinstance(key, tuple):
+            return (*map(prefixed, key[:1]), *key[1:])
+        return prefix + key if isinstance(key, str) else prefix.encode() + key
+
+    def adjust(record: Record) -> Record:
+        if namespace and record.namespace not in (None, namespace):
+            cause = f"the entry is in the namespace {record.namespace!r}, not {namespace!r}"
+            raise BadInput(f"{cause}: import without a namespace, or export only one", record.line)
+        return record._replace(
+            key=prefixed(record.key),
+            namespace=record.namespace or namespace,
+            ttl_ms=0 if record.expires_ms else record.ttl_ms or ttl_ms,
+        )
+
+    return adjust
+
+
+def _print_unexpired(records: Iterator[Record], now_ms: int) -> int:
+    """Print the records that have not expired, and return the number of their keys."""
+    from zkv.transfer.jsonl import format_line
+    from zkv.transfer.records import starts_key
+
+    printed = 0
+    for record in records:
+        if not 0 < record.expires_ms <= now_ms:
+            sys.stdout.buffer.write(format_line(record))
+            printed += starts_key(record)
+    sys.stdout.flush()
+    return printed
+
+
+def _summary(fields: dict[str, Any], notes: list[str]) -> str:
+    labels = {"expired": "expired", "kept": "already present", "duplicates": "repeated in the source"}
+    skipped = ", ".join(f"{fields[name]} {label}" for name, label in labels.items() if fields[name])
+    source = "standard input" if fields["source"] == STDIO else fields["source"]
+    text = f"{counted(fields['keys'], 'key')} {'would be ' * fields['dry_run']}imported from {source}"
+    return "\n  ".join([text + f"; skipped: {skipped}" * bool(skipped), *notes])
+
+
+COMMANDS: Final[tuple[click.Command, ...]] = (export, import_)

@@ -1,0 +1,92 @@
+"""Send calls on collections outside a transaction, and wait for items."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgpack import ExtType
+
+from zkv.client.namespaces import stored_key, user_key
+from zkv.client.plans import FetchMap, Many, One, Step
+from zkv.client.results import StoredKey
+from zkv.client.translate import call_error, rejection_of
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.shardmap import ShardMap, shard_of
+from zkv.errors import LockLost, TimedOut, TooLarge, WrongType, ZkvError
+from zkv.runtime.clock import now_s
+from zkv.values.codes import short
+
+
+def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
+    """Return the result in the reply to a COLLECTION or an EVALUATE, or raise its error."""
+    if type(reply.value) is not list:  # a failure is [index, details]
+        return wire.unpack(reply.value.data if type(reply.value) is ExtType else reply.value)
+    name, details = short(user_key(key)), reply.value[1]
+    if reply.status == wire.WRONG_TYPE:
+        raise WrongType(f"{name} holds a value or another kind of collection, or `incr` found no number")
+    if reply.status == wire.TOO_LARGE:
+        limits = (
+            "the limits of a transaction" if details is None else "--key-limit-bytes, --value-limit-bytes or 64 bits"
+        )
+        raise TooLarge(f"the name of {name}, an item or a sum is too large: it exceeds {limits}")
+    raise rejection_of(reply.status, details, reply.source, key, shard_map) or LockLost(
+        "a job of this transaction is no longer held: it was completed, released, or taken by another worker"
+    )
+
+
+def has_item(poll: Call) -> bool:
+    """Return whether the reply to a long poll reports an item."""
+    return bool(poll.columns()[0][0])
+
+
+def await_plan(client: Any, key: StoredKey, shards: int, wait_s: float) -> Many[bool]:
+    """Return a long poll whose result says whether a deque or queue may have an item.
+
+    It ends with an item or after about `wait_s`, but lasts at most ten seconds.
+    """
+
+    def finish(call: Call, _: ShardMap) -> bool:
+        if call.failures:
+            with suppress(TimedOut):
+                raise call_error(call, client.manager)
+        return bool(call.failures) or has_item(call)
+
+    allowed_ms = max(1000, 1000 * client.timeout_s - wire.AWAIT_MARGIN_MS)  # a cluster can refuse longer timeouts
+    timeout_s = (min(1000 * wait_s, wire.IDLE_POLL_MS, allowed_ms) + wire.AWAIT_MARGIN_MS) / 1000
+    shard = shard_of(stored_key(client.namespace, key), shards)
+    return Many(operations.AWAIT, [key], finish, timeout_s=timeout_s, shards=[shard])  # `shards`: a request of its own
+
+
+class CollectionCalls:
+    """How both clients execute the calls of their collections. Transactions have the same members."""
+
+    def _on_partial_failure(self, error: ZkvError) -> None:
+        """Record that an operation fails after a part of it has been executed."""
+        error.outcome_unknown = True
+
+    def _call_collection(
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False, ack: int = wire.ACK_DEFAULT
+    ) -> Generator[Step, Any, Any]:
+        """Execute `[verb, argument, …]` on a collection, and return its result. `is_blind` means that it is unused."""
+
+        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+            return result_of(reply, key, shard_map)
+
+        op, value = operations.COLLECTION, wire.pack(call)
+        if VERBS[call[0]].effect == READS:
+            op, value = operations.EVALUATE, wire.pack([(operations.COLLECTION, value, 0)])
+        return (yield One(op, key, finish, value=value, ack=ack))
+
+    def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
+        """Wait up to `wait_s` until the deque or queue under `key` may have an item, and return whether it may."""
+        until_s = now_s() + wait_s
+        shard_map: ShardMap = yield FetchMap(None)
+        while not (yield await_plan(self, key, len(shard_map.shards), wait_s)):
+            if (wait_s := until_s - now_s()) <= 0:
+                return False
+        return True

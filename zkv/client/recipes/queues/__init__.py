@@ -1,0 +1,29 @@
+"""Work queues with at-least-once delivery. One worker holds a job at a time, and must complete it before a timeout.
+
+A queue is one collection, and its primary hands out the jobs (`zkv.core.node.collections.queues`). A worker may crash
+between the work and its call of `done`, or may be paused past its timeout. A job can therefore be delivered again, but
+`done` succeeds for only one worker.
+
+- The `tries` of the worker's queue object apply, not the producer's. A cancelled `with job` block uses one attempt, and
+  so does a `take` whose reply never arrives.
+- A forked child can complete a job that it is given. If it is forked inside `with job`, only the parent completes the
+  job by leaving the block.
+- A waiting worker renews its long poll at least every ten seconds, so it can take that long to notice a silent node.
+
+work_queue      `WorkQueue` and `AsyncWorkQueue`
+operations      the operations that they share
+job             `Job` and its `with` block
+waiting         `wait_for_any`
+fanout          `put_to_all`
+transactional   the queues of a transaction
+layout          the keys of a queue, and the rows of new jobs
+old_format      jobs in the format of zkv 0.1, which a cluster without collections still needs
+migration       moves such jobs into the collection
+"""
+
+from zkv.client.recipes.queues.fanout import put_to_all
+from zkv.client.recipes.queues.job import Job
+from zkv.client.recipes.queues.waiting import wait_for_any
+from zkv.client.recipes.queues.work_queue import AsyncWorkQueue, WorkQueue
+
+__all__ = ["AsyncWorkQueue", "Job", "WorkQueue", "put_to_all", "wait_for_any"]

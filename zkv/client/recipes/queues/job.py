@@ -1,0 +1,133 @@
+"""A job that a worker holds, and the `with` block that extends and completes it."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from contextlib import suppress
+from typing import Any, Self
+
+from zkv.client.plans import Awaiting, Blocking, Pause, Step
+from zkv.client.recipes.background import RETRY_S, repeat
+from zkv.client.recipes.forks import this_process
+from zkv.client.recipes.queues.migration import MISSING_VALUE
+from zkv.client.recipes.queues.old_format import OldJob
+from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
+from zkv.runtime.clock import now_s
+
+
+class Job:
+    """A job that was taken from a queue.
+
+    It has a `value`, an `id`, and `tries`, the number of attempts including this one.
+
+    Inside a `with` or `async with` block, the job is extended automatically and stays hidden from other workers. At the
+    end of the block it is completed, or released if the block raised an exception. Entering or leaving the block raises
+    LockLost if this worker was paused for so long that another worker has taken the job.
+
+    If the process forks inside the block, only the parent completes the job.
+
+    >>> jobs = kv.queue("jobs")
+    >>> name = jobs.put({"page": 1})
+    >>> with jobs.take() as job:
+    ...     job.value, job.tries
+    ({'page': 1}, 1)
+    """
+
+    __slots__ = (
+        *("_claim", "_due_s", "_entered_by", "_is_held", "_may_be_committed", "_queue", "_stop_extending", "_stored"),
+        *("_value", "id", "tries"),
+    )
+
+    def __init__(self, queue: Any, name: str, claim: int | OldJob, tries: int, stored: Any, due_s: float) -> None:
+        self.id, self.tries = name, tries
+        self._queue, self._claim, self._stored = queue, claim, stored
+        self._due_s = due_s
+        """The local time until which the job is certainly hidden."""
+        self._is_held = True
+        """False once this worker has completed or released the job."""
+        self._may_be_committed = False
+        """Whether a transaction may have completed the job."""
+
+    @property
+    def value(self) -> Any:
+        """The value that was put into the queue.
+
+        It is decoded on first access, so a value that cannot be decoded raises inside the `with` block and counts as a
+        failed attempt. Raises ZkvError if the value has been evicted or deleted.
+
+        >>> name = kv.queue("jobs").put(7)
+        >>> kv.queue("jobs").take().value
+        7
+        """
+        if not hasattr(self, "_value"):
+            if self._stored is None or self._stored == MISSING_VALUE:
+                raise ZkvError(f"the value of job {self.id} is missing: it was evicted or deleted")
+            self._value = self._queue._client._codec.decode(self._stored)
+        return self._value
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._queue.name!r}, attempt {self.tries}>"
+
+    def _is_overdue(self, front_end: type, how: str) -> bool:
+        if not isinstance(self._queue, front_end):
+            raise UsageError(f"a job of this queue must be used with `{how}`")
+        return self._is_held and self._due_s <= now_s()
+
+    def _lost_error(self) -> LockLost:
+        return LockLost(f"{self} timed out and was taken by another worker")
+
+    def _start_extending(self) -> Self:
+        queue = self._queue
+        left_ms = min(1000 * (self._due_s - now_s()), queue._hide_ms)
+        every_s = max(left_ms, queue._hide_ms / 10) / 3000
+        self._entered_by = this_process()
+        self._stop_extending = repeat(
+            queue._client, every_s, lambda: queue._extend_steps([self], queue._hide_ms, at_least=True)
+        )
+        return self
+
+    def _exit_steps(self, *, failed: bool) -> Generator[Step, Any, None]:
+        if self._entered_by != this_process():
+            return
+        self._stop_extending()
+        if failed:
+            with suppress(ZkvError):  # the job is delivered again when it times out
+                yield from self._queue._release_steps([self], self._queue._backoff_after(self.tries))
+            return
+        may_be_done = self._may_be_committed
+        while self._is_held:
+            try:
+                if (yield from self._queue._done_steps([self])) or may_be_done:
+                    return
+                raise self._lost_error()
+            except (Unavailable, TimedOut) as error:
+                if now_s() > self._due_s:
+                    raise
+                may_be_done |= error.outcome_unknown
+            yield Pause(RETRY_S)
+
+    def __enter__(self) -> Self:
+        if self._is_overdue(Blocking, "async with") and not self._queue.extend(self):
+            raise self._lost_error()
+        return self._start_extending()
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self._queue._client._run(self._exit_steps(failed=kind is not None))
+
+    async def __aenter__(self) -> Self:
+        if self._is_overdue(Awaiting, "with") and not await self._queue.extend(self):
+            raise self._lost_error()
+        return self._start_extending()
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await self._queue._client._run(self._exit_steps(failed=kind is not None))
+
+
+def checked_jobs(jobs: Sequence[Job], name: str, namespace: str | None) -> list[Job]:
+    """Return the jobs without repetitions. Raise UsageError unless all were taken from this queue."""
+    for job in jobs:
+        if not isinstance(job, Job) or job._queue.name != name:
+            raise UsageError(f"pass jobs taken from the queue {name!r} as separate arguments: done(job), done(*jobs)")
+        if (its := job._queue._client.namespace) != namespace:
+            raise UsageError(f"{job} is in the namespace {its!r}: pass it to the queue that it came from")
+    return list(dict.fromkeys(jobs))

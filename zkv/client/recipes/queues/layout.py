@@ -1,0 +1,75 @@
+"""The keys of a queue, and the rows that describe new jobs. No I/O happens here."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Iterable
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from zkv.client.recipes.raw_ops import checked_ms
+from zkv.core.durations import Duration
+from zkv.core.protocol.collections import MAX_PRIORITY
+from zkv.errors import UsageError
+from zkv.values import Encoding, check_keys
+
+SHARD_GROUPS: Final = 64
+"""zkv 0.1 chose the ids of a queue's jobs so that their keys hash into one of this many groups of shards."""
+ID_BYTES: Final = 12
+
+
+class Row(NamedTuple):
+    """A job as the verb `queue.put` takes it."""
+
+    id: bytes
+    value: Any
+    priority: int
+    delay_ms: int
+    tries: int
+    is_dead: bool
+
+
+def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority: int) -> list[Row]:
+    """Return a row with a random id for each value. Raise UsageError if an argument is invalid."""
+    if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
+        raise UsageError(f"values must be an iterable of job values, such as a list, not {type(values).__name__}")
+    if type(priority) is not int or abs(priority) > MAX_PRIORITY:
+        raise UsageError(f"priority must be an integer from -100 to 100, not {priority!r}")
+    delay_ms, encoded = checked_ms("delay_s", delay_s), codec.encode_column(list(values))
+    return [Row(os.urandom(ID_BYTES).hex().encode(), value, priority, delay_ms, 0, False) for value in encoded]
+
+
+def queue_name(key: str) -> str:
+    """Return the name of the queue that a key refers to. Any other text is taken for a name."""
+    found = re.fullmatch(r"zkv:queue:([^:]+):\d+", key)
+    return found[1].replace("%3A", ":").replace("%25", "%") if found else key
+
+
+class QueueKeys:
+    """The keys of one queue. They are stored, so they must never change."""
+
+    def __init__(self, name: str) -> None:
+        if not isinstance(name, str) or not 0 < len(name) <= 256:
+            raise UsageError(f"the name of a queue must be a str of 1 to 256 characters, not {name!r}")
+        check_keys((name,))
+        prefix = f"zkv:queue:{name.replace('%', '%25').replace(':', '%3A')}:"
+        self.old_jobs, self.old_values = f"{prefix}job:", f"{prefix}value:"
+        self._group = xxh3_64_intdigest(name.encode()) % SHARD_GROUPS
+        candidates = (f"{prefix}{number}" for number in count())
+        self.collection = next(key for key in candidates if (xxh3_64_intdigest(key.encode()) - self._group) % 2)
+        """With an even number of shards, it is in none of `old_shards`. A scan for old jobs then skips the backlog."""
+
+    def old_shards(self, shards: int) -> range:
+        """Return the shards that can contain jobs in the old format."""
+        step = math.gcd(SHARD_GROUPS, shards)
+        return range(self._group % step, shards, step)
+
+    def old_key(self, priority: int, stamp_us: int, unique: str) -> str:
+        """Return a key for a job in the old format, which sorts by priority and then by age."""
+        start = f"{self.old_jobs}{MAX_PRIORITY - priority:02x}{stamp_us:014x}{unique}"
+        candidates = (f"{start}{number:x}" for number in count())
+        return next(key for key in candidates if xxh3_64_intdigest(key.encode()) % SHARD_GROUPS == self._group)

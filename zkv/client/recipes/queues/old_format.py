@@ -1,0 +1,192 @@
+"""Read and change jobs in the format of zkv 0.1, in which each job is a key and every change is a compare-and-swap.
+
+The migration reads such jobs. On a cluster without collections, a queue also puts and takes them, at the cost of a scan
+for each `take`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import secrets
+import struct
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zkv.client.plans import FetchMap, Step
+from zkv.client.recipes.queues.layout import QueueKeys, Row
+from zkv.client.recipes.raw_ops import raise_errors, raw_plan
+from zkv.client.scan import Scan
+from zkv.core import operations
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import MAX_PRIORITY
+from zkv.errors import OutOfMemory
+from zkv.runtime.system import wall_us
+
+CLOCK_KEY: Final = "zkv:clock"
+CLOCK_TTL_MS: Final = 2**41
+"""About 70 years. The value of the clock key is its expiry time, so subtracting its remaining TTL gives the time."""
+_HEADER: Final = struct.Struct("<QI?Q")
+_ID: Final = re.compile("(?:[0-9ab][0-9a-f]|c[0-8])[0-9a-f]{1,100}")
+
+
+class OldJob(NamedTuple):
+    """A job as it was read or written."""
+
+    key: str
+    version: int
+    due_ms: int
+    tries: int
+    is_last_attempt: bool
+    """True if the job becomes a dead letter when it is next due."""
+    holder: int
+    """A random id of the claim on the job, or 0 if the job is not claimed."""
+    value: Any
+    """The encoded value, or None if it is stored in a separate key."""
+
+    @property
+    def id(self) -> str:
+        return self.key.rpartition(":")[2]
+
+    @property
+    def priority(self) -> int:
+        return MAX_PRIORITY - int(self.id[:2], 16)
+
+    def packed(self) -> bytes:
+        return _HEADER.pack(*self[2:6]) + wire.pack(self.value)
+
+    def status_at(self, now_ms: float) -> str:
+        if self.due_ms > now_ms:
+            return "taken" if self.holder else "delayed"
+        return "dead" if self.is_last_attempt else "ready"
+
+
+Change = Callable[[OldJob, int], OldJob]
+"""Returns the new state of a job, given its state and the time."""
+
+
+def _parse(key: str, version: int, stored: Any) -> OldJob | None:
+    try:
+        job = OldJob._make((key, version, *_HEADER.unpack_from(stored), wire.unpack(stored[_HEADER.size :])))
+    except (struct.error, TypeError, ValueError):
+        return None
+    return job if _ID.fullmatch(job.id) else None
+
+
+class OldJobs:
+    """The jobs of one queue that are in the old format."""
+
+    def __init__(self, client: Any, keys: QueueKeys) -> None:
+        self.client, self.keys = client, keys
+
+    def read_clock(self) -> Generator[Step, Any, int | None]:
+        """Return the time to which `due_ms` refers, or None if no client has needed that clock."""
+        plan = raw_plan(self.client, bytes((operations.GET, operations.TTL)), [CLOCK_KEY] * 2)
+        ends, left = raise_errors((yield plan))
+        return ends.value - left.value if type(ends.value) is int and (left.value or 0) > 0 else None
+
+    def now_ms(self) -> Generator[Step, Any, int]:
+        """Return the time to which `due_ms` refers, and start the clock if necessary."""
+        if (time_ms := (yield from self.read_clock())) is None:
+            time_ms = wall_us() // 1000
+            first = {"values": [time_ms + CLOCK_TTL_MS], "ttls": [CLOCK_TTL_MS], "operands": [0]}
+            with suppress(OutOfMemory):
+                raise_errors((yield raw_plan(self.client, operations.PUT_IF_VERSION, [CLOCK_KEY], **first)))
+        return time_ms
+
+    def scan(self, *, is_quick: bool = False) -> Generator[Step, Any, tuple[list[OldJob], bool]]:
+        """Return the jobs in their order, and whether these are all. A quick scan skips large shards."""
+        scan = Scan(wire.SCAN_ENTRIES, self.keys.old_jobs)
+        shards = len((yield FetchMap(None)).shards)
+        if self.client.namespace is None:  # a namespace changes the hashes of the keys
+            scan.unscanned = self.keys.old_shards(shards)
+        found: list[OldJob] = []
+        while True:
+            for page in (yield from scan.steps(self.client.manager, self.client.namespace)):
+                found += filter(None, map(_parse, map(str, page.keys), page.versions, page.values))
+            if scan.done or is_quick:
+                return sorted(found, key=lambda job: job.key), scan.done
+
+    def reread(self, jobs: Sequence[OldJob]) -> Generator[Step, Any, list[OldJob]]:
+        """Return the current state of those jobs that still exist."""
+        keys = [job.key for job in jobs]
+        replies = raise_errors((yield raw_plan(self.client, operations.GET, keys))) if keys else []
+        return [job for key, one in zip(keys, replies, strict=True) if (job := _parse(key, one.version, one.value))]
+
+    def values(self, jobs: Sequence[OldJob]) -> Generator[Step, Any, list[Any]]:
+        """Return the encoded value of each job, or None if it was evicted or deleted."""
+        keys = self.value_keys(jobs)
+        replies = iter(raise_errors((yield raw_plan(self.client, operations.GET, keys))) if keys else ())
+        return [next(replies).value if job.value is None else job.value for job in jobs]
+
+    def value_keys(self, jobs: Sequence[OldJob]) -> list[str]:
+        """Return the keys of the values that are stored separately."""
+        return [self.keys.old_values + job.id for job in jobs if job.value is None]
+
+    def put(self, rows: Sequence[Row]) -> Generator[Step, Any, list[str]]:
+        """Add jobs and return their ids."""
+        now_ms, stamp_us = (yield from self.now_ms()), wall_us() - len(rows)
+        keys = [self.keys.old_key(row.priority, stamp_us + at, row.id[:12].decode()) for at, row in enumerate(rows)]
+        jobs = [
+            OldJob(key, 0, row.delay_ms and now_ms + row.delay_ms, 0, False, 0, row.value)
+            for key, row in zip(keys, rows, strict=True)
+        ]
+        raise_errors((yield raw_plan(self.client, operations.PUT, keys, values=[job.packed() for job in jobs])))
+        return [job.id for job in jobs]
+
+    def find(self, status: str) -> Generator[Step, Any, list[OldJob]]:
+        """Return the jobs that have a status."""
+        jobs, _ = yield from self.scan()
+        now_ms = (yield from self.now_ms()) if jobs else 0
+        return [job for job in jobs if job.status_at(now_ms) == status]
+
+    def take(self, most: int, hide_ms: int, max_tries: int | None) -> Generator[Step, Any, list[OldJob]]:
+        """Claim up to `most` ready jobs."""
+        ready, holder = (yield from self.find("ready")), 1 + secrets.randbits(62)
+
+        def claimed(job: OldJob, now_ms: int) -> OldJob:
+            is_last = job.tries + 1 >= (max_tries or math.inf)
+            return job._replace(due_ms=now_ms + hide_ms, tries=job.tries + 1, is_last_attempt=is_last, holder=holder)
+
+        for start in range(0, len(ready), most):
+            if taken := (yield from self._swap(ready[start : start + most], claimed)):
+                return taken
+        return []
+
+    def change(self, jobs: Sequence[OldJob], change: Change | None) -> Generator[Step, Any, set[str]]:
+        """Change the jobs that have not been claimed again, or delete them if `change` is None. Return their ids."""
+        changed: set[str] = set()
+        known = {job.key: job for job in jobs}
+        while held := [
+            job
+            for job in (yield from self.reread([job for job in jobs if job.id not in changed]))
+            if job.version == known[job.key].version or job.holder == known[job.key].holder != 0
+        ]:
+            changed.update(job.id for job in (yield from self._swap(held, change)))
+        return changed
+
+    def _swap(self, jobs: Sequence[OldJob], change: Change | None) -> Generator[Step, Any, list[OldJob]]:
+        """Change or delete the jobs whose version is still the same, and return them in their new state."""
+        keys, versions = [job.key for job in jobs], [job.version for job in jobs]
+        if change is None:
+            plan = raw_plan(self.client, operations.DELETE_IF_VERSION, keys, operands=versions)
+        else:
+            now_ms = yield from self.now_ms()
+            jobs = [change(job, now_ms) for job in jobs]
+            values = [job.packed() for job in jobs]
+            plan = raw_plan(self.client, operations.PUT_IF_VERSION, keys, values=values, operands=versions)
+        replies = zip(jobs, raise_errors((yield plan)), strict=True)
+        swapped = [job._replace(version=reply.version) for job, reply in replies if reply.status == wire.OK]
+        if change is None and (orphans := self.value_keys(swapped)):
+            yield raw_plan(self.client, operations.DELETE, orphans)
+        return swapped
+
+    def clear(self) -> Generator[Step, Any, int]:
+        """Delete all jobs and values, and return the number of jobs."""
+        client, front_end = self.client, type(self.client)
+        values = yield from front_end.keys.__wrapped__(client, self.keys.old_values)  # first, to spare newer values
+        count: int = yield from front_end.flush.__wrapped__(client, self.keys.old_jobs)
+        if values:
+            raise_errors((yield raw_plan(client, operations.DELETE, values)))
+        return count

@@ -1,0 +1,346 @@
+"""The operations of a work queue, as calls on its collection."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import suppress
+from itertools import compress
+from typing import Any, Final
+
+from zkv.client.collections.base import parts_of
+from zkv.client.plans import Pause, Step, operation
+from zkv.client.recipes.background import RETRY_S
+from zkv.client.recipes.queues.job import Job, checked_jobs
+from zkv.client.recipes.queues.layout import QueueKeys, new_rows
+from zkv.client.recipes.queues.migration import Migration
+from zkv.client.recipes.queues.old_format import Change, OldJob, OldJobs
+from zkv.client.recipes.raw_ops import checked_ms
+from zkv.client.recipes.waits import checked_wait_s
+from zkv.core.durations import Duration
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.errors import TimedOut, Unavailable, Unsupported, UsageError, ZkvError
+from zkv.runtime.clock import now_s
+
+MAX_BACKOFF_MS: Final = 3_600_000
+"""A backoff doubles until it reaches this."""
+MAX_COUNT: Final = 2**31
+STATES: Final = ("ready", "delayed", "taken", "dead")
+
+
+class QueueOperations:
+    """The implementation that `WorkQueue` and `AsyncWorkQueue` share."""
+
+    def __init__(self, client: Any, name: str, hide_s: Duration, tries: int | None, backoff_s: Duration = 0.0) -> None:
+        self._keys = QueueKeys(name)
+        if tries is not None and (type(tries) is not int or tries < 1):
+            raise UsageError(f"tries must be a positive integer, or None for no limit, not {tries!r}")
+        self.name = name
+        self._client, self._tries = client, tries and min(tries, MAX_COUNT)
+        self._hide_ms, self._backoff_ms = checked_ms("hide_s", hide_s, 0.01), checked_ms("backoff_s", backoff_s)
+        self._old = OldJobs(client, self._keys)
+        self._migration = Migration(self._old)
+        self._has_connected = False
+
+    @property
+    def key(self) -> str:
+        """The key under which the jobs are stored, for `touch`, `watch` and the commands.
+
+        >>> kv.queue("mail").key
+        'zkv:queue:mail:0'
+        """
+        return self._keys.collection
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._client!r}, {self.name!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._client, self.name, self._hide_ms / 1000, self._tries, self._backoff_ms / 1000)
+
+    @operation
+    def put(self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
+        """Add a job and return its id.
+
+        The job becomes ready after `delay_s` seconds. Jobs with a higher `priority` (-100 to 100) are taken first.
+
+        >>> jobs = kv.queue("jobs")
+        >>> names = jobs.put("usual"), jobs.put("later", delay_s=60), jobs.put("urgent", priority=1)
+        >>> [job.value for job in jobs.take_many(3)]
+        ['urgent', 'usual']
+        """
+        return (yield from self._put_steps([value], delay_s, priority))[0]
+
+    @operation
+    def put_many(
+        self, values: Iterable[Any], *, delay_s: Duration = 0.0, priority: int = 0
+    ) -> Generator[Step, Any, list[str]]:
+        """Add one job for each value in a single batch, and return a list of their ids.
+
+        `delay_s` and `priority` are as for `put`. If an error is raised, some of the jobs may have been added.
+
+        >>> len(kv.queue("jobs").put_many(range(100)))
+        100
+        """
+        return self._put_steps(values, delay_s, priority)
+
+    @operation
+    def done(self, *jobs: Job) -> Generator[Step, Any, int]:
+        """Remove the given jobs or dead letters from the queue, and return how many were removed.
+
+        Jobs that another worker has taken in the meantime are skipped.
+
+        >>> jobs = kv.queue("jobs")
+        >>> names = jobs.put_many([1, 2])
+        >>> jobs.done(*jobs.take_many(10))
+        2
+        """
+        return self._done_steps(jobs)
+
+    @operation
+    def extend(self, *jobs: Job, hide_s: Duration | None = None) -> Generator[Step, Any, int]:
+        """Hide the given jobs for `hide_s` seconds from now, and return how many of them this worker still holds.
+
+        The default is the queue's `hide_s`.
+
+        >>> jobs = kv.queue("jobs")
+        >>> name = jobs.put(1)
+        >>> jobs.extend(jobs.take(), hide_s=600)
+        1
+        """
+        return self._extend_steps(jobs, self._hide_ms if hide_s is None else checked_ms("hide_s", hide_s))
+
+    @operation
+    def release(self, *jobs: Job, delay_s: Duration = 0.0) -> Generator[Step, Any, int]:
+        """Put the given jobs back for another attempt after `delay_s` seconds, and return how many were released.
+
+        A job that has no attempts left becomes a dead letter.
+
+        >>> jobs = kv.queue("jobs")
+        >>> name = jobs.put(1)
+        >>> jobs.release(jobs.take()), jobs.take().tries
+        (1, 2)
+        """
+        return self._release_steps(jobs, checked_ms("delay_s", delay_s))
+
+    @operation
+    def dead(self, most: int = 100) -> Generator[Step, Any, list[Job]]:
+        """Return a list of up to `most` dead letters, which are jobs that have used all their attempts.
+
+        A dead letter stays in the queue until it is passed to `done` or `revive`.
+
+        >>> jobs = kv.queue("jobs", tries=1)
+        >>> failed = jobs.put("poison"), jobs.release(jobs.take())
+        >>> [job.value for job in jobs.dead()]
+        ['poison']
+        """
+        letters: list[Job] = []
+        left = yield from self._migration.finish()
+        while len(letters) < most and (page := (yield from self._call("dead", len(letters), min(most, MAX_ITEMS)))):
+            letters += self._jobs_of(page[: most - len(letters)], -math.inf)
+        if left["dead"] and len(letters) < most:
+            old = yield from self._old.find("dead")
+            letters += yield from self._old_jobs_of(old[: most - len(letters)], -math.inf)
+        return letters
+
+    @operation
+    def revive(self, *jobs: Job) -> Generator[Step, Any, int]:
+        """Make the given dead letters ready again with a fresh set of attempts, and return how many were revived.
+
+        >>> jobs = kv.queue("jobs")
+        >>> jobs.revive(*jobs.dead())
+        0
+        """
+
+        def revived(job: OldJob, _: int) -> OldJob:
+            return job._replace(due_ms=0, tries=0, is_last_attempt=False, holder=0)
+
+        return len((yield from self._change_steps(jobs, "revive", (), revived)))
+
+    @operation
+    def counts(self) -> Generator[Step, Any, dict[str, int]]:
+        """Return a dict with the number of jobs in each state.
+
+        >>> kv.queue("jobs").counts()
+        {'ready': 0, 'delayed': 0, 'taken': 0, 'dead': 0}
+        """
+        return self._count_steps()
+
+    @operation
+    def clear(self) -> Generator[Step, Any, int]:
+        """Delete all jobs, whatever their state, and return how many were deleted.
+
+        >>> kv.queue("jobs").clear()
+        0
+        """
+        migration = self._migration
+        yield from migration.start_if_due()
+        count = 0 if migration.is_settled else (yield from self._old.clear())
+        return count + ((yield from self._call("clear")) or 0)
+
+    @operation
+    def _count_ready_without_scan(self) -> Generator[Step, Any, int]:
+        """Return the number of ready jobs in one request. Jobs of zkv 0.1 that have not been moved do not count."""
+        count: int = ((yield from self._call("counts")) or [0])[0]
+        return count
+
+    @operation
+    def _assume_new(self) -> Generator[Step, Any, None]:
+        """State that the queue has only just been created, so that the first take need not scan for jobs of zkv 0.1."""
+        if not self._migration.progress.has_scanned and (yield from self._call("length")) is not None:
+            yield from self._migration.postpone_first_scan()
+
+    # --- procedures ---------------------------------------------------------------------------------------------------
+
+    def _call(self, verb: str, *arguments: Any, otherwise: Any = None) -> Generator[Step, Any, Any]:
+        """Return the result of a call on the collection, or `otherwise` if the cluster has no collections."""
+        if self._migration.is_unsupported:
+            return otherwise
+        call = f"queue.{verb}", *arguments
+        try:
+            return (yield from self._client._call_collection(self._keys.collection, call, ack=wire.ACK_ALL))
+        except Unsupported:
+            self._migration.record_unsupported()
+            return otherwise
+
+    def _put_steps(self, values: Iterable[Any], delay_s: Duration, priority: int) -> Generator[Step, Any, list[str]]:
+        rows = new_rows(self._client._codec, values, delay_s, priority)
+        ids: list[str] = []
+        for part in (rows,) if len(rows) == 1 else parts_of(rows):
+            try:
+                is_old = (yield from self._call("put", part, otherwise=False)) is False
+                ids += (yield from self._old.put(part)) if is_old else [row.id.decode() for row in part]
+            except ZkvError as error:
+                error.outcome_unknown |= bool(ids)
+                raise
+        return ids
+
+    def _count_steps(self) -> Generator[Step, Any, dict[str, int]]:
+        old = yield from self._migration.finish()
+        counts = (yield from self._call("counts")) or [0] * len(STATES)
+        return {state: count + old[state] for state, count in zip(STATES, counts, strict=True)}
+
+    def _jobs_of(self, page: Sequence[Any], due_s: float) -> list[Job]:
+        return [Job(self, name.decode(), claim, tries, value, due_s) for name, claim, tries, value in page]
+
+    def _old_jobs_of(self, jobs: Sequence[OldJob], due_s: float) -> Generator[Step, Any, list[Job]]:
+        values = yield from self._old.values(jobs)
+        return [Job(self, job.id, job, job.tries, value, due_s) for job, value in zip(jobs, values, strict=True)]
+
+    # --- taking -------------------------------------------------------------------------------------------------------
+
+    def _take_steps(
+        self, most: int, timeout_s: Duration | None, claim: Callable[[int], Step]
+    ) -> Generator[Step, Any, list[Job]]:
+        """Take up to `most` jobs with `claim`. Once the worker has reached the cluster, retry through outages."""
+        if type(most) is not int or most < 1:
+            raise UsageError(f"most must be a positive integer, not {most!r}")
+        until_s, migration = now_s() + checked_wait_s(timeout_s, math.inf), self._migration
+        while True:
+            try:
+                yield from migration.start_if_due()
+                was_complete = migration.progress.is_complete or migration.is_settled
+                jobs: list[Job] = yield claim(min(most, MAX_COUNT))
+                self._has_connected = True
+                if jobs:
+                    return jobs
+                if not was_complete and not migration.is_unsupported:
+                    yield from migration.finish()
+                elif not (yield from self._wait_steps(until_s)):
+                    return []
+            except (Unavailable, TimedOut):
+                if not self._has_connected or now_s() + RETRY_S > until_s:
+                    raise
+                warnings.warn(f"queue {self.name!r}: cluster unavailable, retrying", RuntimeWarning, stacklevel=1)
+                yield Pause(RETRY_S)
+
+    def _claim_steps(self, most: int) -> Generator[Step, Any, list[Job]]:
+        """Claim up to `most` of the jobs that are ready now."""
+        due_s = now_s() + self._hide_ms / 1000
+        page = yield from self._call("take", most, self._hide_ms, self._tries)
+        if page is None or (not page and self._migration.progress.has_ready):
+            return (yield from self._old_jobs_of((yield from self._old.take(most, self._hide_ms, self._tries)), due_s))
+        jobs = self._jobs_of(page, due_s)
+        while len(jobs) < most and _may_be_truncated(page):
+            page = []
+            with suppress(ZkvError):  # the caller must get the jobs that are already claimed
+                page = yield from self._call("take", most - len(jobs), self._hide_ms, self._tries)
+            jobs += self._jobs_of(page, due_s)
+        return jobs
+
+    def _wait_steps(self, until_s: float) -> Generator[Step, Any, bool]:
+        """Wait until a job may be ready and return True, or return False at `until_s`."""
+        migration = self._migration
+        while (left_s := until_s - now_s()) > 0:
+            if migration.is_unsupported or migration.progress.has_ready:
+                yield Pause(min(left_s, RETRY_S))
+                return True
+            if migration.is_active and (left_s := min(left_s, migration.progress.due_s - now_s())) <= 0:
+                return True
+            try:
+                if (yield from self._client._await_item(self._keys.collection, left_s)):
+                    return True
+            except Unsupported:
+                migration.record_unsupported()
+        return False
+
+    # --- changing jobs that this worker holds -------------------------------------------------------------------------
+
+    def _backoff_after(self, tries: int) -> int:
+        """Return the delay in milliseconds after a failed attempt."""
+        return max(self._backoff_ms, min(self._backoff_ms << min(max(0, tries - 1), 32), MAX_BACKOFF_MS))
+
+    def _done_steps(self, jobs: Sequence[Job]) -> Generator[Step, Any, int]:
+        return len((yield from self._change_steps(jobs, "done", (False,), None)))
+
+    def _extend_steps(self, jobs: Sequence[Job], hide_ms: int, *, at_least: bool = False) -> Generator[Step, Any, int]:
+        def hidden(job: OldJob, now_ms: int) -> OldJob:
+            return job._replace(due_ms=max(now_ms + hide_ms, job.due_ms * at_least))
+
+        due_s = now_s() + hide_ms / 1000
+        held = yield from self._change_steps(jobs, "extend", (hide_ms, at_least), hidden)
+        for job in held:
+            job._due_s = max(due_s, job._due_s) if at_least else due_s
+        return len(held)
+
+    def _release_steps(
+        self, jobs: Sequence[Job], delay_ms: int, *, is_unused: bool = False
+    ) -> Generator[Step, Any, int]:
+        def released(job: OldJob, now_ms: int) -> OldJob:
+            is_dead = job.is_last_attempt and not is_unused
+            due_ms = now_ms + delay_ms if delay_ms and not is_dead else 0
+            return job._replace(due_ms=due_ms, tries=job.tries - is_unused, is_last_attempt=is_dead, holder=0)
+
+        return len((yield from self._change_steps(jobs, "release", (is_unused,), released, each=(delay_ms,))))
+
+    def _change_steps(
+        self,
+        jobs: Sequence[Job],
+        verb: str,
+        arguments: Sequence[Any],
+        old_change: Change | None,
+        each: Sequence[int] = (),
+    ) -> Generator[Step, Any, list[Job]]:
+        """Apply a verb to the jobs that this worker still holds, and return them. `each` follows every claim."""
+        held = [job for job in checked_jobs(jobs, self.name, self._client.namespace) if job._is_held]
+        current = [job for job in held if type(job._claim) is int]
+        changed: list[Job] = []
+        try:
+            for start in range(0, len(current), MAX_ITEMS):
+                part = current[start : start + MAX_ITEMS]
+                claims = [(job.id.encode(), job._claim, *each) for job in part]
+                changed += compress(part, (yield from self._call(verb, claims, *arguments)) or ())
+            if old := [job._claim for job in held if isinstance(job._claim, OldJob)]:
+                ids = yield from self._old.change(old, old_change)
+                changed += [job for job in held if job.id in ids]
+        finally:
+            if verb != "extend":
+                for job in changed:
+                    job._is_held = False
+        return changed
+
+
+def _may_be_truncated(page: Sequence[Any]) -> bool:
+    """Return whether a page of jobs is large enough to have reached the primary's limits."""
+    return len(page) >= MAX_ITEMS // 4 or len(wire.pack(page)) >= PAGE_BYTES // 2

@@ -1,0 +1,209 @@
+"""Send the steps of one attempt of a transaction (SAFETY 42, 43, 46, 48).
+
+This is two-phase commit as in Percolator (Peng and Dabek, 2010): the client coordinates, and the record at the home is
+the commit point. Whatever the client leaves undone, the nodes abort or finish, so ABORT and FINISH may fail harmlessly.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any, Final
+
+from zkv.client.namespaces import user_key
+from zkv.client.plans import Many, One, Step
+from zkv.client.transactions.footprint import Share
+from zkv.client.translate import rejection_of, replies_of
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.keys import internal_key
+from zkv.core.limits import TRANSACTION_BYTES
+from zkv.core.protocol import steps, wire
+from zkv.core.protocol.messages import packed
+from zkv.core.shardmap import ShardMap
+from zkv.core.units import exact_size
+from zkv.errors import ClosedError, ConditionFailed, LockLost, TooLarge, ZkvError
+from zkv.values.codes import short
+
+CLEANUP_S: Final = 1.0
+"""Timeout of ABORT and FINISH. After this time the nodes take over."""
+RENEW_MS: Final = 300.0
+"""Age at which a record that holds locks is written again, so that its primary does not abort it."""
+_NO_SHARE: Final = Share([], [], [], [])
+
+
+class Conflict(Exception):
+    """An attempt has certainly not committed, and another one may."""
+
+
+class Attempt:
+    """The steps of one attempt, which has its own transaction id."""
+
+    def __init__(
+        self, transaction: bytes, manager: str, left_s: Callable[[], float], clock: Callable[[], float]
+    ) -> None:
+        """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds."""
+        self._transaction = transaction
+        self._pid = os.getpid()
+        self._manager = manager
+        self._left_s = left_s
+        self._clock = clock
+        self._home: int | None = None
+        self._version = 0
+        """The version of the record, or 0 if it has not been created."""
+        self._holding: dict[int, None] = {}
+        """The shards that may have a record or intent which this attempt must still abort."""
+        self._home_share = _NO_SHARE
+        self._renewed_ms = 0.0
+        self._map = ShardMap.empty()
+
+    # --- locking first ------------------------------------------------------------------------------------------------
+
+    def lock(self, shares: Mapping[int, Share]) -> Generator[Step, Any, None]:
+        """Lock the keys of `shares`, waiting for each shard in ascending order. The first is the home."""
+        for shard, share in shares.items():
+            keys_only = share._replace(ops=[steps.Op(_lock_op(one.op), one.key) for one in share.ops])
+            if self._home is None:
+                self._home, self._home_share = shard, keys_only
+                yield from self._lock_home()
+            else:
+                yield from self.renew()
+                yield from self._send_checked(operations.LOCK, {shard: keys_only})
+
+    def renew(self) -> Generator[Step, Any, None]:
+        """Write the record again if this attempt holds locks and has not done so recently. Raises `Conflict`."""
+        if self._version and self._clock() >= self._renewed_ms + RENEW_MS:
+            yield from self._lock_home()
+
+    def _lock_home(self) -> Generator[Step, Any, None]:
+        assert self._home is not None
+        (reply,) = yield from self._send_checked(operations.LOCK, {self._home: self._home_share})
+        self._version, self._renewed_ms = reply.version, self._clock()
+
+    # --- committing ---------------------------------------------------------------------------------------------------
+
+    def commit(self, shares: Mapping[int, Share], *, writes: bool) -> Generator[Step, Any, dict[int, OpResult]]:
+        """Validate and commit `shares`. Return the result of each operation by its index in the footprint.
+
+        Raises `Conflict`, or a ZkvError whose `outcome_unknown` says whether the writes may have been applied.
+        """
+        shares = dict.fromkeys(self._holding, _NO_SHARE) | dict(shares)
+        if len(shares) == 1:
+            (reply,) = yield from self._send_checked(operations.ATOMIC, shares, decides=writes)
+            self._holding.clear()
+            return _results(next(iter(shares.values())), reply, None)
+        home = self._home = next(iter(shares)) if self._home is None else self._home
+        others = {shard: share for shard, share in shares.items() if shard != home}
+        prepared = yield from self._send_checked(operations.PREPARE, {home: shares[home]}, participants=list(others))
+        self._version = prepared[0].version
+        prepared += yield from self._send_checked(operations.PREPARE, others)
+        committed = yield from self._send_checked(operations.COMMIT, {home: _NO_SHARE}, decides=writes)
+        self._holding.clear()
+        first_versions = [*committed, *(yield from self._finish(home, list(others)))]
+        results: dict[int, OpResult] = {}
+        for share, reply, applied in zip([shares[home], *others.values()], prepared, first_versions, strict=True):
+            results |= _results(share, reply, applied.value if applied else None)
+        return results
+
+    def _finish(self, home: int, others: Sequence[int]) -> Generator[Step, Any, list[OpResult | None]]:
+        """Finish the participants, and delete the record if all are finished. Return None for each that is not."""
+        replies = yield from self._send(operations.FINISH, others, None, CLEANUP_S)
+        finished = [reply if isinstance(reply, OpResult) and not reply.status else None for reply in replies]
+        if None not in finished:
+            yield from self._send(operations.FINISH, [home], None, CLEANUP_S)
+        return finished
+
+    def abort(self) -> Generator[Step, Any, None]:
+        """Release what this attempt holds, unless it may have committed."""
+        if self._holding:
+            shards, self._holding = list(self._holding), {}
+            yield from self._send(operations.ABORT, shards, None, CLEANUP_S)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def _send_checked(
+        self, op: int, shares: Mapping[int, Share], *, participants: Sequence[int] = (), decides: bool = False
+    ) -> Generator[Step, Any, list[OpResult]]:
+        """Send a step to each shard of `shares` and return the replies. `decides` means that it commits writes."""
+        home, timeout_s = self._home or 0, self._left_s()
+        values = None
+        if op != operations.COMMIT:
+            values = [packed(steps.Step(*share[:3], home, participants, self._version)) for share in shares.values()]
+        holding = self._holding
+        if decides:
+            self._holding = {}  # in case an exception, as from a signal handler, interrupts the wait (SAFETY 48)
+        replies = yield from self._send(op, list(shares), values, timeout_s)
+        self._holding = holding
+        for shard, reply in zip(shares, replies, strict=True):
+            if op != operations.ATOMIC and (reply.outcome_unknown if isinstance(reply, ZkvError) else not reply.status):
+                self._holding[shard] = None
+        if any(isinstance(reply, OpResult) and reply.status == wire.CONFLICT for reply in replies):
+            raise Conflict
+        for share, reply in zip(shares.values(), replies, strict=True):
+            if isinstance(reply, ZkvError):
+                reply.outcome_unknown &= decides
+                if reply.outcome_unknown:
+                    self._holding.clear()  # only the record knows the outcome (SAFETY 48)
+                raise reply
+            if reply.status:
+                raise self._rejection(share, reply)
+        return replies  # type: ignore[return-value]
+
+    def _send(
+        self, op: int, shards: Sequence[int], values: Sequence[bytes] | None, timeout_s: float
+    ) -> Generator[Step, Any, list[OpResult | ZkvError]]:
+        """Send a step to each of `shards` in parallel, and return the reply or the error of each."""
+        if os.getpid() != self._pid:  # a step of the child could commit twice, or abort half of the parent's writes
+            raise ClosedError("the process has forked inside a transaction, which only the parent can commit")
+        keys = [internal_key(shard, self._transaction) for shard in shards]
+        plan: Step
+        if len(keys) == 1 and op != operations.LOCK:
+            operand = self._version if op == operations.COMMIT else None
+            plan = One(op, keys[0], self._one_reply, value=values and values[0], operand=operand, timeout_s=timeout_s)
+        else:  # with `shards`, a LOCK gets a request of its own, so that its wait delays no other transaction
+            plan = Many(op, keys, self._all_replies, values=values, timeout_s=timeout_s, shards=shards, stored=True)
+        try:
+            replies: list[OpResult | ZkvError] = yield plan
+        except ZkvError as error:
+            return [error] * len(keys)
+        return replies
+
+    def _one_reply(self, reply: OpResult, shard_map: ShardMap) -> list[OpResult | ZkvError]:
+        self._map = shard_map
+        return [reply]
+
+    def _all_replies(self, call: Call, shard_map: ShardMap) -> list[OpResult | ZkvError]:
+        self._map = shard_map
+        return replies_of(call, self._manager)
+
+    def _rejection(self, share: Share, reply: OpResult) -> ZkvError:
+        """Return the error for a step in which an operation has failed."""
+        index, details = reply.value
+        key = user_key(share.ops[index].key) if share.ops else ""  # a failed disk refuses any step
+        if reply.status == wire.TOO_LARGE and details is None:
+            return TooLarge(
+                f"the transaction changes too many items of collections, or copies more than "
+                f"{exact_size(TRANSACTION_BYTES)}, in the shard of {short(key)}: split it into several"
+            )
+        if reply.status == wire.UNMET and share.ops[index].op == operations.COLLECTION:
+            return LockLost("the transaction has not committed, because another worker has taken or completed its job")
+        return rejection_of(reply.status, details, reply.source, key, self._map) or ConditionFailed(
+            f"the condition on {short(key)} does not hold, so none of the operations was executed"
+        )
+
+
+def _lock_op(op: int) -> int:
+    """Return an operation that needs the same lock as `op`, and no value."""
+    return operations.DELETE if op in operations.WRITES else operations.EXISTS
+
+
+def _results(share: Share, reply: OpResult, first_version: int | None) -> dict[int, OpResult]:
+    """Return the results of a share's operations. A write that a node has finished by itself has the version 0."""
+    if not share.ops:
+        return {}
+    step = steps.StepResult(*wire.unpack(reply.value))
+    first = first_version or step.first_version
+    return {
+        place: OpResult(status, version if version >= 0 else first and first - version - 1, result, reply.source)
+        for place, (status, version, result) in zip(share.places, step.results, strict=True)
+    }

@@ -1,0 +1,111 @@
+"""Collect what one attempt of a transaction reads and writes, within the limits, and divide it among the shards."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from msgpack import ExtType
+
+from zkv.client.results import StoredKey
+from zkv.core import operations
+from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES
+from zkv.core.protocol.steps import Op, RangeRead, Read
+from zkv.core.shardmap import shard_of
+from zkv.core.units import exact_size
+from zkv.errors import TooLarge
+
+
+class Share(NamedTuple):
+    """The part of a footprint in one shard."""
+
+    reads: list[Read]
+    ranges: list[RangeRead]
+    ops: list[Op]
+    places: list[int]
+    """The index of each of `ops` in `Footprint.ops`."""
+
+
+class Footprint:
+    """The reads and the operations of one attempt. All keys are in stored form."""
+
+    def __init__(self) -> None:
+        self.reads: dict[StoredKey, int] = {}
+        """Key -> the version that was read, or 0 if it was missing."""
+        self.ranges: list[RangeRead] = []
+        self.ops: list[Op] = []
+        self.requests = 0
+        """The number of reads that the nodes have served separately. A single one needs no validation."""
+        self._keys = self._bytes = 0
+
+    def add_read(self, key: StoredKey, version: int) -> None:
+        """Record a read of a key. The version of its first read is the one to validate. Raises TooLarge."""
+        if key not in self.reads:
+            self._grow(1, _size(key))
+            self.reads[key] = version
+        self.requests += 1
+
+    def add_range(self, one: RangeRead, requests: int) -> None:
+        """Record a range that was read in so many requests. Raises TooLarge."""
+        if len(self.ranges) >= TRANSACTION_RANGES:
+            raise TooLarge(f"a transaction may read at most {TRANSACTION_RANGES} ranges: split it into several")
+        self._grow(one.length, len(one.low) + len(one.high))
+        self.ranges.append(one)
+        self.requests += requests
+
+    def add_op(self, one: Op) -> int:
+        """Append an operation and return its index. Raises TooLarge."""
+        self._grow(1, _size(one.key) + _size(one.value))
+        self.ops.append(one)
+        return len(self.ops) - 1
+
+    def replace_op(self, place: int, one: Op) -> None:
+        """Replace an operation with another on the same key. Raises TooLarge."""
+        self._grow(0, _size(one.value) - _size(self.ops[place].value))
+        self.ops[place] = one
+
+    def check_room(self, keys: int) -> None:
+        """Raise TooLarge unless this many more keys may be read or written."""
+        if self._keys + keys > TRANSACTION_KEYS:
+            raise TooLarge(
+                f"a transaction may have at most {TRANSACTION_KEYS:,} reads and writes, including the entries of "
+                "ranges: split it into several"
+            )
+
+    def _grow(self, keys: int, size: int) -> None:
+        self.check_room(keys)
+        if self._bytes + size > TRANSACTION_BYTES:
+            raise TooLarge(
+                f"the keys and written values of a transaction may have at most {exact_size(TRANSACTION_BYTES)}, "
+                f"not {self._bytes + size:,} bytes: split it into several"
+            )
+        self._keys += keys
+        self._bytes += size
+
+    @property
+    def writes(self) -> bool:
+        """Whether any operation may change an entry."""
+        return any(one.op in operations.WRITES for one in self.ops)
+
+    def by_shard(self, shards: int, ops: Sequence[Op]) -> dict[int, Share]:
+        """Return the share of each shard in the reads and in `ops`, in ascending order of the shards."""
+        shares: dict[int, Share] = defaultdict(lambda: Share([], [], [], []))
+        for key, version in self.reads.items():
+            shares[shard_of(key, shards)].reads.append(Read(key, version))
+        for one in self.ranges:
+            shares[shard_of(one.low, shards)].ranges.append(one)
+        for place, op in enumerate(ops):
+            share = shares[shard_of(op.key, shards)]
+            share.ops.append(op)
+            share.places.append(place)
+        return dict(sorted(shares.items()))
+
+
+def _size(item: Any) -> int:
+    """Return the size of a key or an encoded value on the wire, without its header."""
+    if isinstance(item, str):
+        return len(item) if item.isascii() else len(item.encode())
+    if isinstance(item, bytes):
+        return len(item)
+    return len(item.data) if isinstance(item, ExtType) else 8

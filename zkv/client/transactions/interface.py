@@ -1,0 +1,421 @@
+"""The object through which the function of a transaction reads and writes."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from math import isfinite
+from typing import TYPE_CHECKING, Any
+
+from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms
+from zkv.client.collections.calls import result_of
+from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
+from zkv.client.namespaces import stored_key
+from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Step, bind_operations, operation
+from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
+from zkv.client.results import Entry, Key, StoredKey
+from zkv.client.transactions.commit import Attempt, Conflict
+from zkv.client.transactions.coordinator import Committed, Coordinator
+from zkv.client.transactions.footprint import Footprint
+from zkv.client.translate import call_error
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.durations import Duration
+from zkv.core.keys import TupleKey, is_tuple
+from zkv.core.limits import TRANSACTION_KEYS
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.steps import Op, RangeRead, range_digest
+from zkv.core.shardmap import ShardMap
+from zkv.errors import TooLarge, UsageError, WrongType, ZkvError
+from zkv.values import Encoding
+from zkv.values.codes import short
+
+if TYPE_CHECKING:
+    from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
+
+
+class TransactionOperations:
+    """The reads and writes of one attempt. Reads go to the primaries, and writes are buffered until the commit."""
+
+    def __init__(self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+        self._client = client
+        self._codec: Encoding = client._codec
+        self._coordinator = coordinator
+        self._footprint = footprint
+        self._attempt = attempt
+        self._seen: dict[StoredKey, Any] = {}
+        """Stored key -> its encoded value as the function must see it, or None if it is missing."""
+        self._written: dict[StoredKey, int] = {}
+        """Stored key -> the index of its write in the footprint."""
+        self._calls: dict[StoredKey, tuple[StoredKey, list[Op]]] = {}
+        """Stored key of a collection that this attempt changes -> its checked key, and all its writes in order."""
+        self._is_open = True
+        self._thread = threading.get_ident()
+        self._failure: ZkvError | None = None
+        """The error of an operation of which only a part is buffered. It fails the attempt even if it was caught."""
+
+    def __repr__(self) -> str:
+        state = f"{len(self._footprint.reads)} reads, {len(self._written)} writes" if self._is_open else "ended"
+        return f"<{type(self).__name__}: {state}>"
+
+    @operation
+    def get(self, key: Key, default: Any = None) -> Generator[Step, Any, Any]:
+        """Return the value of `key`, or `default` if the key does not exist.
+
+        >>> kv.transact(lambda tx: tx.get("no such key", 0))
+        0
+        """
+        (value,) = yield from self._read([checked_key(key)])
+        return self._codec.decode(value, default)
+
+    @operation
+    def mget(self, keys: Sequence[Key], default: Any = None) -> Generator[Step, Any, list[Any]]:
+        """Return a list of the values of `keys`, which are read in parallel, with `default` for each missing key.
+
+        >>> puts = kv.mput({"a": 1, "b": 2})
+        >>> kv.transact(lambda tx: tx.mget(["a", "b", "no such key"]))
+        [1, 2, None]
+        """
+        return [self._codec.decode(value, default) for value in (yield from self._read(checked_keys(keys)))]
+
+    @operation
+    def exists(self, key: Key) -> Generator[Step, Any, bool]:
+        """Return True if `key` exists.
+
+        >>> kv.transact(lambda tx: tx.exists("no such key"))
+        False
+        """
+        (value,) = yield from self._read([checked_key(key)])
+        return value is not None
+
+    @operation
+    def range(
+        self,
+        prefix: TupleKey,
+        *,
+        start: Bound = None,
+        stop: Bound = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Generator[Step, Any, list[Entry]]:
+        """Return entries in the order of their tuple keys. The arguments are those of `Client.range`.
+
+        The transaction conflicts with every change within the keys that were examined, including an insert. An entry
+        that the transaction has written itself has the version 0.
+
+        >>> put = kv.put(("cart:ada", "tea"), 2)
+        >>> kv.transact(lambda tx: [entry.value for entry in tx.range(("cart:ada",))])
+        [2]
+        """
+        interval, count = checked_interval(prefix, start, stop), checked_limit(limit)
+        partition: Any = self._stored(interval.partition)
+        low, high = partition + interval.low, partition + interval.high
+        yield from self._renew()
+        own: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
+        yield from self._evaluate_headers(own)
+        wanted = min(count + len(own), TRANSACTION_KEYS + 1)
+        rows, examined, requests = yield from read_range(interval, wanted, self._coordinator.left_s(), reverse=reverse)
+        ascending = rows[::-1] if reverse else rows
+        digest = range_digest([row.key for row in ascending], [row.version for row in ascending])
+        self._check_open()
+        self._footprint.add_range(
+            RangeRead(partition + examined.low, partition + examined.high, len(rows), digest), requests
+        )
+        merged = {row.key: row for row in rows} | {key: RangeRow(key, self._seen[key], 0, "") for key in own}
+        present = [merged[key] for key in sorted(merged, reverse=bool(reverse)) if merged[key].value is not None]
+        return [row.decoded(self._codec) for row in present[:count]]
+
+    @operation
+    def incr(self, key: Key, by: float = 1) -> Generator[Step, Any, Any]:
+        """Add `by` to the number under `key` and return the sum. A missing key counts as 0, and an expiry is kept.
+
+        >>> kv.transact(lambda tx: (tx.incr("stock", -1), tx.incr("sold")))
+        (-1, 1)
+        """
+        checked = checked_key(key)
+        if type(by) not in (int, float) or not (
+            operations.INT_MIN <= by <= operations.INT_MAX if type(by) is int else isfinite(by)
+        ):
+            raise UsageError(f"by must be a 64-bit int or a finite float, not {short(by)}")
+        (value,) = yield from self._read([checked])
+        outcome = operations.EVALUATIONS[operations.INCR](0, value, 0, operations.Arguments(by, 0, 0, 0, 0))
+        if outcome.status == wire.WRONG_TYPE:
+            raise WrongType(f"cannot increment {short(key)}: its value is not a 64-bit int or a float")
+        if outcome.status:
+            raise TooLarge(f"cannot increment {short(key)}: the sum does not fit into 64 bits or a finite float")
+        stored = self._stored(checked)
+        if stored not in self._written:
+            self._write(Op(operations.PUT_KEEPING_TTL, stored, outcome.value, self._footprint.reads[stored]))
+        elif (earlier := self._footprint.ops[self._written[stored]]).op in (operations.DELETE, operations.COLLECTION):
+            self._write(Op(operations.PUT, stored, outcome.value))
+        else:
+            self._write(earlier._replace(value=outcome.value))
+        return outcome.value
+
+    def _put(self, key: Key, value: Any, ttl_s: Duration | None) -> None:
+        self._write(
+            Op(operations.PUT, self._stored(checked_key(key)), self._codec.encode(value), 0, checked_ttl_ms(ttl_s))
+        )
+
+    def _delete(self, key: Key) -> None:
+        self._write(Op(operations.DELETE, self._stored(checked_key(key))))
+
+    def _write(self, one: Op) -> None:
+        self._check_open()
+        if one.key in self._calls:
+            self._written[one.key] = self._footprint.add_op(one)
+            self._calls[one.key][1].append(one)
+        elif one.key in self._written:
+            self._footprint.replace_op(self._written[one.key], one)
+        else:
+            self._written[one.key] = self._footprint.add_op(one)
+        if one.op == operations.COLLECTION:
+            self._seen.pop(one.key, None)  # only the primary knows the new header
+        else:
+            self._seen[one.key] = one.value
+
+    def _call_collection(
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False
+    ) -> Generator[Step, Any, Any]:
+        """Return the result of a call on a collection, and buffer the call if it writes.
+
+        The primary evaluates it after the buffered writes to that key, and evaluates all of them again at the commit.
+        If the result is not needed, the call is only buffered, so that it conflicts with nothing.
+        """
+        self._check_open()
+        one = Op(operations.COLLECTION, self._stored(key), wire.pack(call))
+        result = None if is_blind else (yield from self._evaluate(key, one))
+        if VERBS[call[0]].effect != READS:
+            self._calls.setdefault(one.key, (key, self._writes_to(one.key)))
+            self._write(one)
+        return result
+
+    def _writes_to(self, stored: StoredKey) -> list[Op]:
+        if stored in self._calls:
+            return self._calls[stored][1]
+        return [self._footprint.ops[self._written[stored]]] if stored in self._written else []
+
+    def _evaluate(self, key: StoredKey, one: Op) -> Generator[Step, Any, Any]:
+        """Return the result that an operation has after the buffered writes to its key, and record the read."""
+
+        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+            self._footprint.add_read(one.key, reply.version)
+            return result_of(reply, key, shard_map)
+
+        while True:
+            yield from self._renew()
+            earlier = list(self._writes_to(one.key))
+            # The condition of PUT_KEEPING_TTL is left to the commit.
+            rows = wire.pack([(_as_put(op.op), op.value, op.ttl_ms) for op in (*earlier, one)])
+            result = yield One(operations.EVALUATE, key, finish, value=rows, timeout_s=self._coordinator.left_s())
+            if earlier == self._writes_to(one.key):  # otherwise another task of this transaction has been faster
+                return result
+
+    def _evaluate_headers(self, stored: Sequence[StoredKey]) -> Generator[Step, Any, None]:
+        """Find the values of those keys that buffered calls have changed."""
+        for name in stored:
+            if name in self._calls and name not in self._seen:
+                self._seen[name] = yield from self._evaluate(self._calls[name][0], Op(operations.GET, name))
+
+    def _on_partial_failure(self, error: ZkvError) -> None:
+        self._failure = self._failure or error
+
+    def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
+        raise UsageError("a transaction cannot wait for an item: omit timeout_s")
+
+    def _run(self, plan: Any) -> Any:
+        return self._client._run(plan)
+
+    def _read(self, keys: Sequence[StoredKey]) -> Generator[Step, Any, list[Any]]:
+        """Return the encoded values of checked keys, and fetch those that this attempt has not read or written."""
+        self._check_open()
+        stored = list(map(self._stored, keys))
+        if self._calls:
+            yield from self._evaluate_headers(stored)
+        lacking = {name: key for name, key in zip(stored, keys, strict=True) if name not in self._seen}
+        if lacking:
+            self._footprint.check_room(len(lacking))
+            yield from self._renew()
+            found = yield self._read_plan(list(lacking.values()))
+            self._check_open()
+            for name, (version, value) in zip(lacking, found, strict=True):
+                if name not in self._seen:  # another task of this transaction may have been faster
+                    self._footprint.add_read(name, 0 if value is None else version)
+                    self._seen[name] = value
+        return [self._seen[name] for name in stored]
+
+    def _read_plan(self, keys: Sequence[StoredKey]) -> Step:
+        """Return a plan whose result is the version and the encoded value of each key."""
+
+        def finish_many(call: Call, _: ShardMap) -> list[tuple[int, Any]]:
+            if call.failures:
+                raise call_error(call, self._coordinator.manager)
+            return list(zip(*call.columns()[:2], strict=True))
+
+        timeout_s = self._coordinator.left_s()
+        if len(keys) == 1:
+            return One(operations.GET, keys[0], _version_and_value, timeout_s=timeout_s)
+        return Many(operations.GET, keys, finish_many, timeout_s=timeout_s)
+
+    def _renew(self) -> Generator[Step, Any, None]:
+        self._check_open()
+        try:
+            yield from self._attempt.renew()
+        except Conflict:
+            return  # the locks are lost, which the commit will find; the function must not see this exception
+
+    def _stored(self, key: StoredKey) -> StoredKey:
+        return stored_key(self._client.namespace, key)
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise UsageError("this transaction has ended: use `tx` only within the function that received it")
+        if threading.get_ident() != self._thread:
+            raise UsageError("a transaction cannot be used by another thread: use tx.mget to read keys in parallel")
+
+
+def _as_put(op: int) -> int:
+    return operations.PUT if op == operations.PUT_KEEPING_TTL else op
+
+
+def _version_and_value(reply: OpResult, _: ShardMap) -> list[tuple[int, Any]]:
+    return [(reply.version, reply.value)]
+
+
+class Transaction(TransactionOperations, BlockingCollections, Blocking):
+    """What the function of `Client.transact` receives. Its reads see its own earlier writes.
+
+    >>> def rename(tx, old, new):
+    ...     tx.put(new, tx.get(old))
+    ...     tx.delete(old)
+    >>> put = kv.put("draft", "text")
+    >>> kv.transact(rename, "draft", "final")
+    >>> kv.mget(["draft", "final"])
+    [None, 'text']
+    """
+
+    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> None:
+        """Store `value` under `key` when the transaction commits. `ttl_s` is as for `Client.put`.
+
+        >>> kv.transact(lambda tx: tx.put("session", "ada", ttl_s=60))
+        """
+        self._put(key, value, ttl_s)
+
+    def delete(self, key: Key) -> None:
+        """Delete `key`, if it exists, when the transaction commits.
+
+        >>> kv.transact(lambda tx: tx.delete("session"))
+        """
+        self._delete(key)
+
+    def queue(self, name: str) -> TransactionQueue:
+        """Return the work queue called `name`, to put and complete jobs when the transaction commits.
+
+        >>> name = kv.transact(lambda tx: tx.queue("jobs").put("welcome ada"))
+        """
+        from zkv.client.recipes.queues.transactional import TransactionQueue
+
+        return TransactionQueue(self, name)
+
+
+class _Done:
+    """An awaitable that is already done, and need not be awaited."""
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from ()
+
+
+class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
+    """What the function of `AsyncClient.transact` receives. It has the methods of `Transaction`, as coroutines.
+
+    >>> async def visit(tx):
+    ...     await tx.put("last visitor", "ada")
+    ...     return await tx.incr("visits")
+    >>> async def main():
+    ...     async with AsyncClient(cluster.manager) as kv:
+    ...         return await kv.transact(visit)
+    >>> asyncio.run(main())
+    1
+    """
+
+    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> Awaitable[None]:
+        """Store `value` under `key` when the transaction commits. This does not wait, so `await` is optional."""
+        self._put(key, value, ttl_s)
+        return _Done()
+
+    def delete(self, key: Key) -> Awaitable[None]:
+        """Delete `key`, if it exists, when the transaction commits. This does not wait, so `await` is optional."""
+        self._delete(key)
+        return _Done()
+
+    def queue(self, name: str) -> AsyncTransactionQueue:
+        """Return the work queue called `name`, to put and complete jobs when the transaction commits."""
+        from zkv.client.recipes.queues.transactional import AsyncTransactionQueue
+
+        return AsyncTransactionQueue(self, name)
+
+
+for _face in (Transaction, AsyncTransaction):
+    bind_operations(_face, TransactionOperations._run)
+
+
+def run_function(
+    client: Any, face: type[TransactionOperations], function: Callable[[Any], Any], coordinator: Coordinator
+) -> Generator[Step, Any, Any]:
+    """Call `function` with a new `face` for each attempt, and return the result of the attempt that commits."""
+
+    def body(footprint: Footprint, attempt: Attempt) -> Generator[Step, Any, Any]:
+        tx = face(client, coordinator, footprint, attempt)
+        try:
+            result = yield Invoke(lambda: function(tx))
+        finally:
+            tx._is_open = False
+        if tx._failure is not None:
+            raise tx._failure
+        return result
+
+    committed: Committed = yield from coordinator.run(body)
+    return committed.result
+
+
+class _Stopped(Exception):
+    """Carries a StopIteration of the application through the generators that run a transaction."""
+
+
+def run_blocking(client: Any, function: Callable[[Transaction], Any], coordinator: Coordinator) -> Any:
+    """Run a transaction of a blocking client, and return its result."""
+
+    def call(tx: Transaction) -> Any:
+        try:
+            result = function(tx)
+        except StopIteration as stop:
+            raise _Stopped(stop) from None
+        if inspect.iscoroutine(result):
+            result.close()
+            raise UsageError("the function of the transaction returned a coroutine: use AsyncClient.transact instead")
+        return result
+
+    try:
+        return client._run(run_function(client, Transaction, call, coordinator))
+    except _Stopped as stopped:
+        raise stopped.args[0] from None
+
+
+def checked_function(function: Any) -> None:
+    """Raise UsageError unless `function` can be the function of a transaction."""
+    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(
+            f"function must be a callable that takes the transaction and does not yield, not {short(function)}"
+        )
+
+
+def read_atomically(client: Any, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:
+    """Return the encoded values that checked keys had at one moment."""
+    coordinator = Coordinator(client.manager, limit_ms)
+    committed = yield from coordinator.run(
+        lambda *attempt: TransactionOperations(client, coordinator, *attempt)._read(keys)
+    )
+    values: list[Any] = committed.result
+    return values

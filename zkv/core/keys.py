@@ -1,0 +1,224 @@
+"""Define the stored form of tuple keys and internal keys. These formats never change.
+
+Both are bytes keys that begin with `PREFIX`. It lies in the range that `zkv.core.namespaces` reserves, so they equal no
+key of an application, and a scan or watch of plain keys never selects them. Replication, the WAL and dumps treat them
+like any other key.
+
+A tuple is encoded so that the order of the bytes is the order of the tuples, as in FoundationDB's tuple layer. Each
+element is a type code followed by its contents:
+
+- `bytes` and `str` (as UTF-8): the data with each 00 written as 00 FF, and then 00 00. The encoding of a tuple is
+  therefore a prefix of another only if the tuple is.
+- `int` and `float`: the nearest double in 8 bytes that sort numerically, and the difference from it in 2 bytes. Numbers
+  are thus ordered together, and 1 and 1.0 are the same element, as in a dict.
+
+The first element is the *partition*. It alone determines the shard, which is that of the equal plain key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from numbers import Integral
+from struct import Struct, error
+from typing import Any, Final
+
+Element = str | bytes | int | float
+TupleKey = tuple[Element, ...]
+
+PREFIX: Final = b"\0zkv:ns::"
+"""The stored prefix of the namespace with the empty name, which no client can open."""
+TUPLE_PREFIX: Final = PREFIX + b"t"
+INTERNAL_PREFIX: Final = PREFIX + b"x"
+MEMBER_PREFIX: Final = PREFIX + b"m"
+INTERNAL_PREFIXES: Final = (INTERNAL_PREFIX, MEMBER_PREFIX)
+"""Of the keys of transactions, and of the members of collections. Both continue with the number of their shard."""
+PARTITION_TYPES: Final = (TUPLE_PREFIX + b"\2", TUPLE_PREFIX + b"\1")
+"""The prefixes of the tuple keys whose partition is a str, and of those whose partition is bytes."""
+MAX_ELEMENTS: Final = 32
+TRANSACTION_ID_BYTES: Final = 64
+"""Maximum length of the transaction id in an internal key."""
+END: Final = b"\xff"
+"""Appended to an encoded tuple, this gives a bound above all tuples that begin with it."""
+
+_BYTES: Final = 1
+_TEXT: Final = 2
+_NUMBER: Final = 3
+_TERMINATOR: Final = b"\0\0"
+_PARTITION_AT: Final = len(TUPLE_PREFIX) + 1
+_DOUBLE: Final = Struct(">d")
+_ORDERED: Final = Struct(">QH")
+_SIGN: Final = 2**63
+_ALL_BITS: Final = 2**64 - 1
+_NO_DIFFERENCE: Final = 2**15
+_SHARD_BYTES: Final = 2
+_GENERATION_BYTES: Final = 8
+NUMBER_BYTES: Final = 1 + _ORDERED.size
+"""Length of a packed number."""
+
+
+def pack_tuple(key: TupleKey) -> bytes:
+    """Return the stored form of a tuple key. Raises ValueError, with the reason, if the tuple is not a valid key."""
+    if not key or not isinstance(key[0], str | bytes):
+        raise ValueError("its first element, the partition, must be str or bytes")
+    if len(key) > MAX_ELEMENTS:
+        raise ValueError(f"it has {len(key)} elements, but the limit is {MAX_ELEMENTS}")
+    return TUPLE_PREFIX + pack_elements(key)
+
+
+def pack_elements(elements: Iterable[Element]) -> bytes:
+    """Return the encoding of elements, which may be appended to that of a tuple. Raises ValueError."""
+    return b"".join(map(_pack_element, elements))
+
+
+def _pack_element(element: object) -> bytes:
+    if isinstance(element, str):
+        return b"%c%b\0\0" % (_TEXT, _escaped(str.encode(element)))
+    if isinstance(element, bytes):
+        return b"%c%b\0\0" % (_BYTES, _escaped(element))
+    if type(element) not in (int, float, bool) and isinstance(element, Integral):
+        element = int(element)  # such as a numpy integer
+    if isinstance(element, bool) or not isinstance(element, int | float):
+        raise ValueError(f"an element must be str, bytes, int or float, not {type(element).__name__}")
+    if element != element:
+        raise ValueError("NaN cannot be ordered")
+    if isinstance(element, int) and not -_SIGN <= element <= _ALL_BITS:
+        raise ValueError("an int must fit into 64 bits")
+    nearest = float(element) + 0.0  # the addition turns -0.0 into 0.0
+    bits = int.from_bytes(_DOUBLE.pack(nearest))
+    difference = element - int(nearest) if isinstance(element, int) else 0
+    return bytes((_NUMBER,)) + _ORDERED.pack(bits ^ (_ALL_BITS if bits & _SIGN else _SIGN), _NO_DIFFERENCE + difference)
+
+
+def _escaped(data: bytes) -> bytes:
+    return data.replace(b"\0", b"\0\xff")
+
+
+def unpack_tuple(stored: bytes) -> TupleKey:
+    """Return the tuple of a stored key. Whole numbers of up to 64 bits become ints. Raises ValueError."""
+    return unpack_elements(stored, len(TUPLE_PREFIX))
+
+
+def unpack_elements(stored: bytes, at: int = 0) -> TupleKey:
+    """Return the packed elements that begin at the offset `at`. Raises ValueError."""
+    elements: list[Element] = []
+    while at < len(stored):
+        code = stored[at]
+        if code == _NUMBER:
+            elements.append(_unpack_number(stored, at + 1))
+            at += NUMBER_BYTES
+        elif code in (_BYTES, _TEXT):
+            end = stored.index(_TERMINATOR, at)
+            data = stored[at + 1 : end].replace(b"\0\xff", b"\0")
+            elements.append(data.decode() if code == _TEXT else data)
+            at = end + len(_TERMINATOR)
+        else:
+            raise ValueError(f"invalid tuple key: unknown type code {code}")
+    return tuple(elements)
+
+
+def _unpack_number(stored: bytes, at: int) -> int | float:
+    try:
+        bits, difference = _ORDERED.unpack_from(stored, at)
+    except error:
+        raise ValueError("invalid tuple key: a number is truncated") from None
+    nearest: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(8))[0]
+    if nearest.is_integer() and -_SIGN <= (whole := int(nearest) + difference - _NO_DIFFERENCE) <= _ALL_BITS:
+        return int(whole)
+    return nearest
+
+
+def is_tuple(key: Any) -> bool:
+    """Return whether `key` is the stored form of a tuple key, or a bound or prefix of such keys."""
+    return type(key) is bytes and key.startswith(TUPLE_PREFIX)
+
+
+def is_internal(key: Any) -> bool:
+    """Return whether `key` is an internal key, which clients can neither read nor write."""
+    return type(key) is bytes and key.startswith(INTERNAL_PREFIXES)
+
+
+def is_member(key: Any) -> bool:
+    """Return whether `key` is the internal key of a member of a collection."""
+    return type(key) is bytes and key.startswith(MEMBER_PREFIX)
+
+
+def tuple_text(stored: bytes) -> str:
+    """Return a stored tuple key as text for a report. A prefix that ends within an element is shown as `(…)`."""
+    try:
+        return repr(unpack_tuple(stored))
+    except ValueError:
+        return "(…)"
+
+
+def any_special(keys: Sequence[Any]) -> bool:
+    """Return whether a column has a tuple key or an internal key. For most columns this is one pass in C."""
+    try:
+        lowest = min(keys, default="")
+    except TypeError:  # str and bytes keys are mixed
+        lowest = PREFIX
+    if isinstance(lowest, str) or lowest[:1] > b"\0":
+        return False
+    return any(type(key) is bytes and key.startswith(PREFIX) for key in keys)
+
+
+def partition_prefix(stored: bytes) -> bytes:
+    """Return the leading part of a stored tuple key that all keys of its partition share."""
+    end = stored.find(_TERMINATOR, _PARTITION_AT)
+    return stored if end < 0 else stored[: end + len(_TERMINATOR)]
+
+
+def has_whole_partition(prefix: bytes) -> bool:
+    """Return whether a prefix of stored tuple keys includes all of their partition."""
+    return prefix.find(_TERMINATOR, _PARTITION_AT) >= 0
+
+
+def partitions_starting_with(start: str | bytes) -> bytes:
+    """Return the prefix of the stored tuple keys whose partition has the type of `start` and begins with it."""
+    return pack_tuple((start,))[: -len(_TERMINATOR)]
+
+
+def partition_bytes(stored: bytes) -> bytes:
+    """Return the partition of a stored tuple key as the bytes that are hashed."""
+    return partition_prefix(stored)[_PARTITION_AT : -len(_TERMINATOR)].replace(b"\0\xff", b"\0")
+
+
+def with_partition_prefix(stored: bytes, prefix: bytes) -> bytes:
+    """Return a stored tuple key with `prefix` put before its partition."""
+    return stored[:_PARTITION_AT] + _escaped(prefix) + stored[_PARTITION_AT:]
+
+
+def without_partition_prefix(stored: bytes, prefix: bytes) -> bytes:
+    """Return a stored tuple key whose partition begins with `prefix`, without that prefix."""
+    return stored[:_PARTITION_AT] + stored[_PARTITION_AT + len(_escaped(prefix)) :]
+
+
+def internal_key(shard: int, transaction: bytes = b"") -> bytes:
+    """Return the key of a transaction's record or intent in `shard`. Without a transaction, it only names the shard."""
+    return INTERNAL_PREFIX + shard.to_bytes(_SHARD_BYTES) + transaction
+
+
+def mark_key(shard: int) -> bytes:
+    """Return the internal key whose version tells a dump whether a transaction has entered `shard` (SAFETY 49)."""
+    return internal_key(shard, b"mark")
+
+
+def split_internal(key: bytes) -> tuple[int, bytes]:
+    """Return the shard and the transaction id of an internal key."""
+    end = len(INTERNAL_PREFIX) + _SHARD_BYTES
+    return int.from_bytes(key[len(INTERNAL_PREFIX) : end]), key[end:]
+
+
+def member_prefix(shard: int, generation: int) -> bytes:
+    """Return the prefix of the keys of a collection's members. The prefix itself is the key of their *anchor*."""
+    return MEMBER_PREFIX + shard.to_bytes(_SHARD_BYTES) + generation.to_bytes(_GENERATION_BYTES)
+
+
+def split_member(key: bytes) -> tuple[int, bytes]:
+    """Return the generation of a member, and the rest of its key, which is empty for an anchor."""
+    rest = split_internal(key)[1]
+    return int.from_bytes(rest[:_GENERATION_BYTES]), rest[_GENERATION_BYTES:]
+
+
+def is_anchor(key: bytes) -> bool:
+    """Return whether the key of a member is that of an anchor."""
+    return len(key) == len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES

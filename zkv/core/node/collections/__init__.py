@@ -1,0 +1,10 @@
+"""Hashes, deques, sorted sets and work queues at a node (SAFETY 50 to 53).
+
+- `executor`: executes the calls that are not part of a transaction.
+- `collection`: one collection while calls are evaluated on it, with its staged changes.
+- `hashes`, `deques`, `sorted_sets`, `queues`: the members of each kind, and a function for each verb.
+- `registry`: the index of all members, and the collections that may have left garbage.
+- `garbage`: deletes the members of collections that no longer exist.
+- `dumped_members`: selects the members that a dump needs.
+- `item_waits`: the long polls of blocking pops.
+"""

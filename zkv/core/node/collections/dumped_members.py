@@ -1,0 +1,31 @@
+"""Select the members that a dump needs from a snapshot of a shard."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core.keys import is_member, split_member
+from zkv.core.node.collections.registry import Key
+from zkv.core.node.storage.entries import ABSENT, StoredEntry, unpack_entry
+from zkv.core.protocol.collections import DEQUE, HASH, JOB_STATE, JOB_VALUE, QUEUE, SCORE, SORTED_SET, header_of
+
+_NEEDED: Final = {HASH: (b"",), DEQUE: (b"",), SORTED_SET: (SCORE,), QUEUE: (JOB_STATE, JOB_VALUE)}
+"""Kind -> how the suffixes of its needed members begin. A load derives the other members from these."""
+
+
+class DumpedMembers:
+    """The members in a table that does not change, without garbage, anchors and the members that only give an order.
+
+    A header that has expired but is not deleted yet keeps its members, so the selection does not depend on the time.
+    """
+
+    def __init__(self, table: dict[Key, StoredEntry]) -> None:
+        self._table = table
+
+    def __contains__(self, key: Key) -> bool:
+        if isinstance(key, str) or not is_member(key):
+            return False
+        generation, suffix = split_member(key)
+        name = unpack_entry(self._table.get(key[: len(key) - len(suffix)], ABSENT))[1]
+        header = header_of(unpack_entry(self._table.get(name, ABSENT))[1]) if suffix else None
+        return header is not None and header.generation == generation and suffix.startswith(_NEEDED[header.kind])

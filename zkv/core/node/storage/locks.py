@@ -1,0 +1,151 @@
+"""Derive the locks of transactions from their stored records and intents (SAFETY 43, 44, 45).
+
+Every replica does this, so the locks follow a shard wherever its entries go. A shard has few open transactions, so a
+check visits each of them. An intent is unpacked only when a check needs it, which at a backup is rare.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from typing import Any
+
+from zkv.core import operations
+from zkv.core.keys import is_tuple, mark_key
+from zkv.core.protocol import wire
+from zkv.core.protocol.steps import PREPARED, Intent, Step
+
+Key = str | bytes
+
+
+class Claim:
+    """The locks that a transaction holds or needs in one shard. Reads and ranges are shared, and writes exclusive."""
+
+    def __init__(self, reads: Iterable[Key], writes: Iterable[Key], ranges: Iterable[tuple[bytes, bytes]]) -> None:
+        # Dicts serve as ordered sets, so that an intent is packed alike in every process.
+        self.reads = dict.fromkeys(reads).keys()
+        self.writes = dict.fromkeys(writes).keys()
+        self.ranges = list(ranges)
+
+    @classmethod
+    def of(cls, step: Step) -> Claim:
+        """Return the locks that a step needs."""
+        writes = [one.key for one in step.ops if one.op in operations.WRITES]
+        reads = [one.key for one in step.reads] + [one.key for one in step.ops if one.op not in operations.WRITES]
+        return cls(reads, writes, [one[:2] for one in step.ranges])
+
+    @cached_property
+    def _tuple_writes(self) -> list[Any]:
+        return sorted(filter(is_tuple, self.writes))
+
+    def covers(self, key: Any) -> bool:
+        """Return whether `key` is locked in any way."""
+        if key in self.reads or key in self.writes:
+            return True
+        return bool(self.ranges) and is_tuple(key) and any(low <= key < high for low, high in self.ranges)
+
+    def writes_under(self, prefix: Any) -> bool:
+        """Return whether a key that begins with `prefix` is locked for writing."""
+        return any(type(key) is type(prefix) and key[: len(prefix)] == prefix for key in self.writes)
+
+    def writes_between(self, low: bytes, high: bytes) -> bool:
+        """Return whether a tuple key from `low` up to but excluding `high` is locked for writing."""
+        return bisect_left(self._tuple_writes, low) < bisect_left(self._tuple_writes, high)
+
+    def conflicts_with(self, other: Claim) -> bool:
+        """Return whether one of the two claims writes something that the other covers."""
+        return self._writes_into(other) or other._writes_into(self)
+
+    def _writes_into(self, other: Claim) -> bool:
+        if not (self.writes.isdisjoint(other.reads) and self.writes.isdisjoint(other.writes)):
+            return True
+        return any(self.writes_between(*bounds) for bounds in other.ranges)
+
+
+class OpenTransaction:
+    """One version of a record or intent."""
+
+    def __init__(self, version: int, packed: bytes) -> None:
+        self.version = version
+        self.packed = packed
+        self.seen_ms: float | None = None
+        """When the `Resolver` first saw this version."""
+        self.finished: set[int] = set()
+        """The participants that have told the `Resolver` that they have finished."""
+
+    @cached_property
+    def intent(self) -> Intent:
+        """The unpacked record or intent."""
+        return Intent(*wire.unpack(self.packed))
+
+    @cached_property
+    def claim(self) -> Claim:
+        """The locks that it holds."""
+        return Claim(self.intent.read_keys, self.intent.written_keys, self.intent.ranges)
+
+
+class Locks:
+    """The open transactions of one node. Only `Store` changes them."""
+
+    __slots__ = ("by_shard", "marks", "size")
+
+    def __init__(self) -> None:
+        self.by_shard: dict[int, dict[bytes, OpenTransaction]] = {}
+        """Shard -> internal key -> its transaction. A shard without open transactions is not listed."""
+        self.marks: dict[int, int] = {}
+        """Shard -> the version of its mark, if a transaction has ever been prepared in it (SAFETY 49)."""
+        self.size = 0
+        """The bytes of all records and intents."""
+
+    def update(self, shard: int, key: bytes, version: int, value: bytes | None) -> None:
+        """Record the new entry of an internal key."""
+        if (former := self.find(shard, key)) is not None:
+            self.size -= len(former.packed)
+        if key == mark_key(shard):
+            self.marks[shard] = version
+        elif value is not None:
+            self.size += len(value)
+            self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
+        elif self.by_shard.get(shard, {}).pop(key, None) is not None and not self.by_shard[shard]:
+            del self.by_shard[shard]
+
+    def clear(self, shard: int) -> None:
+        """Forget the transactions of a shard whose copy is cleared."""
+        self.size -= sum(len(one.packed) for one in self.by_shard.pop(shard, {}).values())
+        self.marks.pop(shard, None)
+
+    def find(self, shard: int, key: bytes) -> OpenTransaction | None:
+        """Return the transaction with this internal key, or None."""
+        return self.by_shard[shard].get(key) if shard in self.by_shard else None
+
+    def any_in(self, shards: Iterable[int]) -> bool:
+        """Return whether any of `shards` has an open transaction."""
+        return bool(self.by_shard) and not self.by_shard.keys().isdisjoint(shards)
+
+    def prepared(self, shard: int) -> Iterator[tuple[bytes, Claim]]:
+        """Yield the internal key and the locks of each prepared transaction of a shard."""
+        for key, one in self.by_shard.get(shard, {}).items():
+            if one.intent.state == PREPARED:
+                yield key, one.claim
+
+    def blocks(self, shard: int, key: Key, *, writes: bool) -> bool:
+        """Return whether a lock keeps a plain operation from reading or writing `key`."""
+        if shard not in self.by_shard:
+            return False
+        if writes:
+            return any(one.claim.covers(key) for one in self.by_shard[shard].values())
+        return any(key in claim.writes for _, claim in self.prepared(shard))
+
+    def blocks_range(self, shard: int, low: bytes, high: bytes) -> bool:
+        """Return whether a transaction has prepared a write into a range."""
+        return any(claim.writes_between(low, high) for _, claim in self.prepared(shard))
+
+    def is_pinned(self, shard: int, key: Key) -> bool:
+        """Return whether a prepared transaction depends on `key`, so that it may neither expire nor be evicted."""
+        return shard in self.by_shard and any(claim.covers(key) for _, claim in self.prepared(shard))
+
+    def conflicts(self, shard: int, own_key: bytes, claim: Claim) -> bool:
+        """Return whether `claim` conflicts with the locks of a transaction other than that with `own_key`."""
+        others = self.by_shard.get(shard, {}).items()
+        return any(key != own_key and claim.conflicts_with(one.claim) for key, one in others)

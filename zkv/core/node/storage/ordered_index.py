@@ -1,0 +1,84 @@
+"""Keep keys of each shard in order: the tuple keys for range reads, or the members of collections.
+
+The index holds the keys that exist, without tombstones, so a range never has to skip deleted keys. Every replica
+derives it from its tables, and it is neither replicated nor logged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import nlargest
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from zkv.core.keys import END, partition_prefix
+
+if TYPE_CHECKING:
+    from sortedcontainers import SortedList
+
+KEY_BYTES: Final = 12
+"""Memory of a key in the index: a pointer in a list that has spare capacity."""
+PROBES: Final = 8
+"""Evenly spaced keys of a shard that are probed for large partitions. A partition between two is missed."""
+LARGEST: Final = 5
+"""Number of large partitions that a node reports."""
+
+
+class OrderedIndex:
+    """The keys of one kind at one node. A shard without such keys costs nothing."""
+
+    __slots__ = ("_by_shard",)
+
+    def __init__(self) -> None:
+        self._by_shard: dict[int, SortedList] = {}
+
+    def __contains__(self, shard: int) -> bool:
+        """Return whether `shard` has a key here."""
+        return bool(self._by_shard.get(shard))
+
+    def count_in(self, shard: int) -> int:
+        """Return the number of keys in one shard."""
+        return len(self._by_shard.get(shard, ()))
+
+    def count(self) -> int:
+        """Return the number of keys in all shards."""
+        return sum(map(len, self._by_shard.values()))
+
+    def update(self, shard: int, key: bytes, *, exists: bool) -> int:
+        """Add or remove a key, and return the change in the number of keys."""
+        keys = self._by_shard.get(shard)
+        if keys is None:
+            from sortedcontainers import SortedList  # imported on demand, because nodes must start quickly
+
+            keys = self._by_shard[shard] = SortedList()
+        if exists == (key in keys):
+            return 0
+        (keys.add if exists else keys.remove)(key)
+        return 1 if exists else -1
+
+    def clear(self, shard: int) -> int:
+        """Remove the keys of a shard, and return their number."""
+        return len(self._by_shard.pop(shard, ()))
+
+    def select(self, shard: int, low: bytes, high: bytes, limit: int, *, reverse: bool = False) -> list[bytes]:
+        """Return the first `limit` keys from `low` up to but excluding `high`, or with `reverse` the last ones."""
+        keys = self._by_shard.get(shard)
+        return list(islice(keys.irange(low, high, (True, False), reverse), limit)) if keys else []
+
+    def position(self, shard: int, key: bytes) -> int:
+        """Return the number of a shard's keys that are below `key`."""
+        keys = self._by_shard.get(shard)
+        return keys.bisect_left(key) if keys else 0
+
+    def at(self, shard: int, position: int) -> bytes:
+        """Return the key of a shard that has `position` keys below it."""
+        key: bytes = self._by_shard[shard][position]
+        return key
+
+    def largest_partitions(self, shards: Iterable[int]) -> list[tuple[int, bytes]]:
+        """Return (number of keys, stored prefix) of the largest partitions of `shards`, largest first."""
+        sizes = []
+        for keys in nlargest(LARGEST, filter(None, map(self._by_shard.get, shards)), key=len):
+            prefixes = {partition_prefix(keys[len(keys) * probe // PROBES]) for probe in range(PROBES)}
+            sizes += [(keys.bisect_left(prefix + END) - keys.bisect_left(prefix), prefix) for prefix in prefixes]
+        return nlargest(LARGEST, sizes)

@@ -1,0 +1,10 @@
+"""A primary's part in transactions (SAFETY 42 to 49). `zkv.client.transactions` drives them.
+
+- `step_executor`: validates, evaluates and applies the steps that clients send.
+- `staging`: evaluates operations into the entries that they would write.
+- `lock_queue`: holds the requests that wait for a lock.
+- `resolver`: aborts or finishes the transactions that clients have left.
+- `dump_barrier`: keeps transactions out of a running dump.
+
+The locks themselves are in `zkv.core.node.storage.locks`.
+"""

@@ -1,0 +1,171 @@
+"""Evaluate operations on one shard into the entries that they would write, but change nothing (SAFETY 42, 50)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from zkv.core import operations
+from zkv.core.limits import MIB
+from zkv.core.node.collections import deques, hashes, queues, sorted_sets
+from zkv.core.node.collections.collection import ITEM_WORK_BYTES, CallFailed, Collection
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.serving.validation import is_too_large, limit_details
+from zkv.core.node.storage.entries import ABSENT, SPILLED, Entry, unpack_entry
+from zkv.core.node.storage.locks import Key
+from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.sizes import size_of
+from zkv.core.operations import Arguments, Outcome
+from zkv.core.protocol import collections, wire
+from zkv.core.protocol.collections import MAX_ITEMS, VERBS, Header, header_of
+from zkv.core.protocol.steps import Op
+
+Row = tuple[Key, Any, int]
+"""(key, value, expiry)"""
+
+UNCONDITIONAL: Final = frozenset((operations.DELETE, operations.TOUCH))
+"""Operations that report a missing key as UNMET although they have no condition. That does not fail a step."""
+MAX_ROWS: Final = 4 * MAX_ITEMS
+"""Maximum number of entries that one step writes. The largest single call writes fewer."""
+MAX_WORK_BYTES: Final = 16 * MIB
+"""Limit on `Staging.work_bytes`, so that the calls of one step cannot occupy the node for seconds."""
+
+
+def _clear(collection: Collection) -> int:
+    """Discard the generation of a collection, and return its number of items."""
+    collection.is_cleared = collection.length > 0
+    return collection.length
+
+
+def _function_of(verb: str) -> Callable[..., Any]:
+    prefix, name = verb.split(".")
+    common: dict[str, Callable[[Collection], int]] = {"length": lambda one: one.length, "clear": _clear}
+    module = {"hash": hashes, "deque": deques, "sorted": sorted_sets, "queue": queues}[prefix]
+    return common.get(name) or getattr(module, name)
+
+
+_FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
+
+
+class Failed(Exception):
+    """Nothing is applied. The arguments are the status and the result to reply with."""
+
+    def __init__(self, status: int, result: Any = None) -> None:
+        self.status, self.result = status, result
+
+
+class Staging:
+    """A shard as the operations so far have left it. Each operation sees the writes of those before it."""
+
+    def __init__(self, primary: Primary, memory: MemoryLimit, shard: int, *, is_dry: bool = False) -> None:
+        """`is_dry` means that the rows will not be applied."""
+        self.state = primary.state
+        self._primary = primary
+        self._memory = memory
+        self._shard = shard
+        self._table = self.state.storage.store.tables[shard]
+        self.rows: list[Row] = []
+        """The entries to write, in order."""
+        self.pops = False
+        """Whether a call has removed what it returns."""
+        self.copied_bytes = 0
+        """The size of the results and new values that the request did not contain."""
+        self.work_bytes = 0
+        """The sum of `Collection.work_bytes`, including that of a call that has failed."""
+        self._is_dry = is_dry
+        self._may_grow = False
+        self._entries: dict[Key, Entry] = {}
+        """The staged entry of each written key. Its version is -n if it is the nth row."""
+        self._collections: dict[int, Collection] = {}
+        """By generation."""
+        self._evaluated = 0
+
+    def evaluate(self, one: Op) -> tuple[int, int, Any]:
+        """Stage an operation, and return its status, version and result.
+
+        Raises `Failed`, whose result is [index of the operation, details].
+        """
+        entry = self._entries.get(one.key) or unpack_entry(self._table.get(one.key, ABSENT))
+        outcome = self._call(one, entry) if one.op == operations.COLLECTION else self._operate(one, entry)
+        if outcome.status and (one.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
+            raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory)])
+        if outcome.changes:
+            self.rows.append((one.key, outcome.value, outcome.expires_ms))
+            entry = self._entries[one.key] = -len(self.rows), outcome.value, outcome.expires_ms
+        if len(self.rows) > MAX_ROWS or self.work_bytes > MAX_WORK_BYTES:
+            raise Failed(wire.TOO_LARGE, [self._evaluated, None])
+        self._evaluated += 1
+        return outcome.status, entry[0], outcome.result
+
+    def _operate(self, one: Op, entry: Entry) -> Outcome:
+        op, key, value, operand, ttl_ms = one
+        settings, cluster_ms = self.state.settings, self.state.cluster_ms
+        if entry[1] is SPILLED and op in operations.NEEDS_VALUE:
+            return Outcome(wire.BUSY)
+        if value is not None and is_too_large(settings, key, value):
+            return operations.TOO_LARGE
+        self._may_grow = True
+        arguments = Arguments(value, operand, ttl_ms and cluster_ms + ttl_ms, settings.value_limit_bytes, cluster_ms)
+        outcome = operations.EVALUATIONS[op](*entry, arguments)
+        self.copied_bytes += size_of(outcome.result) + (0 if outcome.value is value else size_of(outcome.value))
+        return outcome
+
+    def _call(self, one: Op, entry: Entry) -> Outcome:
+        """Evaluate a call on a collection. Stage its members, and return the outcome for its header."""
+        name, *arguments = one.value
+        verb, header = VERBS[name], header_of(entry[1])
+        if entry[1] is not None and (header is None or header.kind != verb.kind):
+            return operations.WRONG_TYPE
+        if verb.effect == collections.GROWS and is_too_large(self.state.settings, one.key, None):
+            return operations.TOO_LARGE
+        if header is None:
+            generation = self._new_generation() if verb.effect == collections.GROWS else 0
+            # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
+            cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
+            collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor))
+        else:
+            collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
+        self._collections[collection.generation] = collection
+        collection.copied_bytes = 0
+        collection.work_bytes = ITEM_WORK_BYTES * sum(len(one) for one in arguments if type(one) is list)
+        try:
+            result = _FUNCTIONS[name](collection, *arguments)
+        except CallFailed as failure:
+            return Outcome(failure.status)
+        finally:
+            self.copied_bytes += collection.copied_bytes
+            self.work_bytes += collection.work_bytes
+        changed, collection.changed = collection.changed, {}
+        if collection.is_cleared:
+            return Outcome(changes=True, result=result)
+        if not changed or (header is None and not collection.length):
+            return Outcome(result=result)
+        self._may_grow |= verb.effect == collections.GROWS
+        self.pops |= verb.effect == collections.POPS
+        prefix = collection.prefix
+        self.rows += [(prefix + suffix, value, 0) for suffix, value in changed.items()]
+        if header is None or not collection.length:
+            self.rows.append((prefix, one.key if collection.length else None, 0))  # the anchor
+        if not collection.length:
+            return Outcome(changes=True, result=result)
+        expires_ms = 0 if header is None else entry[2]
+        return Outcome(changes=True, value=collection.header.packed(), result=result, expires_ms=expires_ms)
+
+    def _new_generation(self) -> int:
+        """Return a number that no other generation of the shard has or will have: a version that no entry gets."""
+        return 1 + self._evaluated if self._is_dry else self._primary.next_versions((self._shard,))[0]
+
+    def check_room(self, spared: Sequence[Key], *, is_prepared: bool) -> None:
+        """Raise `Failed` unless all writes fit, after evicting entries other than `spared` if that is allowed.
+
+        Prepared writes need room beside the entries that they replace.
+        """
+        memory = self._memory
+        if not (memory.limited and self._may_grow):
+            return
+        growth = 0
+        for key, outcome in {key: Outcome(value=value, expires_ms=at) for key, value, at in self.rows}.items():
+            replaced = unpack_entry(ABSENT if is_prepared else self._table.get(key, ABSENT))
+            growth += memory.growth(key, replaced, outcome)
+        if not memory.make_room([growth], spared):
+            raise Failed(memory.refusal(growth), [0, memory.limit_details])

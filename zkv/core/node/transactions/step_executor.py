@@ -1,0 +1,242 @@
+"""Execute the steps of transactions at a primary (SAFETY 42, 43, 46).
+
+A step is first evaluated without changing anything. If it succeeds, its writes and the new state of its record or
+intent are applied and replicated as one part. COMMIT and FINISH only apply what PREPARE has evaluated and found room
+for, so they cannot fail for the lack of anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from typing import Any, Final, NamedTuple
+
+from zkv.core import operations
+from zkv.core.limits import OPEN_TRANSACTION_BYTES, OPEN_TRANSACTIONS, TRANSACTION_BYTES
+from zkv.core.node.collections.item_waits import ItemWaits
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
+from zkv.core.node.serving.validation import Request
+from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.node.storage.entries import ABSENT, is_tombstone, version_of
+from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
+from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.transactions.dump_barrier import DumpBarrier
+from zkv.core.node.transactions.lock_queue import LockQueue
+from zkv.core.node.transactions.staging import Failed, Row, Staging
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent, Op, Step, StepResult, range_digest
+
+RANGE_KEY_BYTES: Final = 256
+"""The validation of one key of a range counts as copying this many bytes."""
+
+
+class Writer(NamedTuple):
+    """The identity under which a step is applied (SAFETY 24)."""
+
+    client: int
+    batch: int
+    watermark: int
+    place: int
+
+
+RESOLVER: Final = Writer(SYSTEM, wire.DELETE_EVENT, 0, 0)
+
+
+class StepExecutor:
+    """Executes the admitted steps of one node."""
+
+    def __init__(
+        self, primary: Primary, expiration: Expiration, memory: MemoryLimit, lock_queue: LockQueue, dumps: DumpBarrier
+    ) -> None:
+        self.state = primary.state
+        self.primary = primary
+        self.expiration = expiration
+        self.memory = memory
+        self.lock_queue = lock_queue
+        self.dumps = dumps
+        self.item_waits = ItemWaits(primary)
+        self._handled_bytes = 0
+        """The work of the current request that its size does not bound. Beyond a limit, its steps are refused."""
+
+    def execute(self, reply: Reply, request: Request, chosen: Iterable[int]) -> dict[Group, int]:
+        """Execute the steps at the positions `chosen`, and return the commits that the reply must wait for."""
+        count, positions = len(reply.shards), self.state.storage.store.positions
+        reply.versions, reply.values = reply.versions or [0] * count, reply.values or [None] * count
+        self._handled_bytes = 0
+        for at in chosen:
+            shard, writer = (
+                reply.shards[at],
+                Writer(request.client, request.batch, request.watermark, request.index_at(at)),
+            )
+            try:
+                reply.values[at] = self._execute(writer, shard, request, at)
+                reply.versions[at] = positions[shard]
+            except Failed as failure:
+                self.state.stats.conflicts += failure.status == wire.CONFLICT
+                reply.values[at] = failure.result
+                reply.set_status(at, failure.status)
+        waits: dict[Group, int] = {}
+        for shard in reply.result_shards():
+            self.primary.depend_on_shard(waits, shard)
+        return waits
+
+    def _execute(self, writer: Writer, shard: int, request: Request, at: int) -> Any:
+        """Execute one step and return its result. Raises `Failed`."""
+        op, key = request.op, request.keys[at]
+        own = self.state.storage.store.locks.find(shard, key)
+        if op == operations.COMMIT:
+            return self._commit(writer, shard, key, own, request.operands[at] if request.operands else 0)
+        if op == operations.FINISH:
+            return self.finish(writer, shard, key)
+        if op == operations.ABORT:
+            return self.abort(writer, shard, key)
+        assert request.values is not None
+        step: Step = request.values[at]
+        if self._handled_bytes > MAX_REPLY_BYTES:
+            raise Failed(wire.BUSY)
+        self._handled_bytes += RANGE_KEY_BYTES * sum(one.length for one in step.ranges)
+        claim = Claim.of(step)
+        self._check_record(shard, step, own, is_atomic=op == operations.ATOMIC)
+        if self.lock_queue.blocks_step(op, shard, key, claim):
+            # A transaction that holds locks or is about to must not wait, except in shard order (LOCK).
+            raise Failed(wire.BUSY if self.lock_queue.may_wait(op, shard, key) else wire.CONFLICT)
+        intent = Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
+        if op == operations.LOCK:
+            return self.apply(writer, shard, [(key, wire.pack(intent), 0)])
+        used = self._remove_due_entries(shard, step, claim, may_wait=self.lock_queue.may_wait(op, shard, key))
+        if not self._reads_are_current(shard, step):
+            raise Failed(wire.CONFLICT)
+        staging = Staging(self.primary, self.memory, shard)
+        rows, results = staging.rows, self._evaluate(staging, step.ops)
+        if op == operations.PREPARE:
+            staging.check_room(used, is_prepared=True)
+            stored = key, wire.pack(intent._replace(state=PREPARED, rows=rows)), 0
+            return self.apply(
+                writer, shard, [*self.dumps.before_prepare(shard), stored], wire.pack(StepResult(0, results))
+            )
+        staging.check_room(used, is_prepared=False)
+        self.state.stats.commits += 1
+        result = wire.pack(StepResult(self._next_version(shard), results))
+        if own is not None or (claim.writes and not rows):
+            rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
+        return self.apply(writer, shard, rows, result)
+
+    def _check_record(self, shard: int, step: Step, own: OpenTransaction | None, *, is_atomic: bool) -> None:
+        """Raise `Failed` unless the step may create or replace its record or intent (SAFETY 46)."""
+        if own is not None and own.intent.state != LOCKED:
+            raise Failed(wire.CONFLICT)
+        if is_atomic:
+            return
+        if step.home == shard and step.version != (0 if own is None else own.version):
+            raise Failed(wire.CONFLICT)
+        locks = self.state.storage.store.locks
+        if locks.size > OPEN_TRANSACTION_BYTES or (
+            own is None and len(locks.by_shard.get(shard, ())) >= OPEN_TRANSACTIONS
+        ):
+            raise Failed(wire.BUSY)
+        if own is None and step.home == shard and self.dumps.blocks_new_transactions():
+            raise Failed(wire.BUSY)  # it holds no lock yet, so nothing waits for it
+
+    # --- evaluation ---------------------------------------------------------------------------------------------------
+
+    def _remove_due_entries(self, shard: int, step: Step, claim: Claim, *, may_wait: bool) -> list[Key]:
+        """Expire the entries that a step uses, before it is validated. Return the keys that must not be evicted."""
+        if not (self.memory.limited or self.expiration.is_behind):
+            return []
+        keys = [*claim.reads, *claim.writes]
+        for low, high, length, _ in step.ranges:
+            keys += self.state.storage.store.index.select(shard, low, high, length + 1)
+        if not self.access(shard, keys):
+            raise Failed(wire.BUSY if may_wait else wire.CONFLICT)
+        return keys
+
+    def access(self, shard: int, keys: Sequence[Key]) -> bool:
+        """Expire these entries if they are due, and mark them as used. Return False if one is due but locked."""
+        if self.expiration.is_behind and not self.expiration.expire_on_access(repeat(shard, len(keys)), keys):
+            return False
+        if self.memory.limited:
+            self.memory.record_access(repeat(shard), keys)
+        return True
+
+    def _reads_are_current(self, shard: int, step: Step) -> bool:
+        """Return whether the keys and ranges that the transaction has read are unchanged (SAFETY 43)."""
+        store = self.state.storage.store
+        table = store.tables[shard]
+        for key, version in step.reads:
+            entry = table.get(key, ABSENT)
+            if version != (0 if is_tombstone(entry) else version_of(entry)):
+                return False
+        for low, high, length, digest in step.ranges:
+            keys = store.index.select(shard, low, high, length + 1)
+            if range_digest(keys, [version_of(table[key]) for key in keys]) != digest:
+                return False
+        return True
+
+    def _evaluate(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
+        """Stage the operations of a step, and return their results."""
+        results = []
+        try:
+            for index, one in enumerate(ops):
+                status, version, result = staging.evaluate(one)
+                if staging.copied_bytes > TRANSACTION_BYTES:
+                    raise Failed(wire.TOO_LARGE, [index, None])
+                # The function of a transaction already has the results of its calls on collections.
+                results.append((status, version, None if one.op == operations.COLLECTION else result))
+        finally:
+            self._handled_bytes += staging.copied_bytes + staging.work_bytes
+        return results
+
+    # --- outcomes -----------------------------------------------------------------------------------------------------
+
+    def _commit(self, writer: Writer, shard: int, key: bytes, own: OpenTransaction | None, version: int) -> Any:
+        if own is None or own.version != version or own.intent.state != PREPARED or own.intent.home != shard:
+            raise Failed(wire.CONFLICT)
+        self.state.stats.commits += 1
+        record = key, wire.pack(Intent(COMMITTED, shard, own.intent.participants)), 0
+        return self.apply(writer, shard, [*own.intent.rows, record], self._next_version(shard))
+
+    def finish(self, writer: Writer, shard: int, key: bytes) -> int | None:
+        """Apply and delete an intent, or delete a committed record. Return the version of the first write, if any."""
+        own = self.state.storage.store.locks.find(shard, key)
+        if own is None or (own.intent.home == shard and own.intent.state != COMMITTED):
+            return None
+        version = self._next_version(shard)
+        self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
+        return version
+
+    def abort(self, writer: Writer, shard: int, key: bytes) -> None:
+        """Delete an intent, or a record that is not committed."""
+        own = self.state.storage.store.locks.find(shard, key)
+        if own is not None and own.intent.state != COMMITTED:
+            self.apply(writer, shard, [(key, None, 0)])
+
+    def _next_version(self, shard: int) -> int:
+        return self.primary.bases[shard] | (self.primary.counter + 1)
+
+    def apply(self, writer: Writer, shard: int, rows: Sequence[Row], result: Any = None) -> Any:
+        """Apply and replicate the entries of a step as one part (SAFETY 42), and return `result`."""
+        if not rows:
+            return result
+        keys, values, expiries = zip(*rows, strict=True)
+        shards = [shard] * len(rows)
+        part = WritesPart(
+            *writer[:3],
+            [writer.place] * len(rows),
+            shards,
+            self.primary.next_versions(shards),
+            keys,
+            values,
+            None if result is None else [None] * (len(rows) - 1) + [result],
+            expiries if any(expiries) else None,
+        )
+        self.state.storage.apply(part)
+        self.primary.replicate({}, part)
+        if self.item_waits.by_key:
+            self.item_waits.on_writes(keys)
+        if self.lock_queue.waiting:
+            self.state.timer.request()
+        return result

@@ -1,0 +1,198 @@
+"""Define the header of a collection and the calls that clients make on it. The stored formats never change.
+
+A collection is a *header*, which is the value of its key, and *members* under internal keys of the same shard
+(`zkv.core.keys.member_prefix`). A call is `[verb, argument, …]`, packed into the value of a COLLECTION operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import isfinite
+from struct import Struct
+from typing import Any, Final, NamedTuple
+
+from msgpack import ExtType
+
+from zkv.core.limits import TTL_LIMIT_MS
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed
+
+CODE_COLLECTION: Final = 17
+"""The extension type of a header. Only a primary creates such a value."""
+FORGED_HEADER: Final = "invalid value: the header of a collection cannot be stored; copy its items instead"
+CODE_POPPED: Final = 18
+"""The extension type of the result of a call that removes what it returns. A session never drops such a result."""
+
+HASH: Final = 1
+DEQUE: Final = 2
+SORTED_SET: Final = 3
+QUEUE: Final = 4
+KIND_NAMES: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted set", QUEUE: "queue"}
+
+MAX_ITEMS: Final = 4096
+"""Maximum number of items that one call adds, removes or returns."""
+PAGE_BYTES: Final = 1024 * 1024
+"""A call returns no further item once its result has this size."""
+MAX_PRIORITY: Final = 100
+ID_BYTES: Final = 128
+"""Maximum length of the id of a job, which is therefore never spilled to disk."""
+_HEADER: Final = Struct("<BQQq")
+
+SCORE: Final = b"M"
+"""With a packed member, the suffix under which a sorted set stores its score."""
+JOB_STATE: Final = b"J"
+JOB_VALUE: Final = b"V"
+"""With an id, the suffixes under which a queue stores the state and the value of a job."""
+JOB_FIELDS: Final = Struct("<cbQQQQ")
+"""The state of a job: line, priority, sequence number, due time, tries, claim."""
+LAST_LINE: Final = b"L"
+"""The line of the jobs that have no attempts left."""
+
+
+class Header(NamedTuple):
+    """The value of a collection's key."""
+
+    kind: int
+    generation: int
+    """A version that was allocated when the collection was created. The keys of its members contain it."""
+    length: int
+    """The number of items, which is never 0: an empty collection does not exist."""
+    cursor: int
+    """Of a deque, the position of its first item. Of a queue, the last sequence number that it has used."""
+
+    def packed(self) -> ExtType:
+        """Return the header as a stored value."""
+        return wire.new_tuple(ExtType, (CODE_COLLECTION, _HEADER.pack(*self)))
+
+
+def is_header(value: Any) -> bool:
+    """Return whether an encoded value is the header of a collection."""
+    return type(value) is ExtType and value.code == CODE_COLLECTION
+
+
+def header_of(value: Any) -> Header | None:
+    """Return the header that an encoded value holds, or None if it is another value."""
+    return Header._make(_HEADER.unpack(value.data)) if is_header(value) and len(value.data) == _HEADER.size else None
+
+
+# --- calls ------------------------------------------------------------------------------------------------------------
+
+Check = Callable[[Any], bool]
+
+
+def _is_name(item: Any) -> bool:
+    return type(item) is bytes and len(item) > 0
+
+
+def _is_bound(item: Any) -> bool:
+    return type(item) is bytes
+
+
+def _is_value(item: Any) -> bool:
+    return item is not None and type(item) is not list and not is_header(item)
+
+
+def _is_flag(item: Any) -> bool:
+    return type(item) is bool
+
+
+def _is_score(item: Any) -> bool:
+    return type(item) in (int, float) and item == item
+
+
+def _is_increment(item: Any) -> bool:
+    return type(item) in (int, float) and isfinite(item)
+
+
+def _between(low: int, high: int) -> Check:
+    return lambda item: type(item) is int and low <= item <= high
+
+
+def _optional(check: Check) -> Check:
+    return lambda item: item is None or check(item)
+
+
+def _row(*checks: Check) -> Check:
+    return lambda row: type(row) is list and len(row) == len(checks) and all(map(_passes, checks, row))
+
+
+def _passes(check: Check, item: Any) -> bool:
+    return check(item)
+
+
+def _many(check: Check) -> Check:
+    return lambda items: type(items) is list and len(items) <= MAX_ITEMS and all(map(check, items))
+
+
+_INDEX: Final = _between(-(2**63), 2**63 - 1)
+_COUNT: Final = _between(0, 2**63 - 1)
+_MS: Final = _between(0, TTL_LIMIT_MS)
+_NAMES: Final = _many(_is_name)
+_CLAIMS: Final = _many(_row(_is_name, _COUNT))
+_END: Final = _optional(_INDEX)
+
+READS: Final = 0
+CHANGES: Final = 1
+"""The verb writes, and works at the memory limit."""
+GROWS: Final = 2
+POPS: Final = 3
+"""The verb removes what it returns, so its result must not be lost (SAFETY 52)."""
+
+
+class Verb(NamedTuple):
+    """A row of the table of verbs. The function of the same name in `zkv.core.node.collections` describes each."""
+
+    kind: int
+    effect: int
+    arguments: tuple[Check, ...] = ()
+
+
+VERBS: Final = {
+    "hash.get": Verb(HASH, READS, (_is_name,)),
+    "hash.contains": Verb(HASH, READS, (_is_name,)),
+    "hash.page": Verb(HASH, READS, (_is_bound, _is_flag)),
+    "hash.update": Verb(HASH, GROWS, (_many(_row(_is_name, _is_value)),)),
+    "hash.setdefault": Verb(HASH, GROWS, (_is_name, _is_value)),
+    "hash.incr": Verb(HASH, GROWS, (_is_name, _is_increment)),
+    "hash.delete": Verb(HASH, CHANGES, (_NAMES,)),
+    "hash.pop": Verb(HASH, POPS, (_optional(_is_name),)),
+    "deque.page": Verb(DEQUE, READS, (_END, _END, lambda step: _INDEX(step) and step != 0)),
+    "deque.push": Verb(DEQUE, GROWS, (_many(_is_value), _is_flag, _optional(_COUNT))),
+    "deque.replace": Verb(DEQUE, GROWS, (_INDEX, _is_value)),
+    "deque.pop": Verb(DEQUE, POPS, (_is_flag,)),
+    "sorted.score": Verb(SORTED_SET, READS, (_is_name,)),
+    "sorted.rank": Verb(SORTED_SET, READS, (_is_name, _is_flag)),
+    "sorted.count": Verb(SORTED_SET, READS, (_is_bound, _is_bound)),
+    "sorted.page": Verb(SORTED_SET, READS, (_is_bound, _is_bound, _END, _END, _is_flag)),
+    "sorted.update": Verb(SORTED_SET, GROWS, (_many(_row(_is_name, _is_score)),)),
+    "sorted.incr": Verb(SORTED_SET, GROWS, (_is_name, _is_increment)),
+    "sorted.remove": Verb(SORTED_SET, CHANGES, (_NAMES,)),
+    "sorted.remove_page": Verb(SORTED_SET, CHANGES, (_is_bound, _is_bound, _END, _END, _is_flag)),
+    "queue.counts": Verb(QUEUE, READS),
+    "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),
+    "queue.page": Verb(QUEUE, READS, (_is_bound,)),
+    "queue.put": Verb(
+        QUEUE,
+        GROWS,
+        (_many(_row(_is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS, _between(0, 2**31), _is_flag)),),
+    ),
+    "queue.take": Verb(QUEUE, CHANGES, (_COUNT, _MS, _optional(_COUNT))),
+    "queue.extend": Verb(QUEUE, CHANGES, (_CLAIMS, _MS, _is_flag)),
+    "queue.release": Verb(QUEUE, CHANGES, (_many(_row(_is_name, _COUNT, _MS)), _is_flag)),
+    "queue.revive": Verb(QUEUE, CHANGES, (_CLAIMS,)),
+    "queue.done": Verb(QUEUE, CHANGES, (_CLAIMS, _is_flag)),
+}
+PREFIX_OF: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted", QUEUE: "queue"}
+VERBS.update({f"{prefix}.length": Verb(kind, READS) for kind, prefix in PREFIX_OF.items()})
+VERBS.update({f"{prefix}.clear": Verb(kind, CHANGES) for kind, prefix in PREFIX_OF.items()})
+
+
+def read_call(packed: Any) -> list[Any]:
+    """Return `[verb, argument, …]` from the value of a COLLECTION operation. Raises `Malformed`."""
+    call = wire.unpack_foreign(packed) if type(packed) is bytes else None
+    verb = VERBS.get(call[0]) if type(call) is list and call and type(call[0]) is str else None
+    if call is None or verb is None:
+        raise Malformed("invalid call on a collection: the verb is missing or unknown")
+    if len(call) != 1 + len(verb.arguments) or not all(map(_passes, verb.arguments, call[1:])):
+        raise Malformed(f"invalid arguments of {call[0]}")
+    return list(call)

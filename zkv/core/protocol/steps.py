@@ -1,0 +1,146 @@
+"""Define the steps of a transaction as clients send them, and the records and intents in which nodes store them.
+
+Each is packed into a bytes value: a `Step` is the value of an operation, and an `Intent` is the value of an entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Final, NamedTuple
+
+import xxhash
+
+from zkv.core import operations
+from zkv.core.keys import is_internal, is_tuple, partition_prefix
+from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
+from zkv.core.protocol import wire
+from zkv.core.protocol.codegen import Codec, Number, Numbers, Octets, array_of, as_array, number_up_to
+from zkv.core.protocol.collections import FORGED_HEADER, is_header, read_call
+from zkv.core.protocol.messages import CODECS
+from zkv.core.protocol.wire import Malformed
+from zkv.core.shardmap import shard_of
+
+STEP_BYTES: Final = 2 * TRANSACTION_BYTES
+"""Maximum size of a packed step. The excess over the size of its keys and values covers their encoding."""
+
+_Key = Annotated[str | bytes, Codec(test="type({0}) in (str, bytes)")]
+
+
+class Read(NamedTuple):
+    """A key that a transaction has read."""
+
+    key: _Key
+    version: Number
+    """0 if the key was missing."""
+
+
+class RangeRead(NamedTuple):
+    """The tuple keys from `low` up to but excluding `high`, which a transaction has read."""
+
+    low: Octets
+    high: Octets
+    length: Number
+    digest: Octets
+    """The result of `range_digest`."""
+
+
+class Op(NamedTuple):
+    """An operation within a step, with the arguments that a REQUEST would give it."""
+
+    op: Number
+    key: _Key
+    value: Annotated[Any, Codec(test="type({0}) not in (list, dict)")] = None
+    operand: Number = 0
+    ttl_ms: Annotated[int, number_up_to(TTL_LIMIT_MS)] = 0
+
+
+class Step(NamedTuple):
+    """The part of a transaction in one shard."""
+
+    reads: Annotated[Sequence[Read], array_of(Read)]
+    ranges: Annotated[Sequence[RangeRead], array_of(RangeRead)]
+    ops: Annotated[Sequence[Op], array_of(Op)]
+    home: Number = 0
+    participants: Numbers = ()
+    """At the home, the other shards of the transaction."""
+    version: Number = 0
+    """At the home, the version that the record must have, or 0 to create it."""
+
+
+class StepResult(NamedTuple):
+    """The result of ATOMIC and PREPARE. If an operation fails, the result is [its index, the details] instead."""
+
+    first_version: int
+    """The version of the step's first write, which the others follow, or 0 if the writes are only prepared."""
+    results: Sequence[tuple[int, int, Any]]
+    """(status, version, result) of each operation. The version -n stands for that of the step's nth write."""
+
+
+# The states of an `Intent`
+LOCKED: Final = 0
+"""The client is still running its function. The locks keep writers away, but no outcome depends on them."""
+PREPARED: Final = 1
+COMMITTED: Final = 2
+"""Only a record has this state. It holds no locks, and remains until all participants have finished."""
+
+
+class Intent(NamedTuple):
+    """What a shard stores of an open transaction. At the home, this is the transaction's record."""
+
+    state: int
+    home: int
+    participants: Sequence[int]
+    read_keys: Sequence[str | bytes] = ()
+    written_keys: Sequence[str | bytes] = ()
+    ranges: Sequence[tuple[bytes, bytes]] = ()
+    rows: Sequence[tuple[str | bytes, Any, int]] = ()
+    """(key, value, expiry) of each evaluated write, in order."""
+
+
+CODECS.factories[Step] = CODECS.factories[Op] = as_array
+
+
+def range_digest(keys: Sequence[Any], versions: Sequence[int]) -> bytes:
+    """Return the digest of the entries of a range, given in ascending order."""
+    return xxhash.xxh3_128_digest(wire.pack((keys, versions)))
+
+
+def read_step(packed: Any, shard: int, shards: int) -> Step:
+    """Return the step that a client has sent to `shard`, one of `shards`. Raises one of `wire.UNPARSABLE`."""
+    if type(packed) is not bytes or len(packed) > STEP_BYTES:
+        raise Malformed(f"invalid step: expected at most {STEP_BYTES} bytes")
+    step: Step = CODECS[Step].decode(wire.unpack_foreign(packed))
+    reads, ranges, ops = step[:3]
+    if len(ranges) > TRANSACTION_RANGES or len(reads) + len(ops) + sum(one.length for one in ranges) > TRANSACTION_KEYS:
+        raise Malformed(f"invalid step: at most {TRANSACTION_KEYS} keys and {TRANSACTION_RANGES} ranges are allowed")
+    if step.home >= shards or len(step.participants) >= shards or max(step.participants, default=0) >= shards:
+        raise Malformed("invalid step: it names a shard that does not exist")
+    if step.home in step.participants:
+        raise Malformed(f"invalid step: its home, shard {step.home}, must not be listed as a participant")
+    for key in [one.key for one in reads] + [one.key for one in ops] + [one.low for one in ranges]:
+        if is_internal(key) or shard_of(key, shards) != shard:
+            raise Malformed("invalid step: a key is internal, or belongs to another shard")
+    if not all(is_tuple(one.low) and one.high.startswith(partition_prefix(one.low)) for one in ranges):
+        raise Malformed("invalid step: a range must lie within one partition")
+    return step._replace(ops=list(map(_checked, ops)))
+
+
+def read_collection_ops(op: int | bytes, key: Any, packed: Any) -> list[Op]:
+    """Return the operations in the value of a COLLECTION or an EVALUATE. Raises one of `wire.UNPARSABLE`."""
+    if op == operations.COLLECTION:
+        return [Op(operations.COLLECTION, key, read_call(packed))]
+    rows = wire.unpack_foreign(packed) if type(packed) is bytes and len(packed) <= STEP_BYTES else None
+    if type(rows) is not list or not 0 < len(rows) <= TRANSACTION_KEYS + 1:
+        raise Malformed(f"invalid EVALUATE: expected 1 to {TRANSACTION_KEYS + 1} operations in {STEP_BYTES} bytes")
+    return [_checked(CODECS[Op].decode([inner, key, value, 0, ttl_ms])) for inner, value, ttl_ms in rows]
+
+
+def _checked(one: Op) -> Op:
+    """Return a client's operation, with the call of a COLLECTION unpacked. Raises `Malformed`."""
+    if one.op == operations.COLLECTION:
+        return one._replace(value=read_call(one.value))
+    if one.op not in operations.EVALUATIONS or (one.value is None and one.op in operations.TAKES_VALUE):
+        raise Malformed(f"invalid step: operation {one.op} is unknown, or lacks its value")
+    if is_header(one.value):
+        raise Malformed(FORGED_HEADER)
+    return one

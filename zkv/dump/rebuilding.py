@@ -1,0 +1,150 @@
+"""Writes copies of collections through their calls, for loads and imports.
+
+A collection replaces its key: the key is deleted, and the items are added in order, one call at a time. Small
+collections share their requests. A collection that cannot be finished is deleted again if the cluster still answers, so
+that a repetition with `if_absent` does not take it for complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from zkv.client.collections.calls import result_of
+from zkv.client.collections.stored_items import Item, adding_call, replies_of
+from zkv.client.plans import Many
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.durations import Duration
+from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.core.shardmap import ShardMap
+from zkv.dump.load_batches import Loaded, stored_size
+from zkv.dump.tally import Counts, Tally
+from zkv.errors import WrongType, ZkvError
+
+if TYPE_CHECKING:
+    from zkv.client import Client
+
+CALL_ITEMS: Final = MAX_ITEMS // 4
+"""Maximum number of items in one call, which other clients of the node may have to wait for."""
+CLEANUP_TIMEOUT_S: Final = 1.0
+
+
+class Copy(NamedTuple):
+    """A collection to write."""
+
+    key: str | bytes
+    """In stored form."""
+    kind: int
+    expires_ms: int
+    items: Iterator[Item]
+
+
+class _Begun(NamedTuple):
+    """A collection with its first call, and the calls that follow."""
+
+    key: str | bytes
+    expires_ms: int
+    first: bytes
+    rest: Iterator[tuple[bytes, int]]
+
+
+def require_collections(kv: Client) -> None:
+    """Raise Unsupported if the cluster has no collections yet."""
+    with suppress(WrongType):
+        kv.hash("").length()
+
+
+def _calls(copy: Copy) -> Iterator[tuple[bytes, int]]:
+    """Yield each call with its number of items. All but the last count as `CALL_ITEMS`."""
+    part: list[Item] = []
+    size = 0
+    for item in copy.items:
+        length = len(item[0]) + stored_size(item[1])
+        if part and (len(part) == CALL_ITEMS or size + length > PAGE_BYTES):
+            yield adding_call(copy.kind, part), CALL_ITEMS
+            part, size = [], 0
+        part.append(item)
+        size += length
+    yield adding_call(copy.kind, part), len(part)
+
+
+class Rebuilder:
+    """Writes collections. The arguments are those of `zkv.dump.loading.load`."""
+
+    def __init__(
+        self, kv: Client, now_ms: Callable[[], int], tally: Tally, *, if_absent: bool, timeout_s: Duration | None
+    ) -> None:
+        self._kv, self._now_ms, self._tally = kv, now_ms, tally
+        self._if_absent, self._timeout_s = if_absent, timeout_s
+        self._is_supported = False
+
+    def write(self, copies: Iterable[Copy]) -> Iterator[Loaded]:
+        """Write the collections, and yield the outcome of each group of them. Raises ZkvError."""
+        group: list[_Begun] = []
+        items = size = 0
+        for copy in copies:
+            if 0 < copy.expires_ms <= self._now_ms():
+                self._tally.end(0, Counts(skipped=1))
+                yield Loaded(0, 1, 0, 0)
+                continue
+            if not self._is_supported:
+                require_collections(self._kv)  # before any key is deleted
+                self._is_supported = True
+            calls = _calls(copy)
+            first, count = next(calls)
+            group.append(_Begun(copy.key, copy.expires_ms, first, calls))
+            items, size = items + count, size + len(first)
+            if items >= CALL_ITEMS or size >= PAGE_BYTES:  # so only the last of a group has further calls
+                yield self._write_group(group)
+                group, items, size = [], 0, 0
+        if group:
+            yield self._write_group(group)
+
+    def _write_group(self, group: list[_Begun]) -> Loaded:
+        kept = len(group)
+        if self._if_absent:
+            found = self._send(operations.EXISTS, group)
+            group = [one for one, reply in zip(group, found, strict=True) if not reply.value]
+        kept -= len(group)
+        self._tally.end(0, Counts(skipped=kept))
+        self._tally.begin(len(group))
+        if not self._if_absent:
+            self._send(operations.DELETE, group)
+        try:
+            self._add_items(group)
+        except BaseException:
+            with suppress(ZkvError):
+                self._send(operations.DELETE, group, timeout_s=CLEANUP_TIMEOUT_S)
+            raise
+        self._tally.end(len(group), Counts(len(group)))
+        return Loaded(len(group), 0, kept, 0)
+
+    def _add_items(self, group: list[_Begun]) -> None:
+        self._send(operations.COLLECTION, group, values=[one.first for one in group])
+        self._set_expiries(group)
+        for one in group:
+            has_more = False
+            for call, _ in one.rest:
+                self._send(operations.COLLECTION, [one], values=[call])
+                has_more = True
+            if has_more:  # if it has expired meanwhile, the later calls have created it again
+                self._set_expiries([one])
+
+    def _set_expiries(self, group: list[_Begun]) -> None:
+        expiring = [one for one in group if one.expires_ms]
+        self._send(operations.TOUCH, expiring, ttls=[max(1, one.expires_ms - self._now_ms()) for one in expiring])
+
+    def _send(self, op: int, group: Sequence[_Begun], **options: Any) -> list[OpResult]:
+        keys = [one.key for one in group]
+
+        def finish(call: Call, shard_map: ShardMap) -> list[OpResult]:
+            replies = replies_of(call, self._kv.manager)
+            if op == operations.COLLECTION:
+                for key, reply in zip(keys, replies, strict=True):
+                    result_of(reply, key, shard_map)
+            return replies
+
+        options.setdefault("timeout_s", self._timeout_s)
+        return self._kv._run(Many(op, keys, finish, stored=True, **options)) if keys else []

@@ -1,0 +1,12 @@
+"""The Celery result backend `zkv://` (see docs/guide/celery.md).
+
+backend         `ZkvBackend`, which stores results and lets callers wait for them
+result_waits    the states of tasks, as the nodes push them
+key_watch       a watch for a set of keys
+callbacks       runs the callbacks of `AsyncResult.then` under gevent and eventlet
+chords          counts the finished parts of a chord, and sends its callback
+"""
+
+from zkv.integrations.celery.backend import ZkvBackend
+
+__all__ = ["ZkvBackend"]

@@ -1,0 +1,113 @@
+"""kombu's transport, which stands for one connection."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kombu.transport import virtual
+
+from zkv import __version__
+from zkv.client.recipes.forks import this_process
+from zkv.core.durations import seconds
+from zkv.errors import TimedOut, Unavailable, UsageError
+from zkv.integrations.clients import client_at, polling_client_at
+from zkv.integrations.kombu.celery_worker import enable_mingle_and_gossip
+from zkv.integrations.kombu.channel import Channel
+from zkv.integrations.kombu.event_loop import LoopAdapter
+from zkv.integrations.kombu.keeper import Keeper
+from zkv.integrations.kombu.session import Session
+from zkv.integrations.kombu.topology import QUEUES, Topology
+
+QUEUE_ORDERS: Final = ("round_robin", "priority", "sorted")
+
+
+class Transport(virtual.Transport):
+    """The kombu transport. Its options are `hide_s`, `global_keyprefix` and `queue_order_strategy`."""
+
+    Channel = Channel
+    driver_type = driver_name = "zkv"
+    can_parse_url = True
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+    connection_errors = (*virtual.Transport.connection_errors, Unavailable, TimedOut)
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self._location = _location_of(client)
+        self.kv = client_at(self._location)
+        given = client.transport_options
+        self.hide_s: float = seconds(given.get("hide_s", 30.0))
+        self.key_prefix: str = given.get("global_keyprefix") or ""
+        self.queue_order: str = given.get("queue_order_strategy") or QUEUE_ORDERS[0]
+        if isinstance(self.hide_s, bool) or not isinstance(self.hide_s, int | float) or not self.hide_s >= 0.01:
+            raise UsageError(f"the transport option hide_s must be at least 0.01 seconds, not {self.hide_s!r}")
+        if not isinstance(self.key_prefix, str):
+            raise UsageError(f"the transport option global_keyprefix must be a str, not {self.key_prefix!r}")
+        if self.queue_order not in QUEUE_ORDERS:
+            raise UsageError(f"queue_order_strategy must be one of {', '.join(QUEUE_ORDERS)}, not {self.queue_order!r}")
+        self._session = self._new_session()
+        enable_mingle_and_gossip(self.driver_type)
+
+    def _new_session(self) -> Session:
+        return Session(Topology(self.kv, self.key_prefix, self.hide_s), self._deliver, self.queue_order)
+
+    @property
+    def session(self) -> Session:
+        """The state of this connection in this process."""
+        if self._session.process != this_process():
+            self._session = self._new_session()
+        return self._session
+
+    @property
+    def keeper(self) -> Keeper:
+        """The unacknowledged messages of this connection in this process."""
+        return self.session.keeper
+
+    def driver_version(self) -> str:
+        """Return the version of zkv."""
+        return __version__
+
+    def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
+        """Return the URL, which never contains a password."""
+        return self._location or "zkv://"
+
+    def establish_connection(self) -> Any:
+        """Return the connection. Raise Unavailable or TimedOut if the cluster is unreachable."""
+        self.kv.exists(QUEUES)
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        """Close all channels, and put the unacknowledged messages back."""
+        session = self.session
+        try:
+            session.leave_loop()
+            super().close_connection(connection)
+        finally:
+            session.keeper.close()
+            self._session = self._new_session()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver one message. Raise TimeoutError if none arrives within `timeout` seconds."""
+        self.session.send_acknowledgements()
+        self.session.receiver.drain(timeout)
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        """Deliver this connection's messages in kombu's event loop."""
+        session = self.session
+        session.leave_loop()
+        polling = polling_client_at(self._location)
+        session.loop = LoopAdapter(loop, session.receiver, session.keeper, session.topology, polling)
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        """Undo `register_with_event_loop`."""
+        self.session.leave_loop()
+
+
+def _location_of(connection: Any) -> str | None:
+    """Return the URL of a kombu connection. kombu takes it apart when it switches to an alternative after a `;`."""
+    host: str | None = connection.hostname
+    if not host or "://" in host or not connection.port:
+        return host
+    address = f"[{host}]" if ":" in host else host
+    return f"zkv://{address}:{connection.port}/{(connection.virtual_host or '').strip('/')}"

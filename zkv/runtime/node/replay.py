@@ -1,0 +1,84 @@
+"""Replay a node's WAL when it starts, and keep the manager informed of the progress."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from zkv.core.node.node import Node
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import encode
+from zkv.core.protocol.wire import Malformed
+from zkv.runtime.clock import now_ms
+from zkv.runtime.parent_process import INCOMPLETE_DATA, WITHOUT_DATA
+from zkv.runtime.signals import Termination
+from zkv.runtime.transport.links import Links
+from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.writer import WalWriter
+
+logger = logging.getLogger("zkv.node")
+
+REPLAY_REPORT_MS: Final = 300.0
+"""Interval at which a starting node reports the progress of its WAL replay to the manager."""
+
+
+def replay_wal(wal: WalWriter, new_core: Callable[[], Node], links: Links, termination: Termination | None) -> Node:
+    """Return a core with the data of the WAL, and open a new segment for writing. A damaged WAL is moved aside.
+
+    Raises Terminated if `termination` receives a signal meanwhile, which leaves the WAL unchanged.
+    """
+    core, began_ms = new_core(), now_ms()
+    try:
+        core.wal.recover(
+            _records_with_progress(wal, core, links, termination),
+            began_ms,
+            newest=wal.newest_header(),
+            is_copy=wal.is_copy,
+            whole=wal.is_intact,
+            is_incomplete=wal.is_incomplete,
+            read=wal.read_value,
+        )
+    except (WalDamaged, Malformed, ValueError, TypeError, LookupError) as error:
+        aside = wal.set_aside()
+        logger.error(
+            (
+                "%s. The WAL was moved to %s, and %s. If no other node has that data, stop the node and run "
+                "`zkv-admin recover %s`"
+            ),
+            *(error, aside, WITHOUT_DATA, wal.path),
+        )
+        core = new_core()
+    if core.wal.recovered.shards:
+        keys, shards = core.wal.recovered_entries(), len(core.wal.recovered.shards)
+        logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
+    if wal.is_copy:
+        logger.warning(
+            (
+                "%s is a copy of another node's directory, so %s. If the original is permanently lost, "
+                "stop this node and run `zkv-admin recover %s`"
+            ),
+            *(wal.path, WITHOUT_DATA, wal.path),
+        )
+    if wal.is_incomplete and core.wal.recovered.shards:
+        logger.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
+    wal.begin(core.wal.segment_header())
+    return core
+
+
+def _records_with_progress(
+    wal: WalWriter, core: Node, links: Links, termination: Termination | None
+) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the WAL's records, and periodically report the progress to the manager."""
+    total, done, reported_ms = max(1, wal.size()), 0, now_ms()
+    for record in wal.records():
+        if termination is not None:
+            termination.check()
+        yield record
+        done += len(record[2])
+        if now_ms() - reported_ms >= REPLAY_REPORT_MS:
+            reported_ms = now_ms()
+            hello = core.manager_link.join_template._replace(reading=min(1.0, done / total))
+            # Flush the queued frames. Incoming frames are discarded, because the core is not stepped during replay.
+            links.drain(links.poller.poll(0), [])
+            links.send(MANAGER, encode(hello, 0, core.boot, 0, 0))

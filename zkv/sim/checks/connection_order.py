@@ -1,0 +1,83 @@
+"""Check that no frame could overtake an earlier one by taking the other connection to a node (SAFETY 7, 24).
+
+Overtaking does harm only if the earlier frame is slow, and in the case of a request only if its caller also gives up.
+These checks therefore look at what the cores send, and treat the mere possibility as a violation. They do not see the
+frames that travel in fragments.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import DirectPeer
+from zkv.core.protocol.messages import Fragment, read
+from zkv.sim.processes import NodeProcess
+from zkv.violations import Violation
+
+
+@dataclass
+class Requests:
+    """The requests of one client to one node."""
+
+    client: int = 0
+    sent: int = 0
+    """The number of the last request."""
+    answered: int = 0
+    """The highest number whose reply has reached the client."""
+    direct_frame: bytes | None = None
+    """The last request, if it has taken only the direct connection."""
+
+
+class OrderChecker:
+    """Follows the requests and batches of a run."""
+
+    def __init__(self, counters: Counter[str]) -> None:
+        self._counters = counters
+        self._requests: dict[tuple[str, int], Requests] = defaultdict(Requests)
+        """(client process, node) -> its requests."""
+        self._batches: dict[tuple[int, int], tuple[int, set[bool]]] = {}
+        """(sender, receiver) -> the newest batch, and for each connection that it took whether that is direct."""
+
+    def record_reply(self, pid: str, node: int, frame: bytes) -> None:
+        """Record a REPLY or REFUSED that has reached a client. A large REPLY counts from its first FRAGMENT."""
+        if frame[3] == wire.FRAGMENT:
+            fragment = read(Fragment, frame)
+            if fragment.index or fragment.data[3] != wire.REPLY:
+                return
+            frame = fragment.data
+        requests = self._requests[pid, node]
+        requests.answered = max(requests.answered, wire.first_number(frame))
+
+    def check_request(self, pid: str, node: int, frame: bytes) -> None:
+        """Check a request that a client sends."""
+        client, number = wire.decode_header(frame).sender, wire.first_number(frame)
+        requests, is_direct = self._requests[pid, node], type(node) is DirectPeer
+        if frame == requests.direct_frame and not is_direct:
+            self._counters["direct requests repeated"] += 1
+        elif client == requests.client and requests.answered < requests.sent and (is_direct or requests.direct_frame):
+            raise Violation(
+                "out-of-order",
+                f"request {number} of {pid} can overtake the unanswered request {requests.sent}, "
+                "which took the other connection (SAFETY 24)",
+            )
+        requests.client, requests.sent, requests.direct_frame = client, number, frame if is_direct else None
+
+    def check_batch(self, process: NodeProcess, peer: int, frame: bytes) -> None:
+        """Check a batch that a node sends."""
+        seq, is_direct = wire.STREAM.unpack_from(frame, wire.HEADER.size)[0], type(peer) is DirectPeer
+        newest, taken = self._batches.get((process.boot, peer), (0, {is_direct}))
+        if seq == newest:
+            taken.add(is_direct)
+        elif seq > newest:
+            self._batches[process.boot, peer] = seq, {is_direct}
+        stream = process.core.state.peers.outgoing.get(peer)
+        if seq == newest + 1 and is_direct not in taken and stream is not None:
+            self._counters["streams that changed connection"] += 1
+            if stream.acked < newest:
+                raise Violation(
+                    "out-of-order",
+                    f"batch {seq} of {process.pid} can overtake the unacknowledged batch {newest}, "
+                    "which took the other connection (SAFETY 7)",
+                )

@@ -1,0 +1,93 @@
+"""Define the mutations that break the safety rules of collections (SAFETY 50 to 53)."""
+
+from __future__ import annotations
+
+from zkv.client.transactions.interface import TransactionOperations
+from zkv.core.node.collections import queues
+from zkv.core.node.collections.executor import CollectionExecutor
+from zkv.core.node.collections.garbage import GarbageCollector
+from zkv.core.node.collections.registry import Registry
+from zkv.core.node.serving.sessions import Sessions
+from zkv.core.node.transactions.staging import Staging
+from zkv.sim.mutations.catalog import transaction_mutation
+from zkv.sim.mutations.patch import Patch
+
+
+@transaction_mutation
+def rule_50_unchanged_header_not_written(patch: Patch) -> None:
+    """A call that keeps the length of its collection does not write the header."""
+    patch.edit(Staging, "_call", "changes=True, value=", "changes=collection.header != header, value=")
+
+
+@transaction_mutation
+def rule_50_calls_ignore_locks(patch: Patch) -> None:
+    """A call is executed when its wait for a lock ends."""
+    patch.edit(
+        CollectionExecutor, "_execute", "self.state.storage.store.locks.blocks(shard, key, writes=writes)", "False"
+    )
+
+
+@transaction_mutation
+def rule_50_empty_pop_reported_as_done(patch: Patch) -> None:
+    """A call that changes nothing has the status OK, which a client accepts from an old attempt."""
+    patch.edit(CollectionExecutor, "_execute", "raise Failed(wire.UNMET, packed)", "return packed")
+
+
+@transaction_mutation
+def rule_50_call_acknowledged_early(patch: Patch) -> None:
+    """The reply to a call does not wait for the commit of its shard."""
+    patch.edit(CollectionExecutor, "execute", "in reply.result_shards()", "in ()")
+
+
+@transaction_mutation
+def rule_50_concurrent_calls_not_ordered(patch: Patch) -> None:
+    """A call of a transaction does not see one that was buffered during its evaluation."""
+    patch.edit(TransactionOperations, "_evaluate", "earlier == self._writes_to(one.key)", "True")
+
+
+@transaction_mutation
+def rule_51_generation_repeats(patch: Patch) -> None:
+    """A collection gets the same generation whenever it is created."""
+    patch.edit(Staging, "_call", "self._new_generation()", "int.from_bytes(repr(one.key).encode()) % (2**61 - 1)")
+
+
+@transaction_mutation
+def rule_51_anchor_deleted_first(patch: Patch) -> None:
+    """The collector deletes the anchor before the other members."""
+    patch.edit(GarbageCollector, "_garbage", "reverse=True", "reverse=False")
+
+
+@transaction_mutation
+def rule_51_replaced_header_not_noticed(patch: Patch) -> None:
+    """A write to the key of a collection does not make the collector look at it."""
+    patch.set(Registry, "record_writes", lambda self, shards, keys: None)
+
+
+@transaction_mutation
+def rule_51_live_members_collected(patch: Patch) -> None:
+    """The collector also deletes the generation that the header names."""
+    patch.edit(GarbageCollector, "_garbage", "header.generation != generation", "True")
+
+
+@transaction_mutation
+def rule_52_popped_item_dropped(patch: Patch) -> None:
+    """A session drops a popped item like any other result."""
+    patch.edit(Sessions, "_make_room", " or record.has_popped", "")
+
+
+@transaction_mutation
+def rule_52_pops_never_refused(patch: Patch) -> None:
+    """The results of pops grow without a limit."""
+    patch.set(Sessions, "has_room_for_pop", lambda self: True)
+
+
+@transaction_mutation
+def rule_53_claims_not_compared(patch: Patch) -> None:
+    """A call may change a job that has another claim by now."""
+    patch.edit(queues, "_claimed", " and job.claim == claim", "")
+
+
+@transaction_mutation
+def rule_53_claims_restart(patch: Patch) -> None:
+    """Each generation of a queue numbers its claims from 1."""
+    patch.edit(Staging, "_call", "generation % 2**62", "0")

@@ -1,0 +1,388 @@
+"""Define the mutations that break the safety rules of transactions (SAFETY 42 to 48)."""
+
+from __future__ import annotations
+
+from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.coordinator import Coordinator
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.serving import executor, ranges
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.executor import Executor
+from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.storage.locks import Claim, Locks
+from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.store import Store
+from zkv.core.node.transactions.lock_queue import LockQueue
+from zkv.core.node.transactions.resolver import Resolver
+from zkv.core.node.transactions.staging import Staging
+from zkv.core.node.transactions.step_executor import StepExecutor
+from zkv.sim.mutations.catalog import transaction_mutation
+from zkv.sim.mutations.patch import Patch
+
+
+@transaction_mutation
+def rule_42_failed_write_skipped(patch: Patch) -> None:
+    """A step skips an operation that fails, and applies the others."""
+    patch.edit(Staging, "evaluate", "if outcome.status and (", "if False and (")
+
+
+@transaction_mutation
+def rule_42_writes_not_staged(patch: Patch) -> None:
+    """An operation does not see the earlier writes of its step."""
+    patch.edit(Staging, "evaluate", "self._entries.get(one.key) or ", "")
+
+
+@transaction_mutation
+def rule_42_rows_in_separate_batches(patch: Patch) -> None:
+    """The first entry of a step is sent in a batch of its own."""
+    first = "self.apply(writer, shard, rows[:1]); self.primary.flush(); rows = rows[1:]"
+    patch.edit(StepExecutor, "apply", "    keys, values,", f"    if len(rows) > 1: {first}\n    keys, values,")
+
+
+@transaction_mutation
+def rule_42_rows_numbered_like_operations(patch: Patch) -> None:
+    """The entries of a step are numbered from 0, as if each were an operation of the request."""
+    patch.edit(StepExecutor, "apply", "[writer.place] * len(rows)", "None")
+
+
+@transaction_mutation
+def rule_42_result_on_first_row(patch: Patch) -> None:
+    """The first entry of a step carries its result, so that a retry finds none."""
+    patch.edit(StepExecutor, "apply", "[None] * (len(rows) - 1) + [result]", "[result] + [None] * (len(rows) - 1)")
+
+
+@transaction_mutation
+def rule_42_step_acknowledged_early(patch: Patch) -> None:
+    """The reply to a step does not wait for its commit."""
+    patch.edit(StepExecutor, "execute", "in reply.result_shards()", "in ()")
+
+
+@transaction_mutation
+def rule_42_unchanged_step_acknowledged_early(patch: Patch) -> None:
+    """The reply to a FINISH that changed nothing does not wait for the commit of earlier writes."""
+    patch.edit(
+        StepExecutor, "execute", "in reply.result_shards()", "in reply.result_shards() if any(reply.values) else ()"
+    )
+
+
+@transaction_mutation
+def rule_42_range_not_held(patch: Patch) -> None:
+    """The reply to a range does not wait for the commit of its shard."""
+    patch.edit(ranges, "read_ranges", "primary.depend_on_shard(waits, shard)", "pass")
+    patch.set(executor, "read_ranges", ranges.read_ranges)
+
+
+@transaction_mutation
+def rule_42_unchanged_step_forgotten(patch: Patch) -> None:
+    """An ATOMIC whose writes changed nothing leaves no result, so that its retry is executed."""
+    patch.edit(StepExecutor, "_execute", " or (claim.writes and not rows)", "")
+
+
+@transaction_mutation
+def rule_43_reads_not_validated(patch: Patch) -> None:
+    """A step does not compare the versions of the keys that were read."""
+    patch.edit(StepExecutor, "_reads_are_current", "in step.reads", "in ()")
+
+
+@transaction_mutation
+def rule_43_missing_keys_not_validated(patch: Patch) -> None:
+    """A step does not check that a missing key is still missing."""
+    patch.edit(StepExecutor, "_reads_are_current", "if version != (", "if version and version != (")
+
+
+@transaction_mutation
+def rule_43_range_end_not_validated(patch: Patch) -> None:
+    """The validation of a range misses a key after the last one that was read."""
+    patch.edit(StepExecutor, "_reads_are_current", "length + 1", "length")
+
+
+@transaction_mutation
+def rule_43_reads_not_locked(patch: Patch) -> None:
+    """A record or intent does not lock the keys that were read."""
+    patch.edit(StepExecutor, "_execute", "[*claim.reads], [*claim.writes]", "[], [*claim.writes]")
+
+
+@transaction_mutation
+def rule_43_reads_ignore_write_locks(patch: Patch) -> None:
+    """A PREPARE may read a key that another transaction has locked for writing."""
+    patch.edit(Claim, "conflicts_with", " or other._writes_into(self)", "")
+
+
+@transaction_mutation
+def rule_43_ranges_not_locked(patch: Patch) -> None:
+    """A PREPARE may write into a range that another transaction has locked."""
+    patch.edit(Claim, "_writes_into", "in other.ranges", "in ()")
+
+
+@transaction_mutation
+def rule_43_backfill_without_locks(patch: Patch) -> None:
+    """A learner does not derive locks from the records and intents in a chunk."""
+    patch.edit(Store, "_set", "self._derive(shard, key)", "is_internal(key) or self._derive(shard, key)")
+
+
+@transaction_mutation
+def rule_43_locks_outlive_their_shard(patch: Patch) -> None:
+    """A node keeps the locks of a shard whose copy it clears."""
+    patch.edit(Store, "clear", "self.locks.clear(shard)", "pass")
+
+
+@transaction_mutation
+def rule_43_readers_not_validated(patch: Patch) -> None:
+    """A transaction without writes does not read its keys again."""
+    patch.edit(Coordinator, "_commit", "raise Conflict", "pass")
+
+
+@transaction_mutation
+def rule_43_missing_keys_read_again(patch: Patch) -> None:
+    """A transaction without writes validates missing keys by reading them again."""
+    patch.edit(Coordinator, "_commit", " or 0 in footprint.reads.values()", "")
+    patch.edit(
+        Coordinator,
+        "_read_versions",
+        "list(call.columns()[0])",
+        "[version * exists for version, exists in zip(*call.columns()[:2])]",
+    )
+
+
+@transaction_mutation
+def rule_43_exceptions_not_validated(patch: Patch) -> None:
+    """An exception of the function is raised without validating its reads."""
+    patch.edit(Coordinator, "_run_body", "yield from self._commit(footprint, (), attempt, shards)", "pass")
+
+
+@transaction_mutation
+def rule_44_fast_path_ignores_locks(patch: Patch) -> None:
+    """The fast path executes operations on a shard with locks."""
+    patch.edit(Admission, "admits_all", "state.storage.store.locks.any_in(shards)", "False")
+
+
+@transaction_mutation
+def rule_44_bulk_writes_ignore_locks(patch: Patch) -> None:
+    """A batch of puts is executed in bulk when its wait for a lock ends."""
+    patch.edit(Executor, "execute", " and not state.storage.store.locks.any_in(shards)", "")
+
+
+@transaction_mutation
+def rule_44_atomic_ignores_locks(patch: Patch) -> None:
+    """An ATOMIC is executed when its wait for a lock ends."""
+    patch.edit(
+        StepExecutor,
+        "_execute",
+        "if self.lock_queue.blocks_step(",
+        "if op != operations.ATOMIC and self.lock_queue.blocks_step(",
+    )
+
+
+@transaction_mutation
+def rule_44_inserts_ignore_ranges(patch: Patch) -> None:
+    """A plain write may insert a key into a locked range."""
+    patch.edit(Claim, "covers", "bool(self.ranges)", "False")
+
+
+@transaction_mutation
+def rule_44_locked_entries_reclaimed(patch: Patch) -> None:
+    """The periodic reclaim deletes an expired entry that is locked."""
+    patch.edit(Expiration, "reclaim", " or state.storage.store.locks.is_pinned(shard, key)", "")
+
+
+@transaction_mutation
+def rule_44_locked_entries_expire_on_access(patch: Patch) -> None:
+    """An operation deletes an expired entry that is locked."""
+    patch.edit(Expiration, "expire_on_access", "state.storage.store.locks.is_pinned(shard, key)", "False")
+
+
+@transaction_mutation
+def rule_44_expired_entries_read(patch: Patch) -> None:
+    """An operation reads an expired entry that a lock has kept."""
+    patch.edit(Executor, "_execute_each", " or 0 < entry[2] <= cluster_ms", "")
+
+
+@transaction_mutation
+def rule_44_locked_entries_evicted(patch: Patch) -> None:
+    """Eviction takes entries that are locked."""
+    patch.edit(MemoryLimit, "_evict", " or state.storage.store.locks.is_pinned(shard, key)", "")
+
+
+@transaction_mutation
+def rule_44_records_evicted(patch: Patch) -> None:
+    """Eviction takes records and intents."""
+    patch.edit(MemoryLimit, "_evict", " or is_internal(key)", "")
+
+
+@transaction_mutation
+def rule_44_waiting_write_overtaken(patch: Patch) -> None:
+    """A write keeps waiting for a lock while a later request of its client is executed."""
+    patch.set(LockQueue, "release_writes_of", lambda self, client: None)
+
+
+@transaction_mutation
+def rule_44_fast_path_overtakes_waiting_write(patch: Patch) -> None:
+    """The fast path serves a client whose earlier write waits for a lock in another shard."""
+    patch.edit(Admission, "admits_all", "not self.lock_queue.waiting", "True")
+
+
+@transaction_mutation
+def rule_44_waiting_locks_overtaken(patch: Patch) -> None:
+    """A waiting LOCK has no precedence over later steps, and can starve."""
+    patch.edit(LockQueue, "blocks_step", "if not self.waiting or", "if True or")
+
+
+@transaction_mutation
+def rule_45_reads_ignore_prepared_writes(patch: Patch) -> None:
+    """A read returns the value that a prepared write will replace."""
+    patch.edit(Locks, "blocks", "key in claim.writes", "False")
+
+
+@transaction_mutation
+def rule_45_backups_ignore_prepared_writes(patch: Patch) -> None:
+    """A backup serves a key that has a prepared write."""
+    patch.edit(ReadLeases, "read", "store.locks.blocks(shard, key, writes=False)", "False")
+
+
+@transaction_mutation
+def rule_45_ranges_ignore_prepared_writes(patch: Patch) -> None:
+    """A range is read although a write into it is prepared."""
+    patch.set(Locks, "blocks_range", lambda self, shard, low, high: False)
+
+
+@transaction_mutation
+def rule_45_scans_do_not_wait(patch: Patch) -> None:
+    """A scan does not wait for prepared writes under its prefix."""
+    patch.set(Claim, "writes_under", lambda self, prefix: False)
+
+
+@transaction_mutation
+def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
+    """A scan is executed when its wait ends, although the prepared writes remain."""
+    patch.edit(LockQueue, "_release", "one.is_blocked()", "False")
+
+
+@transaction_mutation
+def rule_46_participants_prepared_with_the_home(patch: Patch) -> None:
+    """The client prepares the participants without waiting for the record."""
+    patch.edit(Attempt, "commit", "{home: shares[home]}", "shares")
+
+
+@transaction_mutation
+def rule_46_deleted_record_returns(patch: Patch) -> None:
+    """A step creates a record again that has been deleted."""
+    patch.edit(StepExecutor, "_check_record", "(0 if own is None", "(step.version if own is None")
+
+
+@transaction_mutation
+def rule_46_commit_ignores_version(patch: Patch) -> None:
+    """COMMIT does not compare the version of the record."""
+    patch.edit(StepExecutor, "_commit", " or own.version != version", "")
+
+
+@transaction_mutation
+def rule_46_committed_record_aborted(patch: Patch) -> None:
+    """ABORT deletes a committed record."""
+    patch.edit(StepExecutor, "abort", " and own.intent.state != COMMITTED", "")
+
+
+@transaction_mutation
+def rule_46_open_record_finished(patch: Patch) -> None:
+    """FINISH applies a record that is not committed."""
+    patch.edit(StepExecutor, "finish", "own.intent.state != COMMITTED", "False")
+
+
+@transaction_mutation
+def rule_46_home_deletes_record_early(patch: Patch) -> None:
+    """The home deletes an old committed record without waiting for its participants."""
+    patch.edit(Resolver, "_resolve", "one.finished.issuperset(one.intent.participants)", "True")
+
+
+@transaction_mutation
+def rule_46_client_deletes_record_early(patch: Patch) -> None:
+    """The client deletes the record although a participant has not finished."""
+    patch.edit(Attempt, "_finish", "None not in finished", "True")
+
+
+@transaction_mutation
+def rule_46_refused_finish_counts(patch: Patch) -> None:
+    """The client takes the refusal of a FINISH for its success."""
+    patch.edit(Attempt, "_finish", "None not in finished", "all(isinstance(reply, OpResult) for reply in replies)")
+
+
+@transaction_mutation
+def rule_46_intents_time_out(patch: Patch) -> None:
+    """A participant discards an old intent without asking the home."""
+    patch.edit(Resolver, "_resolve", "if home != shard:", "if False:")
+
+
+@transaction_mutation
+def rule_46_open_record_reported_as_committed(patch: Patch) -> None:
+    """The home tells a participant to apply a transaction that is only prepared."""
+    patch.edit(Resolver, "on_message", "(own is None or own.intent.state == COMMITTED) and ", "")
+
+
+@transaction_mutation
+def rule_47_uncommitted_outcome_announced(patch: Patch) -> None:
+    """The home tells the participants to apply before its backups have the committed record."""
+    patch.edit(Resolver, "_resolve", "self._is_committed(shard, key)", "True")
+
+
+@transaction_mutation
+def rule_47_uncommitted_outcome_answered(patch: Patch) -> None:
+    """The home answers a query before its backups have the committed record."""
+    patch.edit(Resolver, "on_message", "COMMITTED) and self._is_committed(shard, key)", "COMMITTED)")
+
+
+@transaction_mutation
+def rule_47_uncommitted_abort_answered(patch: Patch) -> None:
+    """The home reports a record as missing before its backups have deleted it."""
+    patch.edit(
+        Resolver,
+        "on_message",
+        "COMMITTED) and self._is_committed(shard, key)",
+        "COMMITTED) and (not own or self._is_committed(shard, key))",
+    )
+
+
+@transaction_mutation
+def rule_47_uncommitted_finish_reported(patch: Patch) -> None:
+    """A participant reports that it has finished before its backups have."""
+    patch.edit(Resolver, "on_message", "APPLY and self._is_committed(shard, key)", "APPLY")
+
+
+@transaction_mutation
+def rule_47_resolved_without_leases(patch: Patch) -> None:
+    """A primary without leases answers queries."""
+    patch.edit(Resolver, "_may_act", "primary.covers((shard,))", "shard in primary.active")
+
+
+@transaction_mutation
+def rule_47_idle_nodes_do_not_resolve(patch: Patch) -> None:
+    """An abandoned transaction does not end idle mode, in which nodes have no leases."""
+    patch.edit(Resolver, "__init__", "= on_activity", "= lambda: None")
+
+
+@transaction_mutation
+def rule_48_unknown_outcome_aborted(patch: Patch) -> None:
+    """The client aborts a transaction whose COMMIT has an unknown outcome."""
+    patch.edit(Attempt, "_send_checked", "self._holding.clear()", "pass")
+
+
+@transaction_mutation
+def rule_48_interrupted_commit_aborted(patch: Patch) -> None:
+    """The client aborts a transaction when an exception interrupts its COMMIT."""
+    patch.edit(Attempt, "_send_checked", "self._holding = {}", "pass")
+
+
+@transaction_mutation
+def rule_48_unknown_outcome_reported_as_failure(patch: Patch) -> None:
+    """The client reports that an ATOMIC without a reply was not done."""
+    patch.edit(Attempt, "commit", "shares, decides=writes)", "shares)")
+
+
+@transaction_mutation
+def rule_48_unknown_outcome_repeated(patch: Patch) -> None:
+    """The client runs the function again after a step with an unknown outcome."""
+    patch.edit(Attempt, "_send_checked", "raise reply", "raise Conflict if reply.outcome_unknown else reply")
+
+
+@transaction_mutation
+def rule_48_attempts_share_an_id(patch: Patch) -> None:
+    """All attempts of a transaction have the same id."""
+    patch.edit(Coordinator, "run", "self._rng.randbytes(ID_BYTES)", "bytes(ID_BYTES)")

@@ -1,0 +1,75 @@
+"""Check that what a store derives from its tables is exact: the indexes, the locks and the size (SAFETY 43, 51)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+from zkv.core.keys import (
+    END,
+    MEMBER_PREFIX,
+    TUPLE_PREFIX,
+    is_anchor,
+    is_internal,
+    is_member,
+    is_tuple,
+    mark_key,
+    split_member,
+)
+from zkv.core.node.collections.registry import ANCHOR_BYTES
+from zkv.core.node.storage.entries import is_tombstone, unpack_entry
+from zkv.core.node.storage.ordered_index import KEY_BYTES
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SORTED_SET, header_of
+from zkv.sim.processes import NodeProcess
+from zkv.violations import Violation
+
+MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SORTED_SET: 2, QUEUE: 3}
+
+
+def check_derived_state(process: NodeProcess) -> None:
+    """Raise `Violation` unless the index, the locks and the size of a node's store follow from its tables."""
+    store = process.core.state.storage.store
+    size = 0
+    for shard, table in enumerate(store.tables):
+        present = [key for key, entry in table.items() if isinstance(key, bytes) and not is_tombstone(entry)]
+        tuples = sorted(filter(is_tuple, present))
+        indexed = store.index.select(shard, TUPLE_PREFIX, TUPLE_PREFIX + END, len(table) + 1)
+        _compare(process, f"index of shard {shard}", indexed, tuples)
+        locks = {key: (one.version, one.packed) for key, one in store.locks.by_shard.get(shard, {}).items()}
+        stored = {key: unpack_entry(table[key])[:2] for key in present if is_internal(key) and not is_member(key)}
+        _compare(
+            process, f"mark of shard {shard}", store.locks.marks.get(shard), stored.pop(mark_key(shard), [None])[0]
+        )
+        _compare(process, f"locks of shard {shard}", locks, stored)
+        size += _check_registry(process, shard, sorted(filter(is_member, present)))
+        size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
+    _compare(process, "size", store.bytes, size)
+
+
+def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> int:
+    """Compare the registry of a shard with its members, and return the memory that it should use."""
+    store = process.core.state.storage.store
+    table, registry = store.tables[shard], store.collections
+    indexed = registry.members.select(shard, MEMBER_PREFIX, MEMBER_PREFIX + END, len(table) + 1)
+    _compare(process, f"members of shard {shard}", indexed, members)
+    anchors = {key: unpack_entry(table[key])[1] for key in members if is_anchor(key)}
+    listed = {key: name for name, keys in registry.anchors.get(shard, {}).items() for key in keys}
+    _compare(process, f"anchors of shard {shard}", listed, anchors)
+    return KEY_BYTES * len(members) + ANCHOR_BYTES * len(anchors)
+
+
+def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
+    """Describe how the members in a node's copy of a shard differ from those that its headers call for."""
+    table = process.core.state.storage.store.tables[shard]
+    present: list[Any] = [key for key, entry in table.items() if not is_tombstone(entry)]
+    found = Counter(split_member(key)[0] for key in present if is_member(key))
+    headers = filter(None, (header_of(unpack_entry(table[key])[1]) for key in present))
+    wanted = {one.generation: 1 + one.length * MEMBERS_PER_ITEM[one.kind] for one in headers}
+    if found != wanted:
+        yield f"{process.pid} has {dict(found)} members by generation in shard {shard}, instead of {wanted}"
+
+
+def _compare(process: NodeProcess, what: str, found: object, implied: object) -> None:
+    if found != implied:
+        raise Violation("invariant", f"{process.pid} has {found} as its {what}, but its tables imply {implied}")

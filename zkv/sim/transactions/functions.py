@@ -1,0 +1,427 @@
+"""What the clients of the transaction workload do. Each action is a procedure that runs the production client's code.
+
+The keys form five families: lists, bank accounts whose balances add up to 0, tuple keys in two partitions, *cells*
+that are put, deleted and expire, and a counter. Transactions and plain operations use the same keys.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from itertools import count
+from typing import Any, Final, cast
+
+from zkv.client.plans import Many, One, Pause, Procedure
+from zkv.client.ranges import checked_interval, checked_limit, read_range
+from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Committed, Coordinator
+from zkv.client.transactions.footprint import Footprint
+from zkv.client.transactions.interface import TransactionOperations
+from zkv.client.translate import check_status, replies_of
+from zkv.core import operations
+from zkv.core.client.calls import OpResult
+from zkv.core.keys import TupleKey, is_internal, is_member, is_tuple, pack_tuple, unpack_tuple
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Page
+from zkv.core.protocol.steps import Op
+from zkv.core.shardmap import ShardMap, shard_of
+from zkv.errors import ConditionFailed, OutOfMemory, TimedOut, Unavailable, ZkvError
+from zkv.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Transaction
+from zkv.sim.cluster import SimCluster
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.history import LIST, Observation, SeenRange
+from zkv.sim.transactions.timeline import Timeline
+from zkv.values import TYPED
+from zkv.violations import Violation
+
+PARTITIONS: Final = ("north", "south")
+COUNTER: Final = b"counter"
+TOKENS_PER_LIST: Final = 40
+"""After this many tokens, a new list replaces the oldest, so that values stay short."""
+EXPECTED_ERRORS: Final = (TimedOut, Unavailable, OutOfMemory, ConditionFailed)
+"""The errors that faults, the memory limit and conditions justify."""
+
+Action = Callable[[ClientProcess], Procedure[None]]
+
+
+class Refusal(Exception):
+    """The exception with which a function gives up."""
+
+
+class RecordingTransaction:
+    """The production interface of one attempt, with stored keys. It records the attempt's reads and writes."""
+
+    namespace = None
+    _codec = TYPED
+    """These two attributes are all that `TransactionOperations` needs of a client."""
+
+    def __init__(self, seen: Observation, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+        self.seen = seen
+        self.footprint = footprint
+        self.operations = TransactionOperations(self, coordinator, footprint, attempt)
+
+    def get(self, *keys: bytes) -> Procedure[list[Any]]:
+        """Return the values of keys."""
+        values: list[Any] = yield from self._run("mget", list(map(_user_key, keys)))
+        for key, value in zip(keys, values, strict=True):
+            self.seen.record_read(key, value)
+        return values
+
+    def range(self, partition: str, start: int, stop: int, reverse: bool, limit: int | None) -> Procedure[list[bytes]]:
+        """Return the keys in a range."""
+        entries = yield from self._run("range", (partition,), start=start, stop=stop, reverse=reverse, limit=limit)
+        rows = [(pack_tuple(entry.key), entry.value) for entry in entries]
+        bounds = pack_tuple((partition, start)), pack_tuple((partition, stop))
+        self.seen.ranges.append(SeenRange(*bounds, reverse, limit, dict(self.seen.buffered), rows))
+        return [key for key, _ in rows]
+
+    def incr(self, key: bytes) -> Procedure[None]:
+        """Add 1 to a number."""
+        yield from self.get(key)
+        self.seen.buffered[key] = yield from self._run("incr", key)
+
+    def put(self, key: bytes, value: str, ttl_ms: int = 0) -> None:
+        """Buffer a put."""
+        self.operations._put(_user_key(key), value, ttl_ms / 1000 or None)
+        self.seen.buffered[key] = value
+
+    def delete(self, key: bytes) -> None:
+        """Buffer a delete."""
+        self.operations._delete(_user_key(key))
+        self.seen.buffered[key] = None
+
+    def _run(self, name: str, *arguments: Any, **options: Any) -> Procedure[Any]:
+        procedure: Procedure[Any] = getattr(TransactionOperations, name).plan(self.operations, *arguments, **options)
+        return procedure
+
+
+Function = Callable[[RecordingTransaction], Procedure[Any]]
+
+
+class Actions:
+    """The actions of one run, and the attempts that they have made."""
+
+    def __init__(self, sim: SimCluster, rng: random.Random, timeline: Timeline, *, expires: bool) -> None:
+        """`expires` says whether keys may get a TTL."""
+        self.sim, self.rng, self.timeline = sim, rng, timeline
+        self.observations: list[Observation] = []
+        self.size = rng.choice((2, 3, 3, 6))
+        """The number of keys in a family, which determines the contention."""
+        self.accounts = [b"account%d" % number for number in range(self.size)]
+        self.cells = [b"cell%d" % number for number in range(self.size)]
+        self.items = [pack_tuple((name, number)) for name in PARTITIONS for number in range(2 * self.size)]
+        self.ttls_ms = rng.choice(((0, 30, 100, 400), (20, 50, 150))) if expires else (0,)
+        self.padding = " " * (300 if sim.settings.overflow == "disk" else 1)
+        """Precedes each token, so that values are spilled if they can be."""
+        self._numbers = count(1)
+        self._list_tokens = 0
+        functions = (self._append, self._transfer, self._audit, self._look, self._move_item, self._swap, self._count)
+        self.transactions: list[Action] = [*map(self._transaction_of, functions), self._pipeline]
+        self.transfer = self._transaction_of(self._transfer)
+        self.reads: list[Action] = [self._get, self._get_any, self._range]
+        self.plain: list[Action] = [*self.reads, self._write, self._write, self._scan]
+
+    # --- Keys and values ----------------------------------------------------------------------------------------------
+
+    def _lists(self) -> list[bytes]:
+        first = self._list_tokens // TOKENS_PER_LIST
+        return [b"%b%d" % (LIST, number) for number in range(first, first + self.size)]
+
+    def _some(self, keys: list[bytes]) -> list[bytes]:
+        return self.rng.sample(keys, min(len(keys), self.rng.choice((1, 2, 2, 3))))
+
+    def _any_keys(self) -> list[bytes]:
+        return self._some(self.rng.choice((self._lists(), self._lists(), self.accounts, self.cells, self.items)))
+
+    def _new_value(self) -> str:
+        return f"{self.padding}t{next(self._numbers)}"
+
+    def _new_element(self, seen: Observation, key: bytes) -> str:
+        """Return a value to append to a list, and record the append."""
+        value = self._new_value()
+        self._list_tokens += 1
+        seen.lists.steps.append(Append(key, value.strip()))
+        return value
+
+    def _ttl_ms(self) -> int:
+        return self.rng.choice(self.ttls_ms)
+
+    def _timeout_s(self) -> float:
+        return self.rng.choice((0.15, 0.6, 1.5, 3.0))
+
+    def _bounds(self) -> tuple[str, int, int, bool, int | None]:
+        """Return the partition, start, stop, direction and limit of a range."""
+        rng = self.rng
+        start, stop = rng.randrange(self.size), rng.randint(self.size, 2 * self.size)
+        return rng.choice(PARTITIONS), start, stop, rng.random() < 0.4, rng.choice((None, None, 1, 2))
+
+    # --- Recording ----------------------------------------------------------------------------------------------------
+
+    def _begin(self, client: ClientProcess) -> Observation:
+        self.observations.append(Observation(Transaction(client.pid, self.sim.clock.now_ms), self.timeline.moment))
+        return self.observations[-1]
+
+    def _end(self, seen: Observation, outcome: str) -> None:
+        """Record an outcome, unless a shard was reset: that voids transactions and their records (SAFETY 33)."""
+        if outcome != UNKNOWN and not self.sim.counters["shards reset"]:
+            seen.lists.outcome, seen.lists.end_ms = outcome, self.sim.clock.now_ms
+            seen.last_moment = self.timeline.moment
+
+    def _fail(self, seen: Observation, error: ZkvError) -> None:
+        if not isinstance(error, EXPECTED_ERRORS):
+            raise Violation("unexpected-error", f"{type(error).__name__}: {error}: {seen}") from error
+        self._end(seen, UNKNOWN if error.outcome_unknown else NOT_DONE)
+
+    # --- Transactions -------------------------------------------------------------------------------------------------
+
+    def transact(
+        self,
+        client: ClientProcess,
+        function: Function,
+        timeout_s: float,
+        on_commit: Callable[[Observation, Committed], None] | None = None,
+    ) -> Procedure[ZkvError | None]:
+        """Run `function` as a transaction, and return the error with which that failed, if any."""
+        counters = self.sim.counters
+        coordinator = Coordinator(MANAGER_PID, 1000 * timeout_s, client.now_ms, self.rng)
+        attempts = [self._begin(client)]
+
+        def body(footprint: Footprint, attempt: Attempt) -> Procedure[Any]:
+            self._end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
+            attempts.append(self._begin(client))
+            counters["attempts after a conflict"] += coordinator.conflicts > 0
+            counters["attempts that locked first"] += coordinator.conflicts >= OPTIMISTIC_ATTEMPTS
+            return (yield from function(RecordingTransaction(attempts[-1], coordinator, footprint, attempt)))
+
+        try:
+            committed = yield from coordinator.run(body)
+        except Refusal:
+            counters["functions that raised"] += 1
+            attempts[-1].discard_writes()
+        except ZkvError as error:
+            counters["transactions with an unknown outcome"] += error.outcome_unknown
+            self._fail(attempts[-1], error)
+            return error
+        else:
+            counters["transactions committed"] += 1
+            if on_commit is not None:
+                on_commit(attempts[-1], committed)
+        self._end(attempts[-1], OK)
+        self._check_total(attempts[-1])
+        return None
+
+    def _transaction_of(self, function: Function) -> Action:
+        """Return an action that runs `function`, which then sometimes takes long or raises an exception."""
+
+        def extended(tx: RecordingTransaction) -> Procedure[None]:
+            yield from function(tx)
+            if self.rng.random() < 0.15:
+                yield Pause(self.rng.choice((0.005, 0.03, 0.03, 0.35)))
+                yield from tx.get(*self._any_keys())
+            if self.rng.random() < 0.08:
+                raise Refusal
+
+        def action(client: ClientProcess) -> Procedure[None]:
+            yield from self.transact(client, extended, self._timeout_s())
+
+        return action
+
+    def _check_total(self, seen: Observation) -> None:
+        """Check that the balances add up to 0 if an attempt has read all of them, and none was evicted or reset."""
+        accounts = set(self.accounts)
+        if accounts <= seen.reads.keys() and accounts.isdisjoint(self.timeline.evicted) and seen.lists.outcome == OK:
+            self.sim.counters["bank totals checked"] += 1
+            if total := sum(balance_of(seen.reads[key]) for key in accounts):
+                raise Violation("partial-transaction", f"the balances add up to {total} instead of 0: {seen}")
+
+    def _append(self, tx: RecordingTransaction) -> Procedure[None]:
+        for key in self.rng.choices(self._lists(), k=self.rng.randint(1, 4)):
+            (value,) = yield from tx.get(key)
+            if self.rng.random() < 0.6:
+                tx.put(key, (value or "") + self._new_element(tx.seen, key))
+
+    def _transfer(self, tx: RecordingTransaction) -> Procedure[None]:
+        keys, amount = self.rng.sample(self.accounts, 2), self.rng.randint(1, 9)
+        for key, value, change in zip(keys, (yield from tx.get(*keys)), (-amount, amount), strict=True):
+            tx.put(key, f"{balance_of(value) + change}{self._new_value()}")
+
+    def _audit(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Read all accounts one by one, and raise an exception if the total is wrong, which no caller may see."""
+        total = 0
+        for key in self.accounts:
+            total += balance_of(*(yield from tx.get(key)))
+        if total:
+            raise Refusal
+
+    def _look(self, tx: RecordingTransaction) -> Procedure[None]:
+        for _ in range(self.rng.choice((1, 2))):
+            yield from tx.range(*self._bounds()) if self.rng.random() < 0.3 else tx.get(*self._any_keys())
+
+    def _move_item(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Delete some keys of a range, and insert one, perhaps before the range is read."""
+        if self.rng.random() < 0.3:
+            tx.put(self.rng.choice(self.items), self._new_value())
+        for key in (yield from tx.range(*self._bounds()))[: self.rng.randrange(3)]:
+            tx.delete(key)
+        tx.put(self.rng.choice(self.items), self._new_value(), self._ttl_ms())
+
+    def _swap(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Read some cells, delete one and write another, which invites write skew."""
+        yield from tx.get(*self._some(self.cells))
+        tx.delete(self.rng.choice(self.cells))
+        tx.put(self.rng.choice(self.cells), self._new_value(), self._ttl_ms())
+
+    def _count(self, tx: RecordingTransaction) -> Procedure[None]:
+        yield from tx.incr(COUNTER)
+        tx.put(self.rng.choice(self.cells), self._new_value(), self._ttl_ms())
+
+    def touch_everything(self, tx: RecordingTransaction, shards: Iterable[int]) -> Procedure[None]:
+        """Read all keys in `shards`, and write the cells among them."""
+        wanted, total = set(shards), self.sim.settings.shards
+        lists = [b"%b%d" % (LIST, number) for number in range(self._list_tokens // TOKENS_PER_LIST + self.size)]
+        keys = [key for key in (*lists, *self.accounts, *self.cells, *self.items) if shard_of(key, total) in wanted]
+        yield from tx.get(*keys)
+        for key in keys:
+            if key in self.cells:
+                tx.put(key, self._new_value())
+
+    def _pipeline(self, client: ClientProcess) -> Procedure[None]:
+        """Run an atomic pipeline that reads lists, appends to them, and sometimes has a condition."""
+        rng = self.rng
+        ops: list[Op] = []
+
+        def queue(tx: RecordingTransaction) -> Procedure[None]:
+            ops[:] = [Op(operations.GET, key) for key in self._some(self._lists()) if rng.random() < 0.5]
+            for key in rng.choices(self._lists(), k=rng.randint(0 if ops else 1, 3)):
+                ops.append(Op(operations.APPEND, key, self._new_element(tx.seen, key)))
+                tx.seen.appended.append(ops[-1].value.strip())
+            if rng.random() < 0.3:
+                key = rng.choice(self.cells)
+                ops.append(Op(operations.PUT_IF_ABSENT, key, self._new_value(), 0, self._ttl_ms()))
+                tx.seen.reads[key], tx.seen.buffered[key] = None, ops[-1].value
+            for one in ops:
+                tx.footprint.add_op(one)
+            yield from ()
+
+        def on_commit(seen: Observation, committed: Committed) -> None:
+            appends, seen.lists.steps = seen.lists.steps, []
+            for one, reply in zip(ops, committed.replies, strict=True):
+                if one.op == operations.GET:
+                    seen.record_read(cast(bytes, one.key), reply.value)
+                else:
+                    seen.versions[one.value.strip()] = reply.version
+            seen.lists.steps += appends
+
+        yield from self.transact(client, queue, self._timeout_s(), on_commit)
+
+    # --- Plain operations ---------------------------------------------------------------------------------------------
+
+    def _get(self, client: ClientProcess, op: int = operations.GET) -> Procedure[None]:
+        """Read keys one after the other, so that a transaction that is visible only in part would show."""
+        for key in self._any_keys() if op == operations.GET else self._some(self._lists()):
+            seen = self._begin(client)
+            if reply := (yield from self._send(seen, One(op, key, _checked_reply, timeout_s=self._timeout_s()))):
+                seen.record_read(key, reply.value)
+                if op == operations.GET_ANY:
+                    seen.reads.clear()  # a backup shows a write when it commits, which is after its moment
+
+    def _get_any(self, client: ClientProcess) -> Procedure[None]:
+        return self._get(client, operations.GET_ANY)
+
+    def _write(self, client: ClientProcess) -> Procedure[None]:
+        rng, seen = self.rng, self._begin(client)
+        key = rng.choice(rng.choice((self._lists(), self.cells, self.items, self.items, [COUNTER])))
+        plan = One(operations.DELETE, key, _checked_reply, timeout_s=self._timeout_s())
+        if key == COUNTER:
+            plan.ttl_ms, plan.value = self._ttl_ms(), 1
+            plan.op = operations.INCR_WITH_TTL if plan.ttl_ms else operations.INCR
+        elif key.startswith(LIST):
+            plan.op, plan.value = operations.APPEND, self._new_element(seen, key)
+            seen.appended.append(plan.value.strip())
+        elif rng.random() < 0.6:
+            plan.op, plan.value, plan.ttl_ms = operations.PUT, self._new_value(), self._ttl_ms()
+            seen.buffered[key] = plan.value
+        yield from self._send(seen, plan)
+
+    def _send(self, seen: Observation, plan: One[OpResult]) -> Procedure[OpResult | None]:
+        try:
+            reply: OpResult = yield plan
+        except ZkvError as error:
+            self._fail(seen, error)
+            return None
+        self._end(seen, OK)
+        return reply
+
+    def _range(self, client: ClientProcess) -> Procedure[None]:
+        seen, (partition, start, stop, reverse, limit) = self._begin(client), self._bounds()
+        interval = checked_interval((partition,), start, stop)
+        try:
+            found = yield from read_range(interval, checked_limit(limit), self._timeout_s(), reverse=reverse)
+        except ZkvError as error:
+            self._fail(seen, error)
+            return
+        bounds = interval.partition + interval.low, interval.partition + interval.high
+        if found.requests == 1:  # several pages need not show one moment
+            seen.ranges.append(SeenRange(*bounds, reverse, limit, {}, [(row.key, row.value) for row in found.rows]))
+        self._end(seen, OK)
+
+    def _scan(self, client: ClientProcess) -> Procedure[None]:
+        """Scan one shard for all bytes keys, and then ask a watch for the events since the scan began."""
+        shard, start_ms = self.rng.randrange(self.sim.settings.shards), self.sim.clock.now_ms
+        mode = next(self._numbers) << wire.SCAN_MODE_BITS | self.rng.choice((wire.SCAN_ENTRIES, wire.SCAN_FROZEN))
+        lists = [key for key in self._lists() if shard_of(key, self.sim.settings.shards) == shard]
+        found: dict[Any, Any] = {}
+        cursor: int | None = 0
+        if (watch := (yield from _read_shard(operations.WATCH, shard, None, wire.NOW))) is None:
+            return
+        while cursor is not None:
+            if (reply := (yield from _read_shard(operations.SCAN, shard, mode, cursor))) is None:
+                return
+            page = Page(*reply.value)
+            found.update(zip(page.keys or (), page.values or (), strict=True))
+            cursor = page.next
+        for key in lists:
+            seen = self._begin(client)
+            seen.lists.start_ms = start_ms
+            seen.lists.steps.append(Read(key, found.get(key, "").split()))
+            self._end(seen, OK)
+        has_members = mode % 2**wire.SCAN_MODE_BITS == wire.SCAN_FROZEN  # a dump needs them
+        _check_hidden("wrong-scan", (key for key in found if not (has_members and is_member(key))))
+        self.sim.counters["scans beside transactions"] += 1
+        events = yield from _read_shard(operations.WATCH, shard, None, watch.version)
+        if events is not None and events.status == wire.OK and events.value is not None:
+            _check_hidden("wrong-watch", events.value[2])
+            self.sim.counters["watches beside transactions"] += 1
+
+
+def _read_shard(op: int, shard: int, value: int | None, operand: int) -> Procedure[OpResult | None]:
+    """Return the reply to a SCAN or WATCH of all bytes keys in a shard, or None if it fails."""
+    (reply,) = yield Many(
+        op,
+        [b""],
+        lambda call, _: replies_of(call, MANAGER_PID),
+        values=None if value is None else [value],
+        operands=[operand],
+        timeout_s=0.5,
+        shards=[shard],
+    )
+    return reply if isinstance(reply, OpResult) else None
+
+
+def _check_hidden(kind: str, keys: Iterable[bytes]) -> None:
+    if internal := list(filter(is_internal, keys)):
+        raise Violation(kind, f"a scan or watch returned internal keys: {internal}")
+
+
+def _checked_reply(reply: OpResult, shard_map: ShardMap) -> OpResult:
+    check_status(reply, "", shard_map)
+    return reply
+
+
+def _user_key(stored: bytes) -> bytes | TupleKey:
+    return unpack_tuple(stored) if is_tuple(stored) else stored
+
+
+def balance_of(value: str | None) -> int:
+    """Return the balance in the value of an account."""
+    return int(value.split()[0]) if value else 0

@@ -1,0 +1,85 @@
+"""Record what each attempt of a transaction has read and written. A plain operation counts as an attempt too.
+
+Each written string ends with a *token*, a word that is unique in the run and so identifies the attempt that wrote it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from zkv import serializability
+from zkv.serializability import Read, Transaction
+
+LIST: Final = b"list"
+"""The prefix of the keys whose values are lists of tokens, which are only appended to."""
+
+
+class SeenRange(NamedTuple):
+    """A range read of the stored keys from `low` up to but excluding `high`, and its result."""
+
+    low: bytes
+    high: bytes
+    reverse: bool
+    limit: int | None
+    own: dict[bytes, Any]
+    """The attempt's earlier writes, which the result includes."""
+    rows: list[tuple[bytes, Any]]
+
+
+@dataclass(eq=False)
+class Observation:
+    """One attempt, as its client observed it. Keys are in stored form, and None is the value of a missing key."""
+
+    lists: Transaction
+    """Its client, times and outcome, and its steps on lists."""
+    first_moment: int
+    last_moment: float = inf
+    """The moments of the `Timeline` at which it began and ended."""
+    reads: dict[bytes, Any] = field(default_factory=dict)
+    ranges: list[SeenRange] = field(default_factory=list)
+    buffered: dict[bytes, Any] = field(default_factory=dict)
+    """The values that it has put, or None for a delete."""
+    appended: list[str] = field(default_factory=list)
+    """The tokens that it has written with APPEND."""
+    versions: dict[str, int] = field(default_factory=dict)
+    """Token -> the version that the client was given for the write."""
+
+    @property
+    def tokens(self) -> list[str]:
+        """The last token of each of its writes."""
+        return [*filter(None, map(token_of, self.buffered.values())), *self.appended]
+
+    def record_read(self, key: bytes, value: Any) -> None:
+        """Record a value that was read, which is the attempt's own if it has written the key."""
+        if key.startswith(LIST):
+            self.lists.steps.append(Read(key, (value or "").split()))
+        if key not in self.buffered:
+            self.reads[key] = value
+
+    def discard_writes(self) -> None:
+        """Keep only the reads from the cluster, because the function has raised an exception."""
+        self.buffered.clear()
+        self.lists.steps = [Read(key, (one or "").split()) for key, one in self.reads.items() if key.startswith(LIST)]
+
+    def __str__(self) -> str:
+        one = self.lists
+        return (
+            f"{one.start_ms:.1f}–{one.end_ms:.1f} {one.client} {one.outcome}, moments {self.first_moment}–"
+            f"{self.last_moment}: read {self.reads} {self.ranges}, wrote {self.buffered} {self.appended}"
+        )
+
+
+def token_of(value: Any) -> str | None:
+    """Return the token with which a value ends, or None for a number or a missing key."""
+    return value.rpartition(" ")[2] if isinstance(value, str) else None
+
+
+def check_lists(observations: Iterable[Observation], evicted: Collection[bytes]) -> None:
+    """Raise `Violation` unless the steps on the lists that were never evicted are strictly serializable."""
+    histories = [one.lists for one in observations if one.lists.steps]
+    serializability.check(
+        replace(one, steps=[step for step in one.steps if step.key not in evicted]) for one in histories
+    )

@@ -1,0 +1,76 @@
+"""Run a procedure of the production client (`zkv.client.plans`) on a simulated client, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from zkv.client.plans import FetchMap, Many, One, Pause, Procedure
+from zkv.client.translate import call_of, outcome_of
+from zkv.errors import ZkvError
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+
+RESUME_POLL_MS: Final = 10.0
+"""How often a procedure looks whether its paused client has resumed."""
+DEFAULT_TIMEOUT_S: Final = 2.0
+
+
+class Interpreter:
+    """One running procedure. It stands still while its client is paused, and for good when its client dies."""
+
+    def __init__(
+        self,
+        client: ClientProcess,
+        procedure: Procedure[None],
+        on_done: Callable[[], None],
+        before_call: Callable[[ClientProcess, One[Any] | Many[Any]], None],
+    ) -> None:
+        """`before_call` may kill or pause the client before a plan is sent."""
+        self.client = client
+        self._procedure = procedure
+        self._on_done = on_done
+        self._before_call = before_call
+
+    def start(self) -> None:
+        """Run the procedure up to its first step."""
+        self._when_running(partial(self._advance, lambda: None))
+
+    def _when_running(self, action: Callable[[], None]) -> None:
+        if self.client.alive and self.client.paused:
+            self.client.sim.clock.after(RESUME_POLL_MS, partial(self._when_running, action))
+        elif self.client.alive:
+            action()
+
+    def _advance(self, outcome: Callable[[], Any]) -> None:
+        """Pass the result or the error of a step to the procedure, and begin its next step."""
+        try:
+            result, resume = outcome(), self._procedure.send
+        except ZkvError as error:
+            result, resume = error, self._procedure.throw
+        try:
+            step = resume(result)
+        except StopIteration:
+            self._on_done()
+            return
+        if isinstance(step, Pause):
+            self.client.sim.clock.after(1000 * step.seconds / self.client.rate, self.start)
+        elif isinstance(step, FetchMap) and self.client.core.map.version:
+            self._advance(lambda: self.client.core.map)
+        elif isinstance(step, FetchMap):
+            self._call(step)
+        else:
+            assert isinstance(step, One | Many), f"the simulator cannot run the step {step!r}"
+            self._before_call(self.client, step)
+            self._when_running(partial(self._call, step))
+
+    def _call(self, plan: One[Any] | Many[Any] | FetchMap) -> None:
+        client, timeout_s = self.client, plan.timeout_s or DEFAULT_TIMEOUT_S
+        assert isinstance(timeout_s, int | float)
+        call = call_of(plan, client.now_ms(), 1000 * timeout_s)
+
+        def on_finished() -> None:
+            outcome = partial(outcome_of, plan, call, client.stepped_core.map, MANAGER_PID)
+            self._when_running(partial(self._advance, outcome))
+
+        client.start_call(call, ([], on_finished))

@@ -1,0 +1,154 @@
+"""Order all writes by the moment at which they took effect, and check every attempt against that order (SAFETY 42-48).
+
+A *moment* is the number of steps and plain writes that primaries have applied so far. The writes of a transaction take
+effect at the moment of its ATOMIC or COMMIT, even if a participant applies them later. Only committed writes count.
+
+An attempt that wrote must have read the state just before its moment. One that only read must have seen the state of
+one moment between its start and its end. Unlike `zkv.serializability`, this needs the simulator's global knowledge, and
+in return it covers deletes, ranges, expiries and evictions.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from zkv.core.keys import is_internal, split_internal
+from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent
+from zkv.serializability import NOT_DONE, OK
+from zkv.sim.checks.committed_state import CommitChecker
+from zkv.sim.transactions.history import Observation, SeenRange, token_of
+from zkv.violations import Violation
+
+
+class Write(NamedTuple):
+    """A write of a bytes key."""
+
+    moment: int
+    shard: int
+    version: int
+    key: bytes
+    value: Any
+
+
+class Timeline:
+    """The writes of bytes keys in one run."""
+
+    def __init__(self, commits: CommitChecker) -> None:
+        self._commits = commits
+        self._steps: list[list[Write]] = []
+        self._known: set[tuple[int, int]] = set()
+        """(shard, version) of the writes in `_steps`. Backups apply them again."""
+        self.evicted: set[bytes] = set()
+        self._by_key: dict[bytes, list[Write]] = defaultdict(list)
+        self._by_token: dict[str, Write] = {}
+
+    @property
+    def moment(self) -> int:
+        """The present moment."""
+        return len(self._steps)
+
+    def record_applied(self, part: WritesPart) -> None:
+        """Record the writes that a node has applied."""
+        for step in self._commits.steps_in(part):
+            rows = [(part.shards[at], part.versions[at], part.keys[at], part.values[at]) for at in step]
+            if isinstance(rows[0][2], bytes) and rows[0][:2] not in self._known:
+                self._known.update(row[:2] for row in rows)
+                self._steps.append([Write(self.moment + 1, *row) for row in rows])
+                if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
+                    self.evicted.add(rows[0][2])
+
+    def check(self, observations: Iterable[Observation], *, is_complete: bool) -> None:
+        """Check all attempts. `is_complete` means that no shard was lost, so that every transaction has finished."""
+        for write in self._effective_writes():
+            earlier = self._by_key[write.key]
+            if earlier and write.moment < earlier[-1].moment:
+                raise Violation("dependency-cycle", f"a locked key changed: {earlier[-1]} was applied before {write}")
+            earlier.append(write)
+            if (token := token_of(write.value)) and self._by_token.setdefault(token, write) is not write:
+                raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
+        for one in observations:
+            writes = [self._by_token[token] for token in one.tokens if token in self._by_token]
+            if writes:
+                self._check_writer(one, writes, is_complete=is_complete)
+            elif one.lists.outcome == OK and not one.tokens:
+                self._check_reader(one)
+            elif one.lists.outcome == OK and is_complete:
+                raise Violation("lost-write", f"an acknowledged transaction had no effect: {one}")
+
+    def _effective_writes(self) -> Iterator[Write]:
+        """Yield the committed writes of clients' keys in the order of their versions, with their moments."""
+        decided: dict[bytes, int] = {}
+        """Transaction id -> the moment of its COMMIT."""
+        prepared: set[bytes] = set()
+        for step in self._steps:
+            committed = {self._commits.is_committed(one.shard, one.version) for one in step}
+            if len(committed) > 1:
+                raise Violation("partial-transaction", f"only a part of a step was committed: {step}")
+            if True not in committed:
+                continue
+            *rows, last = step
+            if not is_internal(last.key):
+                yield from step
+                continue
+            rows = [one for one in rows if not is_internal(one.key)]  # a PREPARE may write the mark (SAFETY 49)
+            transaction = split_internal(last.key)[1]
+            state = None if last.value is None else Intent(*wire.unpack(last.value)).state
+            if state == PREPARED:
+                prepared.add(transaction)
+            elif state == COMMITTED:
+                decided[transaction] = last.moment
+            elif rows and transaction in prepared and transaction not in decided:
+                raise Violation("partial-transaction", f"an intent was applied without a committed record: {step}")
+            yield from (one._replace(moment=decided.get(transaction, one.moment)) for one in rows)
+
+    def _check_writer(self, one: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:
+        moment = writes[0].moment
+        if one.lists.outcome == NOT_DONE:
+            raise Violation("failed-write-applied", f"an attempt that was not done took effect as {writes}: {one}")
+        if any(write.moment != moment for write in writes) or (
+            is_complete
+            and (
+                len(writes) < len(one.tokens)
+                or any(self._value_at(key, moment) != value for key, value in one.buffered.items())
+            )
+        ):
+            raise Violation("partial-transaction", f"only {writes} of a transaction took effect: {one}")
+        if one.lists.outcome == OK and moment > one.last_moment:
+            raise Violation("lost-write", f"a transaction was acknowledged before it took effect as {writes}: {one}")
+        for token, version in one.versions.items():
+            if version and token in self._by_token and version != self._by_token[token].version:
+                raise Violation("wrong-result", f"a client got version {version} for {self._by_token[token]}: {one}")
+        if difference := self._difference(one, moment - 1):
+            raise Violation("dependency-cycle", f"a transaction committed at moment {moment}, when {difference}: {one}")
+
+    def _check_reader(self, one: Observation) -> None:
+        moments = range(int(one.last_moment), one.first_moment - 1, -1)
+        if all(self._difference(one, moment) for moment in moments):
+            difference = self._difference(one, one.first_moment)
+            raise Violation("stale-read", f"reads match no moment of their call, at whose start {difference}: {one}")
+
+    def _difference(self, one: Observation, moment: int) -> str:
+        """Describe a read of an attempt that differs from the state at `moment`, or return ""."""
+        for key, value in one.reads.items():
+            if (actual := self._value_at(key, moment)) != value:
+                return f"{key!r} was {actual!r}"
+        for seen in one.ranges:
+            if (rows := self._range_at(seen, moment)) != seen.rows:
+                return f"a range was {rows}"
+        return ""
+
+    def _value_at(self, key: bytes, moment: int) -> Any:
+        writes = self._by_key.get(key, ())
+        count = bisect_right(writes, moment, key=lambda one: one.moment)
+        return writes[count - 1].value if count else None
+
+    def _range_at(self, seen: SeenRange, moment: int) -> list[tuple[bytes, Any]]:
+        keys = sorted((key for key in {*self._by_key, *seen.own} if seen.low <= key < seen.high), reverse=seen.reverse)
+        rows = [(key, seen.own[key] if key in seen.own else self._value_at(key, moment)) for key in keys]
+        return [row for row in rows if row[1] is not None][: seen.limit]

@@ -1,0 +1,223 @@
+"""Run clients that make transactions beside the workload of any run, and check the cluster and their history."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from zkv.client.plans import Many, One, Procedure
+from zkv.core import operations
+from zkv.core.client.client import RESULT_LOST
+from zkv.core.node.serving import sessions
+from zkv.core.node.storage.entries import ABSENT, expires_ms_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.steps import COMMITTED
+from zkv.errors import OutOfMemory, ZkvError
+from zkv.sim.bandwidth import ThrottledNetwork
+from zkv.sim.cluster import SimCluster
+from zkv.sim.processes import ClientProcess, NodeProcess
+from zkv.sim.transactions.collection_actions import CollectionActions
+from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
+from zkv.sim.transactions.functions import Actions
+from zkv.sim.transactions.history import check_lists
+from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.timeline import Timeline
+from zkv.violations import Violation
+
+SETTLE_MS: Final = 8000.0
+"""Time limit after healing for calls to end, and then for the nodes to resolve what the clients have left."""
+FINAL_TIMEOUT_S: Final = 3.9
+PAUSES_MS: Final = (30.0, 300.0, 950.0, 1050.0, 1300.0)
+"""Durations of a client's pause. Some are close to the age at which nodes abort a transaction."""
+HESITATION_MS: Final = 150.0
+"""The longest of the short pauses before COMMIT and FINISH, during which others meet prepared writes."""
+MAX_RUNNING: Final = 5
+"""The most actions that one client runs at a time."""
+DERIVED_INTERVAL: Final = 20
+"""The derived state of a node is checked after one step in so many."""
+
+Wait = Callable[[Callable[[], bool], float], bool]
+"""Runs the simulation until a condition holds or for at most so many milliseconds, and returns whether it holds."""
+
+
+class TransactionWorkload:
+    """The transactions of one run, which calls `start`, `check_healed` and `check_history` in this order."""
+
+    def __init__(self, sim: SimCluster, in_fault_phase: Callable[[], bool], *, expires: bool = True) -> None:
+        """`expires` says whether keys may get a TTL."""
+        self.sim, self._in_fault_phase = sim, in_fault_phase
+        rng = self.rng = random.Random(f"{sim.seed} transactions")
+        self.timeline = Timeline(sim.commit_checker)
+        self.actions = Actions(sim, rng, self.timeline, expires=expires)
+        transactions, plain = self.actions.transactions, self.actions.plain
+        self._mix = 2 * rng.sample(transactions, rng.choice((2, 4, 8))) + rng.sample(plain, rng.choice((2, 4, 6)))
+        self.collections = CollectionActions(self.actions)
+        self._mix += self.collections.all * rng.choice((0, 1, 3, 10))
+        self.pause_ms = rng.choice((15.0, 25.0, 40.0)) * (3 if isinstance(sim.network, ThrottledNetwork) else 1)
+        """Mean pause between two actions of one client."""
+        self._fault_rate = rng.choice((0.0, 0.01, 0.03, 0.06))
+        """Probability that a client dies or pauses at a step of a transaction."""
+        self._clients: list[ClientProcess] = []
+        self._running: list[Interpreter] = []
+        self._node_steps = 0
+        self._is_complete = False
+        """Whether all shards have survived, and all transactions have been resolved."""
+        sim.node_observers.append(self._after_node_step)
+
+    # --- Clients ------------------------------------------------------------------------------------------------------
+
+    def favour_transfers(self) -> None:
+        """Make half of the actions transfers."""
+        self._mix += [self.actions.transfer] * len(self._mix)
+
+    def start(self) -> None:
+        """Start the clients, which act until the fault phase is over."""
+        for _ in range(self.rng.choice((2, 3))):
+            self._start_client()
+
+    def _new_client(self) -> ClientProcess:
+        client = ClientProcess(self.sim, f"client-t{len(self._clients) + 1}", subscribed=self.rng.random() < 0.8)
+        self.sim.processes[client.pid] = client
+        self._clients.append(client)
+        return client
+
+    def _start_client(self) -> None:
+        self._next_action(self._new_client())
+
+    def _next_action(self, client: ClientProcess) -> None:
+        """Start an action after a pause, without waiting for earlier ones, which faults may hold up for seconds."""
+
+        def act() -> None:
+            if client.alive and self._in_fault_phase():
+                if not client.paused and sum(one.client is client for one in self._running) < MAX_RUNNING:
+                    self._run(client, self.rng.choice(self._mix)(client))
+                self._next_action(client)
+
+        self.sim.clock.after(self.rng.expovariate(1 / self.pause_ms), act)
+
+    def _run(self, client: ClientProcess, procedure: Procedure[None]) -> None:
+        interpreter: Interpreter = Interpreter(
+            client, procedure, lambda: self._running.remove(interpreter), self._before_call
+        )
+        self._running.append(interpreter)
+        interpreter.start()
+
+    def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
+        """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
+        rng = self.rng
+        if plan.op in operations.STEPS and self._in_fault_phase() and rng.random() < self._fault_rate:
+            fault = partial(rng.choice((self._kill, self._pause)), client)
+            if rng.random() < 0.5:
+                fault()
+            else:
+                self.sim.clock.after(rng.uniform(0.0, 1.0), fault)
+        elif plan.op in (operations.COMMIT, operations.FINISH) and self._in_fault_phase() and rng.random() < 0.1:
+            client.pause()
+            self.sim.clock.after(rng.uniform(0.0, HESITATION_MS), client.resume)
+            if running := [one for one in self._clients if one.alive and not one.paused]:
+                for read in self.actions.reads:
+                    self._run(reader := rng.choice(running), read(reader))
+
+    def _kill(self, client: ClientProcess) -> None:
+        if client.alive:
+            self.sim.counters["clients killed in a transaction"] += 1
+            client.kill()
+            self._running = [one for one in self._running if one.client is not client]
+            self.sim.clock.after(0.0, self._start_client)
+
+    def _pause(self, client: ClientProcess) -> None:
+        self.sim.counters["clients paused in a transaction"] += 1
+        client.pause()
+        self.sim.clock.after(self.rng.choice(PAUSES_MS), client.resume)
+
+    # --- Checks -------------------------------------------------------------------------------------------------------
+
+    def _after_node_step(self, process: NodeProcess, applied: list[WritesPart]) -> None:
+        counters = self.sim.counters
+        if not counters["shards reset"]:  # the history is checked up to the first reset
+            for part in applied:
+                self.timeline.record_applied(part)
+        self._node_steps += 1
+        if self._node_steps % DERIVED_INTERVAL or not (self._in_fault_phase() or applied):
+            return
+        check_derived_state(process)
+        core = process.core
+        store, waiting = core.state.storage.store, core.admission.lock_queue.waiting
+        counters["reads seen waiting for a lock"] += sum(not one.writes for one in waiting)
+        counters["locked keys seen expired"] += sum(
+            0 < expires_ms_of(store.tables[shard].get(key, ABSENT)) <= core.state.cluster_ms
+            for shard in core.primary.active
+            for _, claim in store.locks.prepared(shard)
+            for key in (*claim.reads, *claim.writes)
+        )
+
+    def check_healed(self, wait: Wait) -> None:
+        """Check that a healed cluster resolves all transactions and commits a new one, which reads every key."""
+        sim = self.sim
+        if not wait(lambda: not self._running, SETTLE_MS):
+            raise Violation("stuck-call", f"a transaction of {self._running[0].client.pid} has outlasted its deadline")
+        if not wait(lambda: not any(self._leftovers()), SETTLE_MS):
+            raise Violation("no-convergence", f"transactions are not resolved: {', '.join(self._leftovers())}")
+        client, shards = self._new_client(), self._writable_shards()
+        self._is_complete = len(shards) == sim.settings.shards and not sim.counters["shards reset"]
+        errors: list[ZkvError | None] = []
+
+        def last_transaction() -> Procedure[None]:
+            function = partial(self.actions.touch_everything, shards=shards)
+            errors.append((yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)))
+
+        if len(shards) == sim.settings.shards:
+            self._run(client, last_transaction())
+            if not wait(lambda: bool(errors), SETTLE_MS) or not _is_within_limits(errors[0]):
+                raise Violation("unavailable", f"a transaction fails after all faults were healed: {errors}")
+            self._run(client, self.collections.read_all())
+            wait(lambda: not self._running and not any(self._leftovers()), SETTLE_MS)
+        if not wait(lambda: not any(self._garbage()), SETTLE_MS):
+            raise Violation("no-convergence", f"members are left over or missing: {', '.join(self._garbage())}")
+        for process in sim.nodes.values():
+            if process.alive:
+                check_derived_state(process)
+        for one in self._clients:
+            sim.counters.update(one.core.counts)
+            one.kill()
+
+    def _writable_shards(self) -> set[int]:
+        """Return the shards that are not lost, and have the replicas that a write needs."""
+        sim = self.sim
+        return {
+            number
+            for number, shard in enumerate(sim.map.shards)
+            if sum(sim.by_boot[boot].alive for boot in shard.replicas) >= sim.settings.min_in_sync
+        }
+
+    def _leftovers(self) -> Iterator[str]:
+        """Describe each record and intent on a replica whose resolution needs only writable shards."""
+        writable = self._writable_shards()
+        for shard in sorted(writable):
+            for process in map(self.sim.by_boot.__getitem__, self.sim.map.shards[shard].replicas):
+                locks = process.core.state.storage.store.locks.by_shard if process.alive else {}
+                for one in locks.get(shard, {}).values():
+                    intent = one.intent
+                    if writable.issuperset(intent.participants if intent.state == COMMITTED else (intent.home,)):
+                        yield f"{process.pid} has {intent} in shard {shard}"
+
+    def _garbage(self) -> Iterator[str]:
+        for shard in sorted(self._writable_shards()):
+            for process in map(self.sim.by_boot.__getitem__, self.sim.map.shards[shard].replicas):
+                yield from garbage_in(process, shard) if process.alive else ()
+
+    def check_history(self) -> None:
+        """Check every attempt against the timeline, and the lists as their clients saw them."""
+        observations = self.actions.observations
+        check_lists(observations, self.timeline.evicted)
+        self.timeline.check(observations, is_complete=self._is_complete)
+        self.collections.check(is_complete=self._is_complete)
+
+
+def _is_within_limits(error: ZkvError | None) -> bool:
+    """Return whether an outcome is a success, or the documented result of a limit that this run has shrunk."""
+    keeps_no_results = sessions.RESULTS_BYTES < 1024
+    return isinstance(error, OutOfMemory | None) or (keeps_no_results and RESULT_LOST[wire.OVERTAKEN] in str(error))

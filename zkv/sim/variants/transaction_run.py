@@ -1,0 +1,94 @@
+"""A simulation run with transactions (`zkv.sim.transactions`), alone or together with disks or standby managers."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any, Final
+
+from zkv.core import operations
+from zkv.core.settings import ClusterSettings
+from zkv.sim.faults.overrides import is_overloaded
+from zkv.sim.processes import ClientProcess
+from zkv.sim.run import SimRun
+from zkv.sim.transactions.workload import TransactionWorkload
+from zkv.sim.variants.disk_run import DiskRun
+from zkv.sim.variants.standby_run import StandbyRun
+
+OPS: Final = (operations.RANGE, *sorted(operations.PACKED), operations.AWAIT)
+LIMITED_SHARE: Final = 0.3
+"""The fraction of runs without disks that have a memory limit."""
+LIMITS_BYTES: Final = (2000, 3000, 5000)
+FAULT_PHASE_SHARE: Final = 0.6
+"""The length of the fault phase, relative to that of the run without transactions."""
+PLAIN_PAUSE_MS: Final = 250.0
+"""Mean additional pause between two calls of the standard workload."""
+
+
+class TransactionRun(SimRun):
+    """A run with transactions. To combine it with another variant, derive a class from both, with this one first."""
+
+    stable_ms = 300.0
+    expires = True
+    """Whether the transactions' keys may get a TTL."""
+
+    def __init__(self, seed: int, *arguments: Any) -> None:
+        super().__init__(seed, *arguments)
+        if self.sim.settings.memory_limit_bytes and self.sim.settings.overflow != "disk":
+            self.workload.counter_keys, self.workload.log_keys = [], []  # an eviction would restart them
+        self.fault_phase_ms *= FAULT_PHASE_SHARE
+        self.faults.mean_ms *= self.rng.choice((1, 2, 4))  # a transaction needs several shards to be served at once
+        change_rate, *others = self.sim.reconfig_rates
+        self.sim.set_reconfig_rates(change_rate / 2, *others)
+        if is_overloaded(seed):  # its nodes take many more steps
+            self.fault_phase_ms /= 2
+        self._latency_ms = self.sim.network.latency_ms
+        self.transactions = TransactionWorkload(self.sim, lambda: self.in_fault_phase, expires=self.expires)
+
+    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
+        limit_bytes = self.rng.choice(LIMITS_BYTES) if self.rng.random() < LIMITED_SHARE else 0
+        eviction = self.rng.choice((settings.eviction, "lru"))
+        shards = settings.shards if settings.shards > 1 else self.rng.choice((1, 3, 3))
+        return super()._adjust_settings(
+            replace(settings, memory_limit_bytes=limit_bytes, shards=shards, eviction=eviction)
+        )
+
+    def _form(self) -> None:
+        super()._form()
+        self.transactions.start()
+
+    def _next_call(self, client: ClientProcess) -> None:
+        """Start the next plain call late, so that most of the processor time goes to transactions."""
+        next_call = super()._next_call
+        self.sim.clock.after(self.rng.expovariate(1 / PLAIN_PAUSE_MS), lambda: next_call(client))
+
+    def _stop_faults(self) -> None:
+        self.sim.network.latency_ms = self._latency_ms  # a rare schedule exceeds the `round_trip_ms` of the settings
+        super()._stop_faults()
+
+    def _check_silent_failover(self) -> None:
+        """Leave this check to the other variants, because it involves no transaction."""
+
+    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
+        super()._check_healing(client, keys)
+        self.transactions.check_healed(self._wait)
+
+    def _check(self) -> None:
+        super()._check()
+        self.transactions.check_history()
+
+
+class DiskTransactionRun(TransactionRun, DiskRun):
+    """A run with transactions and full stops."""
+
+    expires = False
+
+
+class StandbyTransactionRun(TransactionRun, StandbyRun):
+    """A run with transactions and several managers."""
+
+
+def choose_run(seed: int) -> SimRun:
+    """Return the run of a seed. A fifth of the seeds have disks, and a tenth have standby managers."""
+    classes = (TransactionRun, DiskTransactionRun, StandbyTransactionRun)
+    return random.Random(f"{seed} variant").choices(classes, (7, 2, 1))[0](seed)

@@ -1,0 +1,92 @@
+"""Tell the operator what to do about a cluster that is not healthy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from zkv.text.render import counted
+
+_DISK_STEPS: Final = {
+    "full": "free disk space on {names}, or add a node with `zkv-launch add`",
+    "failed": "repair the disk of {names}, or move the data away with `zkv-admin drain NAME`",
+    "rewriting": "wait until the WAL of {names} has been rewritten",
+}
+_WATCH: Final = "`zkv-admin status --watch` shows the progress"
+
+
+def next_steps(status: Mapping[str, Any]) -> list[str]:
+    """Return at least one line of advice, or none if the cluster is healthy."""
+    if status["health"] == "healthy":
+        return []
+    steps = [*_shard_steps(status), *_disk_steps(status)] or ["look for the cause in `zkv-admin events`"]
+    return [f"what to do: {step}" for step in steps]
+
+
+def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    health = status["health"]
+    if status["reading"]:
+        yield f"wait until the nodes have replayed their WALs; {_WATCH}"
+    elif status["recovery"] and health == "forming":
+        yield "stop the nodes that belong to other clusters, and restart the manager (`zkv-launch restart manager`)"
+    elif status["recovery"]:
+        yield "start the cluster's nodes that are not running (`zkv-launch restart NAME`), and wait for them to join"
+    elif health == "forming":
+        missing = status["expected_nodes"] - len(status["nodes"])
+        start = f"start {counted(missing, 'more node')}" if missing > 0 else "start the nodes that have not joined"
+        yield f"{start} (`zkv-node --name NAME`); the log of a running node says why it has not joined"
+    elif status["lost_shards"]:
+        yield _lost_shard_step(status)
+    if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")}):
+        resume = f"zkv-launch kill {' '.join(silent[:3])} --signal CONT"
+        yield f"check the machines and the network of the nodes that do not respond; if they are paused, run `{resume}`"
+    if health == "healing":
+        yield f"wait while the cluster repairs itself; {_WATCH}"
+    if status["withheld_shards"]:
+        yield "assign a node that is up to every shard in the shard map file; `zkv-admin map` shows the withheld shards"
+    if health == "degraded" and status["short_shards"]:
+        yield _replacement_step(status)
+
+
+def _lost_shard_step(status: Mapping[str, Any]) -> str:
+    """Return how to get back shards that have no replica that is up."""
+    from zkv.core.manager.shards.lost_shards import describe_awaited
+
+    if status["awaited"]:
+        return describe_awaited(one["name"] for one in status["awaited"])
+    reset = "`zkv-admin reset-shards --all-lost` recreates the shards empty"
+    held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
+    if names := sorted({node["name"] for node in held if node["disk"]}):
+        return (
+            f"restart {', '.join(names)} (`zkv-launch restart {_argument(names)}`), whose disks have the data; if one "
+            f"is already running, its log says why it did not use its data. Only if those disks are lost: {reset}"
+        )
+    return f"all replicas of the lost shards are dead: {reset}, and `zkv-admin load FILE` restores a dump"
+
+
+def _replacement_step(status: Mapping[str, Any]) -> str:
+    """Return how to provide a node for replicas that no running node can take."""
+    from zkv.core.manager.event_log import join_names
+
+    if status["layout"]:
+        return "start the nodes that the shard map file names (`zkv-launch restart NAME`), or name others in the file"
+    up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
+    steps = ["add a node with `zkv-launch add`"]
+    if absent := sorted({node["name"] for node in status["nodes"]} - up):
+        steps.insert(0, f"bring back {join_names(absent)} (`zkv-launch restart {_argument(absent)}`)")
+    if status["draining"]:
+        steps.append(f"cancel the drain with `zkv-admin join {_argument(status['draining'])}`")
+    return ", or ".join(steps)
+
+
+def _argument(names: list[str]) -> str:
+    """Return the argument of a command that takes one of these nodes at a time."""
+    return names[0] if len(names) == 1 else "NAME"
+
+
+def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    from zkv.core.manager.event_log import join_names
+
+    for trouble, step in _DISK_STEPS.items():
+        if names := [node["name"] for node in status["nodes"] if node.get("disk_trouble") == trouble]:
+            yield step.format(names=join_names(names))

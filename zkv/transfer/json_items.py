@@ -1,0 +1,83 @@
+"""Converts the items of collections to JSON and back. docs/guide/import-export.md describes the fields."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from zkv.client.collections.base import checked_number, packed_element, unpacked_element
+from zkv.client.collections.stored_items import Item
+from zkv.core.limits import TTL_LIMIT_MS
+from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SORTED_SET
+from zkv.errors import UsageError
+from zkv.transfer.json_types import from_json, to_json
+from zkv.values.codes import short
+from zkv.values.keys import utf8_length
+
+_TYPED_FIELDS: Final = {
+    HASH: ("field", "value"),
+    DEQUE: ("value",),
+    SORTED_SET: ("member", "score"),
+    QUEUE: ("id", "value"),
+}
+"""The required fields of an item. Each may have a second field that names its type."""
+_JOB_FIELDS: Final = ("priority", "delay", "tries", "last_try")
+
+
+def _type_field(name: str) -> str:
+    return "type" if name == "value" else f"{name}_type"
+
+
+def item_to_json(kind: int, item: Item) -> dict[str, Any]:
+    """Return the JSON object of an item."""
+    name, value, *job = item
+    values = (value,) if kind == DEQUE else (name if kind == QUEUE else unpacked_element(name), value)
+    fields: dict[str, Any] = {}
+    for field, one in zip(_TYPED_FIELDS[kind], values, strict=True):
+        type_name, fields[field] = to_json(one)
+        if type_name:
+            fields[_type_field(field)] = type_name
+    if job:
+        job[1] /= 1000
+        fields |= {field: one for field, one in zip(_JOB_FIELDS, job, strict=True) if one}
+    return fields
+
+
+def item_from_json(kind: int, fields: Any) -> Item:
+    """Return the item of a JSON object. Raises UsageError."""
+    required = _TYPED_FIELDS[kind]
+    if not isinstance(fields, dict) or not all(name in fields for name in required):
+        raise UsageError(f"the item {short(fields)} is invalid: write an object with {' and '.join(required)}")
+    known = (*required, *map(_type_field, required), *_JOB_FIELDS * (kind == QUEUE))
+    if unknown := [name for name in fields if name not in known]:
+        raise UsageError(f"the field {short(unknown[0])} of an item is not one of {', '.join(known)}: remove it")
+
+    def plain(name: str) -> Any:
+        type_name = fields.get(_type_field(name))
+        return fields[name] if type_name is None else from_json(type_name, fields[name])
+
+    if kind == SORTED_SET:
+        return packed_element(plain("member"), "member"), checked_number(plain("score"), "a score", finite=False)
+    value = from_json(fields.get("type"), fields["value"])
+    if kind == QUEUE:
+        return _job_id(plain("id")), value, *_job_state(fields)
+    return b"" if kind == DEQUE else packed_element(plain("field"), "field"), value
+
+
+def _job_id(name: Any) -> bytes:
+    length = utf8_length(name, "id") if isinstance(name, str) else len(name) if isinstance(name, bytes) else 0
+    if not 0 < length <= ID_BYTES:
+        raise UsageError(f"the id {short(name)} of a job is invalid: give a string of 1 to {ID_BYTES} bytes")
+    return name.encode() if isinstance(name, str) else bytes(name)
+
+
+def _job_state(fields: dict[str, Any]) -> tuple[int, int, int, bool]:
+    def number(name: str, low: int, high: int, *types: type) -> Any:
+        if type(value := fields.get(name, 0)) not in types or not low <= value <= high:
+            what = "a number" if float in types else "an integer"
+            raise UsageError(f"the field {name} of a job is {short(value)}: give {what} from {low} to {high}")
+        return value
+
+    if type(is_last := fields.get("last_try", False)) is not bool:
+        raise UsageError(f"the field last_try of a job is {short(is_last)}: give true or false")
+    delay_ms = round(1000 * number("delay", 0, TTL_LIMIT_MS // 1000, int, float))
+    return number("priority", -MAX_PRIORITY, MAX_PRIORITY, int), delay_ms, number("tries", 0, 2**31, int), is_last

@@ -1,0 +1,193 @@
+"""Reads and writes JSON Lines with one record in each line. docs/guide/import-export.md describes the fields."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from zkv.client.recipes.queues.layout import QueueKeys, queue_name
+from zkv.core.locations import checked_namespace
+from zkv.core.protocol.collections import KIND_NAMES, QUEUE
+from zkv.core.text import CONTROLS
+from zkv.errors import UsageError
+from zkv.text.tuple_keys import key_to_json, parse_tuple, tuple_from_json
+from zkv.transfer.json_items import item_from_json, item_to_json
+from zkv.transfer.json_types import from_json, to_json
+from zkv.transfer.records import BadInput, Part, ReadOptions, Record, ttl_to_ms
+from zkv.values.codes import short
+from zkv.values.keys import utf8_length
+
+FIELDS: Final = ("key", "value", "key_type", "type", "namespace", "ttl", "expires_at")
+COLLECTION_FIELDS: Final = ("key", "collection", "items", "part", "more", "key_type", "namespace", "ttl", "expires_at")
+_KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND: Final = timedelta(milliseconds=1)
+
+
+def format_line(record: Record) -> bytes:
+    """Return the line of a record in UTF-8. Control characters are escaped, so it is safe to print."""
+    key_type, key = (None, key_to_json(record.key)) if isinstance(record.key, tuple) else to_json(record.key)
+    if isinstance(record.value, Part):
+        value_type, content = None, _part_to_json(record.value)
+    else:
+        value_type, value = to_json(record.value)
+        content = {"value": value}
+    expiry = record.expires_ms and (_EPOCH + record.expires_ms * _MILLISECOND).isoformat(timespec="milliseconds")
+    optional = {
+        "key_type": key_type,
+        "type": value_type,
+        "namespace": record.namespace,
+        "ttl": record.ttl_ms / 1000,
+        "expires_at": expiry,
+    }
+    fields = {"key": key} | content | {name: item for name, item in optional.items() if item}
+    text = CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", json.dumps(fields, ensure_ascii=False))
+    return text.encode() + b"\n"
+
+
+def _part_to_json(part: Part) -> dict[str, Any]:
+    fields: dict[str, Any] = {"collection": KIND_NAMES[part.kind]}
+    if part.has_more or part.number > 1:
+        fields |= {"part": part.number, "more": part.has_more}
+    return fields | {"items": [item_to_json(part.kind, item) for item in part.items]}
+
+
+def _part_from_json(fields: dict[str, Any]) -> Part:
+    if unknown := [name for name in fields if name not in COLLECTION_FIELDS]:
+        known = ", ".join(COLLECTION_FIELDS)
+        raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {known}: remove it")
+    name, items = fields.get("collection"), fields.get("items")
+    number, has_more = fields.get("part", 1), fields.get("more", False)
+    if not isinstance(name, str) or name not in _KINDS:
+        raise UsageError(f"the collection {short(name)} is unknown: use one of {', '.join(_KINDS)}, or a newer zkv")
+    if not isinstance(items, list) or not items:
+        raise UsageError(f"items is {short(items)}: give an array with at least one item, or remove the line")
+    if type(number) is not int or number < 1 or type(has_more) is not bool:
+        raise UsageError(f"part is {short(number)} and more is {short(has_more)}: give a number from 1 and a boolean")
+    return Part(_KINDS[name], [item_from_json(_KINDS[name], item) for item in items], number, has_more)
+
+
+def read_jsonl(lines: Iterable[tuple[int, str]], options: ReadOptions) -> Iterator[Record]:
+    """Yield the record of each line that is not empty. Raises BadInput."""
+    if options.delimiter or options.header is not None:
+        raise BadInput("--delimiter and --header apply only to CSV: remove them, or pass --format csv")
+    selects_fields = options.key_column or options.value_column or options.ttl_column or options.as_dict
+    for number, line in lines:
+        if line.strip():
+            try:
+                fields = _parse_object(line)
+                record = _record(_select(fields, options) if selects_fields else fields, number)
+                if options.tuple_keys and isinstance(record.key, str):
+                    record = record._replace(key=parse_tuple(record.key))
+            except UsageError as error:
+                raise BadInput(str(error), number) from None
+            yield record
+
+
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in fields:
+            raise UsageError(f"the field {short(name)} appears twice: remove one of them")
+        fields[name] = value
+    return fields
+
+
+def _finite(text: str) -> float:
+    if math.isinf(number := float(text)):
+        raise UsageError(f"the number {short(text)} is too large for a float: write it as a string")
+    return number
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_unique_fields, parse_float=_finite)
+
+
+def _parse_object(line: str) -> dict[str, Any]:
+    advice = "write one JSON object in each line; `jq -c .` converts indented JSON, and `jq -c '.[]'` an array"
+    try:
+        fields = _DECODER.decode(line)
+    except json.JSONDecodeError as error:
+        raise UsageError(f"invalid JSON at column {error.pos + 1} ({error.msg}): {advice}") from None
+    except UsageError:
+        raise
+    except (ValueError, RecursionError):
+        raise UsageError(
+            "the line has too long a number or is nested too deeply: write the value as a string"
+        ) from None
+    if not isinstance(fields, dict):
+        raise UsageError(f"{short(fields)} is not a JSON object: {advice}")
+    return fields
+
+
+def _select(fields: dict[str, Any], options: ReadOptions) -> dict[str, Any]:
+    """Convert an object with arbitrary fields to a line with the standard fields."""
+    key = _required(fields, options.key_column or "key")
+    return {
+        "key": str(key) if type(key) is int else key,
+        "value": fields if options.as_dict else _required(fields, options.value_column or "value"),
+        "ttl": _required(fields, options.ttl_column) if options.ttl_column else None,
+    }
+
+
+def _required(fields: dict[str, Any], name: str) -> Any:
+    if name not in fields:
+        raise UsageError(
+            f"the field {name!r} is missing, and the line has {short(list(fields))}: select fields with --key-column, "
+            "and --value-column or --as-dict"
+        )
+    return fields[name]
+
+
+def _record(fields: dict[str, Any], line: int) -> Record:
+    is_collection = ("collection" in fields or "items" in fields) and "value" not in fields
+    key = _required(fields, "key")
+    value = _part_from_json(fields) if is_collection else _required(fields, "value")
+    if not is_collection and (unknown := [name for name in fields if name not in FIELDS]):
+        raise UsageError(
+            f"the field {short(unknown[0])} is not one of {', '.join(FIELDS)}: remove it, or pass --value-column "
+            "value to ignore other fields, or --as-dict to store whole objects"
+        )
+    if isinstance(key, str):
+        utf8_length(key, "key")  # refuses lone surrogates
+        key = from_json(fields.get("key_type"), key)
+    elif isinstance(key, list):
+        if fields.get("key_type") is not None:
+            raise UsageError(f"the key {short(key)} is an array, which is a tuple key: remove key_type")
+        key = tuple_from_json(key)
+    if not isinstance(key, str | bytes | tuple):
+        raise UsageError(f"the key {short(key)} is not a string or an array: put it in quotes")
+    if is_collection and value.kind == QUEUE:
+        _check_queue(key, value)
+    namespace, ttl, expiry = fields.get("namespace"), fields.get("ttl"), fields.get("expires_at")
+    if ttl is not None and expiry is not None:
+        raise UsageError("the line has both ttl and expires_at: remove one of them")
+    return Record(
+        key,
+        value if is_collection else from_json(fields.get("type"), value),
+        None if namespace is None else checked_namespace(namespace),
+        0 if expiry is None else _parse_expiry(expiry),
+        0 if ttl is None else ttl_to_ms(ttl),
+        line,
+    )
+
+
+def _check_queue(key: Any, part: Part) -> None:
+    """Raise UsageError if workers would not receive all of these jobs."""
+    if (its_key := QueueKeys(queue_name(str(key))).collection) != key:
+        raise UsageError(f"no queue is stored under {short(key)}: write the queue's key, such as {short(its_key)}")
+    ((name, count),) = Counter(item[0] for item in part.items).most_common(1)
+    if count > 1:
+        raise UsageError(f"{count} jobs have the id {short(name)}: give each job an id of its own")
+
+
+def _parse_expiry(text: Any) -> int:
+    try:
+        return max(1, (datetime.fromisoformat(text) - _EPOCH) // _MILLISECOND)  # 0 would mean no expiry
+    except (TypeError, ValueError):
+        raise UsageError(
+            f"expires_at is {short(text)}: give a time with its zone, as in 2030-01-31T12:00:00Z"
+        ) from None

@@ -1,0 +1,86 @@
+"""The records that readers produce, and the options that control the readers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from zkv.client.arguments import TTL_LIMIT_S
+from zkv.client.collections.stored_items import Item
+from zkv.client.results import Key
+from zkv.errors import UsageError
+from zkv.values import Wire
+from zkv.values.codes import short
+
+
+class Part(NamedTuple):
+    """Some items of a collection. Its parts are consecutive records, which differ only in their value."""
+
+    kind: int
+    items: list[Item]
+    number: int = 1
+    has_more: bool = False
+
+
+class Record(NamedTuple):
+    """A key with its value, or with a part of its collection. At most one of `expires_ms` and `ttl_ms` is set."""
+
+    key: Key
+    value: Wire | Part
+    namespace: str | None = None
+    expires_ms: int = 0
+    """The expiry in cluster time, in milliseconds since the Unix epoch."""
+    ttl_ms: int = 0
+    """The time to live, which starts when the record is written."""
+    line: int = 0
+    """The line of the file at which the record starts, or 0 if it is not from a file."""
+
+
+def in_parts(record: Record, kind: int, pages: Iterable[list[Item]]) -> Iterator[Record]:
+    """Yield `record` with each page that is not empty as its value."""
+    filled = filter(None, pages)
+    page, number = next(filled, None), 1
+    while page:
+        following = next(filled, None)
+        yield record._replace(value=Part(kind, page, number, has_more=following is not None))
+        page, number = following, number + 1
+
+
+def starts_key(record: Record) -> bool:
+    """Return whether a record is a value or the first part of a collection."""
+    return not isinstance(record.value, Part) or record.value.number == 1
+
+
+class ReadOptions(NamedTuple):
+    """The options of `zkv import` that say how to read a file. Each field is named after its flag."""
+
+    format: str | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    header: bool | None = None
+    skip_lines: int = 0
+    key_column: str | None = None
+    value_column: str | None = None
+    ttl_column: str | None = None
+    as_dict: bool = False
+    tuple_keys: bool = False
+
+
+class BadInput(UsageError):
+    """The input is invalid or ambiguous. `line` is 0 if the cause is not in a particular line."""
+
+    def __init__(self, cause: str, line: int = 0) -> None:
+        super().__init__(f"line {line}: {cause}" if line else cause)
+        self.line = line
+
+
+def ttl_to_ms(seconds: object) -> int:
+    """Convert a TTL to milliseconds. Raises UsageError if it is not a number in the allowed range."""
+    if isinstance(seconds, str):
+        raise UsageError(f"the TTL {short(seconds)} is a string: write a number of seconds without quotes")
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0.001 <= seconds <= TTL_LIMIT_S:
+        raise UsageError(
+            f"the TTL {short(seconds)} is invalid: give a number of seconds from 0.001 to {TTL_LIMIT_S}, or leave it "
+            "out for a key that does not expire"
+        )
+    return round(seconds * 1000)

@@ -1,0 +1,173 @@
+"""Holds the records of an import in a temporary SQLite database until the whole source has been checked.
+
+The database finds duplicate keys in bounded memory. It also means that the source is parsed only once, so a file that
+changes during the import cannot lead to unchecked writes.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgpack
+
+from zkv.client.arguments import TTL_LIMIT_S, checked_key
+from zkv.client.namespaces import stored_key, user_key
+from zkv.core.namespaces import is_reserved, split
+from zkv.core.protocol import wire
+from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
+from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, Batch, stored_size
+from zkv.dump.rebuilding import Copy
+from zkv.errors import UsageError
+from zkv.transfer.records import BadInput, Part, Record
+from zkv.values.codes import short
+
+
+class Staging:
+    """The checked records of one import, in the order of the source.
+
+    `settings` has the cluster's size limits; without it, the highest possible limits apply. `duplicates` says what to
+    do if a key appears again with another value or expiry: "refuse", or keep the "first" or the "last".
+    """
+
+    def __init__(
+        self, db: sqlite3.Connection, settings: ClusterSettings | None, now_ms: Callable[[], int], duplicates: str
+    ) -> None:
+        self._db = db
+        self._key_limit = settings.key_limit_bytes if settings else MAX_KEY_BYTES
+        self._value_limit = settings.value_limit_bytes if settings else MAX_VALUE_BYTES
+        self._now_ms = now_ms
+        self._duplicates = duplicates
+        self.keys = 0
+        self.repeated = 0
+        """The number of records whose key had appeared before."""
+        self._unfinished: Record | None = None
+        """The latest record, if it is a part that another must follow."""
+        self._keeps_parts = False
+        """Whether the collection that is being added is kept, rather than skipped as a duplicate."""
+        db.execute("CREATE TABLE records (key BLOB UNIQUE, value BLOB, expires_ms INT, ttl_ms INT, kind INT, line INT)")
+        db.execute("CREATE TABLE parts (key BLOB, number INT, has_more INT, items BLOB, UNIQUE (key, number))")
+
+    def add(self, record: Record) -> None:
+        """Check a record and keep it. Raises BadInput."""
+        key, value = _stored_key(record), record.value
+        self._check(record, key)
+        self._check_order(record)
+        packed = wire.pack(key)
+        if not isinstance(value, Part):
+            self._add_key(record, (packed, wire.pack(value), record.expires_ms, record.ttl_ms, 0, record.line))
+            return
+        if value.number == 1:
+            row = packed, None, record.expires_ms, record.ttl_ms, value.kind, record.line
+            self._keeps_parts = self._add_key(record, row)
+        if self._keeps_parts:
+            part = packed, value.number, value.has_more, wire.pack(value.items)
+            self._db.execute("INSERT INTO parts VALUES (?, ?, ?, ?)", part)
+
+    def finish(self) -> None:
+        """Raise BadInput if the source has ended within a collection."""
+        self._check_order(None)
+
+    def _add_key(self, record: Record, row: tuple[Any, ...]) -> bool:
+        """Add the row of a key, and return whether it is kept."""
+        if self._db.execute("INSERT OR IGNORE INTO records VALUES (?, ?, ?, ?, ?, ?)", row).rowcount:
+            self.keys += 1
+            return True
+        self.repeated += 1
+        if self._duplicates == "last":
+            self._db.execute("REPLACE INTO records VALUES (?, ?, ?, ?, ?, ?)", row)
+            self._db.execute("DELETE FROM parts WHERE key = ?", row[:1])
+        elif self._duplicates == "refuse":
+            earlier = self._db.execute("SELECT * FROM records WHERE key = ?", row[:1]).fetchone()
+            is_collection = isinstance(record.value, Part)
+            if is_collection or earlier[:-1] != row[:-1]:
+                what = "already appears" if is_collection else "has another value or TTL"
+                cause = f"the key {short(record.key)} {what} in line {earlier[-1]}"
+                raise BadInput(f"{cause}: remove one of them, or pass --duplicates with first or last", record.line)
+        return self._duplicates == "last"
+
+    def _check_order(self, record: Record | None) -> None:
+        """Raise BadInput if a part of a collection is missing before `record`, which is None at the end."""
+        before, part = self._unfinished, record.value if record and isinstance(record.value, Part) else None
+        advice = "keep the lines of a collection complete, together and in order"
+        if before and isinstance(before.value, Part):
+            expected = before.key, before.namespace, before.value.kind, before.value.number + 1
+            if not (record and part and (record.key, record.namespace, part.kind, part.number) == expected):
+                cause = f"part {expected[-1]} of the collection {short(before.key)} does not follow this line"
+                raise BadInput(f"{cause}: {advice}", before.line)
+        elif record and part and part.number > 1:
+            cause = f"part {part.number - 1} of the collection {short(record.key)} does not precede this line"
+            raise BadInput(f"{cause}: {advice}", record.line)
+        self._unfinished = record if part and part.has_more else None
+
+    def records(self) -> Iterator[Record]:
+        """Yield the records."""
+        for record, packed, kind in self._select("TRUE"):
+            if kind:
+                yield from (record._replace(value=part) for part in self._parts(packed, kind))
+            else:
+                yield record
+
+    def collections(self) -> Iterator[Copy]:
+        """Yield the collections for writing. A TTL starts when its collection is yielded."""
+        for record, packed, kind in self._select("kind"):
+            items = (item for part in self._parts(packed, kind) for item in part.items)
+            yield Copy(_stored_key(record), kind, self._expiry(record), items)
+
+    def _select(self, condition: str) -> Iterator[tuple[Record, bytes, int]]:
+        """Yield (record, packed key, kind of collection or 0). The record of a collection has no meaningful value."""
+        rows = self._db.execute(f"SELECT * FROM records WHERE {condition} ORDER BY rowid")
+        for key, value, expires_ms, ttl_ms, kind, line in rows:
+            stored, value = msgpack.unpackb(key), b"" if kind else msgpack.unpackb(value)
+            yield Record(user_key(stored), value, split(stored)[0], expires_ms, ttl_ms, line), key, kind
+
+    def _parts(self, key: bytes, kind: int) -> Iterator[Part]:
+        rows = self._db.execute("SELECT number, has_more, items FROM parts WHERE key = ? ORDER BY number", (key,))
+        for number, has_more, items in rows:
+            yield Part(kind, list(map(tuple, msgpack.unpackb(items))), number, bool(has_more))
+
+    def _expiry(self, record: Record) -> int:
+        return self._now_ms() + record.ttl_ms if record.ttl_ms else record.expires_ms
+
+    def batches(self) -> Iterator[Batch]:
+        """Yield the values in batches for writing. A TTL starts when its batch is made."""
+        batch, size = Batch([], [], []), 0
+        for record, _, _ in self._select("NOT kind"):
+            batch.keys.append(_stored_key(record))
+            batch.values.append(record.value)
+            batch.expiries.append(self._expiry(record))
+            size += len(batch.keys[-1]) + stored_size(record.value)
+            if len(batch.keys) >= BATCH_KEYS or size >= BATCH_BYTES:
+                yield batch
+                batch, size = Batch([], [], []), 0
+        if batch.keys:
+            yield batch
+
+    def _check(self, record: Record, key: str | bytes) -> None:
+        if not isinstance(record.key, tuple) and is_reserved(record.key):
+            raise BadInput(
+                f"the key {short(record.key)} has the prefix reserved for namespaces: rename it", record.line
+            )
+        if record.expires_ms and record.expires_ms > self._now_ms() + 1000 * TTL_LIMIT_S:
+            raise BadInput(f"the key {short(record.key)} expires in over 100 years: remove its expiry", record.line)
+        sizes = [("the key", "key", stored_size(key))]
+        if isinstance(record.value, Part):
+            sizes.append(("the name of an item", "key", max(len(item[0]) for item in record.value.items)))
+            sizes.append(("an item", "value", max(stored_size(item[1]) for item in record.value.items)))
+        else:
+            sizes.append(("the value", "value", stored_size(record.value)))
+        for subject, what, size in sizes:
+            if size > (limit := self._key_limit if what == "key" else self._value_limit):
+                raise BadInput(
+                    f"{subject} of the entry {short(record.key)} has {size:,} bytes, and the limit is {limit:,}: "
+                    f"shorten it, or use a cluster with a higher --{what}-limit-bytes",
+                    record.line,
+                )
+
+
+def _stored_key(record: Record) -> str | bytes:
+    try:
+        return stored_key(record.namespace, checked_key(record.key) if isinstance(record.key, tuple) else record.key)
+    except UsageError as error:
+        raise BadInput(str(error), record.line) from None
