@@ -21,11 +21,12 @@ MUTATIONS ?=
 MINUTES ?= 10
 FRAMES ?= 1000000
 JOBS ?= 2
+ONLY ?=
 PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-extended pytest test-lowest traces prove fuzz lock audit release bench figures report site pdf screenshots format lint settings reference clean
+.PHONY: help demo test test-extended pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -55,7 +56,7 @@ traces: $(STAMP) ## Run the four traces: print each command and what came back, 
 
 prove: $(STAMP) ## Simulate as many seeds as you give it time for, and report (MINUTES=10 or SEEDS=5000; JOBS=2; MUTATIONS=1)
 	@$(if $(MUTATIONS),$(PY) -m zkv.sim --hunt --seeds 300 --dumps 10 --disks 10,true)
-	@$(PY) -m zkv.sim $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --standbys 10 --limiters 10 --jobs $(JOBS)
+	@$(PY) -m zkv.sim $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --standbys 10 --limiters 10 --transactions 5 --jobs $(JOBS)
 
 fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=1000000; ten minutes)
 	@$(INSTALL) atheris
@@ -76,53 +77,14 @@ audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.o
 release: $(STAMP) ## Build dist/, and try it in empty environments (PYTHONS="3.11 3.14"; else all that are here)
 	@$(PY) launch/release.py $(PYTHONS)
 
-bench: $(STAMP) ## Run the experiments, replace results/ (about an hour; uses redis-server if installed)
+bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (20 minutes; ONLY=compare)
 	@$(INSTALL) --editable '.[experiments]'
-	@$(PY) experiments/speed/throughput.py
-	@$(PY) experiments/speed/throughput.py --part rounds
-	@$(PY) experiments/failures/failover.py
-	@$(PY) experiments/latency/idle.py
-	@$(PY) experiments/failures/false_alarm.py
-	@$(PY) experiments/failures/recovery.py
-	@$(PY) experiments/failures/respawn.py
-	@$(PY) experiments/failures/striping.py
-	@$(PY) experiments/failures/acknowledgement.py
-	@$(PY) experiments/failures/stops.py
-	@$(PY) experiments/failures/backups.py --copies 50
-	@$(PY) experiments/failures/webservers.py
-	@$(PY) experiments/failures/standbys.py
-	@$(PY) experiments/failures/machines.py
-	@$(PY) experiments/speed/watched.py
-	@$(PY) experiments/speed/queueing.py
-	@$(PY) experiments/speed/durability.py
-	@$(PY) experiments/security/encryption.py
-	@$(PY) experiments/security/attacks.py
-	@$(PY) experiments/elasticity/elasticity.py
-	@$(PY) experiments/elasticity/planning.py
-	@$(PY) experiments/elasticity/large.py
-	@$(PY) experiments/elasticity/scale.py
-	@$(PY) experiments/elasticity/relays.py
-	@$(PY) experiments/memory/sessions.py
-	@$(PY) experiments/speed/threads.py
-	@$(PY) experiments/failures/slow_replica.py
-	@$(PY) experiments/speed/redis_py.py
-	@$(PY) experiments/memory/expiry.py
-	@$(PY) experiments/memory/cleanup.py
-	@$(PY) experiments/memory/memory.py
-	@$(PY) experiments/memory/resident.py
-	@$(PY) experiments/memory/overflow.py
-	@$(PY) experiments/memory/compaction.py
-	@$(PY) experiments/latency/scans.py
-	@$(PY) experiments/latency/latency.py
-	@$(PY) experiments/latency/balancing.py
-	@$(PY) experiments/failures/retries.py
-	@$(PY) experiments/latency/little.py
-	@$(PY) experiments/elasticity/balance.py
-	@$(PY) experiments/latency/stress.py
-	@$(PY) experiments/latency/stress.py --get-qps 600 --set-qps 200 --ttl 0.5s --num-keys 1000 --churn
-	@$(PY) experiments/soak/campaign.py
-	@$(PY) experiments/notebooks/figures.py
-	@$(PY) experiments/notebooks/run.py
+	@$(PY) experiments/bench.py $(ONLY)
+
+soak: $(STAMP) ## Run the chaos test and the simulator for MINUTES=10 each, and put the results in the report
+	@$(PY) experiments/soak/campaign.py --minutes $(MINUTES)
+	@$(PY) experiments/soak/prove.py --minutes $(MINUTES)
+	@$(PY) experiments/report.py
 
 figures: $(STAMP) ## Draw results/figures/ from results/ and run the notebooks (no experiment is run)
 	@$(INSTALL) --editable '.[experiments]'
@@ -141,11 +103,12 @@ lint: $(STAMP) ## Run ruff and mypy
 	@$(PY) -m ruff check .
 	@$(PY) -m mypy
 
-settings: $(STAMP) ## Write docs/SETTINGS.md from the settings' definitions
-	@$(PY) -m zkv.core.settings > docs/SETTINGS.md
+settings: $(STAMP) ## Write docs/reference/settings.md from the settings' definitions
+	@$(PY) docs/settings.py > docs/reference/settings.md
 
-reference: $(STAMP) ## Write docs/REFERENCE.md from the docstrings
-	@$(PY) docs/reference.py > docs/REFERENCE.md
+reference: $(STAMP) ## Write docs/reference/api.md from the docstrings
+	@$(PY) docs/reference.py > docs/reference/api.md
+	@$(PY) docs/protocol_tables.py
 
 site: $(VENV)/.docs ## Make the documentation's site from README.md, docs/, examples/ and results/: build/site/index.html
 	@rm -rf build/site
@@ -154,7 +117,7 @@ site: $(VENV)/.docs ## Make the documentation's site from README.md, docs/, exam
 pdf: $(VENV)/.docs ## Make a PDF of the report: build/zkv-report.pdf (PAGE=docs/REPORT.md)
 	@$(PY) docs/pdf.py $(PAGE) build/zkv-report.pdf
 
-screenshots: $(STAMP) ## Take the pictures of the web page in docs/pictures/ (needs Chromium)
+screenshots: $(STAMP) ## Take the picture of the web page in docs/pictures/ (needs Chromium)
 	@$(PY) docs/screenshots.py
 
 clean: ## Remove the environment and what the tools left behind

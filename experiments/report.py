@@ -1,9 +1,8 @@
 """Generate docs/REPORT.md from the text in docs/report/ and the measurements in results/.
 
 docs/report/report.md is the template. A line such as `{{retries}}` includes another file of that folder, and
-`${retries_wasted}` is a placeholder for a number. Each experiment that the report quotes has a function
-`quotes(records)`, which computes these numbers from its results. Repeating a measurement therefore updates the report,
-and no number is typed by hand.
+`${retries_wasted}` is a placeholder for a number or a table, which report_values.py computes from the results of the
+experiment. Repeating a measurement therefore updates the report, and no measured number is typed by hand.
 
 \b
     python experiments/report.py            # write docs/REPORT.md, as `make report` does
@@ -12,14 +11,14 @@ and no number is typed by hand.
 
 from __future__ import annotations
 
-import importlib
 import re
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))  # if this is run as a script
+from experiments.report_values import EXPERIMENTS, PARTS, Records, table  # noqa: E402
 from experiments.shared.record import Damaged, recorded  # noqa: E402
 
 PIECES: Final = ROOT / "docs" / "report"
@@ -33,9 +32,7 @@ _MEASURED: Final = re.compile(
     r"\b\d[\d,.]*\s?"
     r"(?:µs|ms|s|seconds?|minutes?|hours?|%|percent|times|×|[kKMG]i?B|bytes|thousand|million|a second)(?!\w)"
 )
-SETTINGS: Final = frozenset(
-    ("16 bytes", "100 bytes", "64 KB", "1 MB", "8 ms", "10 ms", "30 ms", "20 %", "75 %", "100,000 a second")
-)
+SETTINGS: Final = frozenset(("8 ms", "10 ms", "30 ms", "20 %", "75 %"))
 """Numbers in the text that are settings rather than results."""
 
 
@@ -70,29 +67,37 @@ def trace(name: str) -> str:
     raise Wrong(f"results/traces.txt has no trace {name!r}: make traces")
 
 
-def numbers(template: str) -> dict[str, str]:
-    """Return the numbers of the experiments that a template quotes. Each name begins with the experiment's name."""
-    wanted = {name.partition("_")[0] for name in _NUMBER.findall(template)}
+def results(experiment: str) -> Records:
+    """Return the records that the report uses. Quick runs count only if there are no others. Raises Wrong."""
+    part = PARTS.get(experiment)
+    records = [one for one in recorded(experiment) if part is None or one.get("part") == part]
+    if not records:
+        raise Wrong(f"results/{experiment}.jsonl has no {part or 'recorded'} result: {_remedy(experiment)}")
+    return [one for one in records if not one.get("quick")] or records
+
+
+def _remedy(experiment: str) -> str:
+    return f"run `make {'soak' if experiment in {'prove', 'campaign'} else 'bench'}`"
+
+
+def values() -> dict[str, str]:
+    """Return the text of every placeholder. Raises Wrong."""
     found: dict[str, str] = {}
-    for script in sorted((ROOT / "experiments").glob("*/*.py")):
-        if script.stem.partition("_")[0] not in wanted or not (lines := recorded(script.stem)):
-            continue
-        module: Any = importlib.import_module(f"experiments.{script.parent.name}.{script.stem}")
-        if hasattr(module, "quotes"):
-            found |= module.quotes(lines)
+    for experiment, compute in EXPERIMENTS.items():
+        try:
+            found |= {f"{experiment}_{name}": value for name, value in compute(results(experiment)).items()}
+        except (LookupError, ValueError) as error:
+            problem = f"results/{experiment}.jsonl lacks a field or configuration that the report needs ({error!r})"
+            raise Wrong(f"{problem}: {_remedy(experiment)}") from None
     return found
 
 
-def measured(template: str) -> str:
-    """Return a table of the quoted experiments, with the command, date and commit of each."""
-    wanted = {name.partition("_")[0] for name in _NUMBER.findall(template)}
-    rows = []
-    for script in sorted((ROOT / "experiments").glob("*/*.py")):
-        if script.stem.partition("_")[0] in wanted and (lines := recorded(script.stem)):
-            newest = lines[-1]
-            command = f"python {script.relative_to(ROOT)}"
-            rows.append(f"| `{command}` | {newest['when'][:10]} | {newest['commit']} |")
-    return "\n".join(["| experiment | day | commit |", "|---|---|---|", *rows])
+def measured() -> str:
+    """Return a table with the command, date and commit of each experiment."""
+    lines = ([one for one in results(name) if not one.get("only_transactions")][-1] for name in EXPERIMENTS)
+    return table(
+        ["command", "date", "commit"], ([f"`{one['command']}`", one["when"][:10], one["commit"]] for one in lines)
+    )
 
 
 def typed(template: str) -> list[str]:
@@ -107,10 +112,10 @@ def report() -> str:
     template = text()
     if found := typed(template):
         raise Wrong(f"these numbers are hard-coded; take them from results/: {', '.join(found)}")
-    known = numbers(template)
+    known = values()
     if missing := {name for name in _NUMBER.findall(template) if name not in known}:
-        raise Wrong(f"no experiment offers these numbers (see `quotes` in experiments/): {', '.join(sorted(missing))}")
-    template = template.replace("{{measured}}", measured(template))
+        raise Wrong(f"report_values.py does not compute these placeholders: {', '.join(sorted(missing))}")
+    template = template.replace("{{measured}}", measured())
     return HEAD + _NUMBER.sub(lambda found: known[found[1]], template).strip() + "\n"
 
 

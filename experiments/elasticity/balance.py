@@ -23,7 +23,7 @@ import statistics
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -135,11 +135,6 @@ def histogram(kind: str, found: dict[str, Any]) -> str:
 def is_even(found: dict[str, Any]) -> bool:
     """Return whether the spread is within the limits."""
     return bool(found["max_to_mean"] <= LIMIT_TIMES and found["shards_apart"] <= LIMIT_SHARDS)
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes: the fullest node, beside the mean."""
-    return {f"balance_{kind}": f"{found['max_to_mean']:.3f}" for kind, found in records[-1]["kinds"].items()}
 
 
 @experiment(__doc__)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -88,29 +87,6 @@ def trial(keys: int, pace_s: float) -> list[dict[str, Any]]:
     for error in load.errors[:5]:
         click.echo(error)
     return rows
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes: the worst of the trials."""
-    trials = [record["rows"] for record in records]
-    _, join, _, every = trials[-1]
-
-    def worst(name: str, *steps: int) -> float:
-        return max(rows[step][name] for rows in trials for step in steps)
-
-    return {
-        "elasticity_keys": f"{records[-1]['keys']:,}",
-        "elasticity_join_took": f"{worst('took_s', 1):.1f} s",
-        "elasticity_drain_took": f"{worst('took_s', 2):.1f} s",
-        "elasticity_quiet_p99": f"{worst('p99_ms', 0):.1f} ms",
-        "elasticity_join_p99": f"{worst('p99_ms', 1):.1f} ms",
-        "elasticity_drain_p99": f"{worst('p99_ms', 2):.1f} ms",
-        "elasticity_longest": f"{worst('longest_ms', 1, 2):.0f} ms",
-        "elasticity_join_sent": f"{join['sent']:,}",
-        "elasticity_join_least": f"{join['least']:,}",
-        "elasticity_errors": f"{every['errors']}",
-        "elasticity_lost": f"{every['lost']}",
-    }
 
 
 @experiment(__doc__)

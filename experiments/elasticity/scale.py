@@ -2,8 +2,8 @@
 
 The production manager core runs with default timing among stub nodes (see `experiments/shared/stub_cluster.py`): ten
 nodes per host, five zones, 16 shards per node and three replicas. For each size, one cluster forms, runs with clients
-and loses a host, and another runs in idle mode. Two more grow to that size from a tenth of it, one all at once and one
-node by node within ten seconds. Times are CPU time, or virtual time that includes the manager's CPU time.
+and loses a host, and another runs in idle mode. A third grows to that size from a tenth of it, all at once.
+Times are CPU time, or virtual time that includes the manager's CPU time.
 
 \b
     python experiments/elasticity/scale.py
@@ -75,11 +75,11 @@ def lose_a_host(cluster: StubCluster) -> dict[str, float]:
     return {"plan_ms": plan_ms, "taken_over_ms": round(cluster.changed_ms - cluster.began_ms), **change(cluster)}
 
 
-def grow(nodes: int, within_ms: float) -> dict[str, float]:
+def grow(nodes: int) -> dict[str, float]:
     """Grow a cluster from a tenth of `nodes` to `nodes` and return the cost."""
     cluster = StubCluster(nodes // 10, NODE_SHARDS * nodes)
     cluster.begin()
-    cluster.add(nodes - nodes // 10, within_ms)
+    cluster.add(nodes - nodes // 10, 0.0)
     return change(cluster) | {"map_bytes": len(wire.pack(cluster.manager.map.to_wire()))}
 
 
@@ -104,10 +104,10 @@ def rest(nodes: int) -> dict[str, float]:
 
 
 @experiment(__doc__)
-@click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 4096), default=(100, 250, 500, 1000))
+@click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 4096), default=(100, 1000))
 def main(sizes: tuple[int, ...]) -> None:
     for nodes in sizes:
-        figures = formed(nodes) | {"rest": rest(nodes), "at_once": grow(nodes, 0.0), "in_turn": grow(nodes, 10_000.0)}
+        figures = formed(nodes) | {"rest": rest(nodes), "at_once": grow(nodes)}
         click.echo("\n  ".join([f"{nodes} nodes:", *(f"{name}: {value}" for name, value in figures.items())]))
         record("scale", key=("nodes",), nodes=nodes, shards=NODE_SHARDS * nodes, **figures)
 

@@ -22,10 +22,10 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import count, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -110,29 +110,6 @@ def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
             one.join()
         keys = [key for one in writers for key in one.acknowledged]
         return {"acknowledged": len(keys), "lost": sum(value is None for value in kv.mget(keys))}
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    newest = [one for one in records if not one["quick"]][-1]
-    told = {
-        "acknowledgement_deaths": f"{newest['deaths']}",
-        "acknowledgement_kills": f"{2 * newest['deaths']}",
-        "acknowledgement_cut": f"{newest['cut_ms']:g} ms",
-    }
-    for ack in ACKS:
-        killed, cut = newest["killed"][ack], newest["cut_off"][ack]
-        told |= {
-            f"acknowledgement_{ack}_p50": f"{newest['latency'][ack]['p50_ms']:.2f} ms",
-            f"acknowledgement_{ack}_p99": f"{newest['latency'][ack]['p99_ms']:.1f} ms",
-            f"acknowledgement_{ack}_acknowledged": f"{sum(one['acknowledged'] for one in killed + cut):,}",
-            f"acknowledgement_{ack}_lost": f"{sum(one['lost'] for one in killed + cut):,}",
-            f"acknowledgement_{ack}_killed_lost": f"{sum(one['lost'] for one in killed):,}",
-            f"acknowledgement_{ack}_killed_hit": f"{sum(one['lost'] > 0 for one in killed)}",
-            f"acknowledgement_{ack}_cut_lost": f"{sum(one['lost'] for one in cut) / len(cut):,.0f}",
-            f"acknowledgement_{ack}_cut_hit": f"{sum(one['lost'] > 0 for one in cut)}",
-        }
-    return told
 
 
 @experiment(__doc__)

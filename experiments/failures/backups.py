@@ -22,13 +22,12 @@ import tempfile
 import threading
 import time
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 from click.testing import CliRunner
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.cli.commands.datadir import verify
 from zkv.cli.common.live import progress
@@ -121,7 +120,7 @@ def prune(data: Path, mirror: Path) -> None:
                     file.unlink(missing_ok=True)
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--copies", default=10, show_default=True, type=click.IntRange(1), help="How many copies are taken.")
 @click.option("--replicas", default=2, show_default=True)
 @click.option("--seed", default=1, show_default=True)
@@ -168,14 +167,6 @@ def main(copies: int, replicas: int, seed: int, quick: bool) -> None:
         f"{copies - failed} of {copies} copies restored, {wrong} of {checked:,} keys wrong; {written:,} writes, "
         f"{compacted} segments compacted, some during {compacting} of the copies"
     )
-    figures: dict[str, Any] = {
-        "failed": failed,
-        "wrong": wrong,
-        "checked": checked,
-        "written": written,
-        "compacted": compacted,
-    }
-    record("backups", quick=quick, copies=copies, nodes=NODES, replicas=replicas, compacting=compacting, **figures)
     sys.exit(1 if failed or not (compacting or quick) else 0)
 
 

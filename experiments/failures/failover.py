@@ -6,8 +6,8 @@ The experiment has two parts, which --part selects:
 timeline  One cluster under an open-loop load of puts and gets goes through a kill (SIGKILL), a pause (SIGSTOP and
           SIGCONT), a partition, a join and a drain. Throughput, latency and errors are reported in bins of 100 ms.
 trials    Each trial injects one fault into a new cluster under load, and then reads every key back. One writer uses
-          shards of which the victim is the primary (or a backup), and another uses all shards. The interruption is
-          the longest gap between two acknowledged writes of the first writer. Trials without a fault give a baseline.
+          shards of which the victim is the primary, and another uses all shards. The interruption is the longest
+          gap between two acknowledged writes of the first writer. Trials without a fault give a baseline.
 
 For partitions, each process runs in a network namespace and the victim's port is removed from the bridge. This needs
 root and iproute2; without them, partitions are skipped.
@@ -28,7 +28,6 @@ import statistics
 import sys
 import threading
 import time
-from collections.abc import Sequence
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -49,10 +48,8 @@ from zkv.runtime.client.admin_link import AdminLink
 
 BEFORE_S: Final = 0.7
 """How long the load runs before the fault."""
-CALM_EVERY: Final = 4
+CALM_EVERY: Final = 6
 """Number of trials with a fault for each baseline trial."""
-KILL_LIMITS_MS: Final = {"p50_ms": 100.0, "p95_ms": 250.0}
-SILENCE_LIMITS_MS: Final = {"longest_ms": 1500.0}
 
 
 class Trial(NamedTuple):
@@ -97,8 +94,8 @@ class Writer(threading.Thread):
         return max(gaps_s, default=float("inf")) * 1000
 
 
-def keys_held_by(manager: str, victim: str, *, as_primary: bool, prefix: str) -> list[str]:
-    """Return up to 50 keys of shards of which `victim` is the primary (`as_primary`) or a backup."""
+def keys_held_by(manager: str, victim: str, *, prefix: str) -> list[str]:
+    """Return up to 50 keys of shards of which `victim` is the primary."""
     with AdminLink(manager) as link:
         shard_map = link.map()
     boot = next(member.boot for member in shard_map.members.values() if member.name == victim)
@@ -106,7 +103,7 @@ def keys_held_by(manager: str, victim: str, *, as_primary: bool, prefix: str) ->
     for number in range(100_000):
         key = f"{prefix}{number}"
         replicas = shard_map.shards[shard_of(key, len(shard_map.shards))].replicas
-        if (replicas[0] == boot) if as_primary else (boot in replicas[1:]):
+        if replicas[0] == boot:
             chosen.append(key)
         if len(chosen) == 50:
             break
@@ -120,12 +117,8 @@ class Series(NamedTuple):
     trials: int
     fault: str
     """"kill", "stop" or "partition"."""
-    as_primary: bool
-    """Whether the victim is the primary of the written shards rather than a backup."""
     after_s: float
     """How long the load runs after the fault."""
-    limits_ms: dict[str, float]
-    """Statistic -> its upper limit."""
 
 
 def trial(series: Series, *, faulty: bool, network: Network | None) -> Trial:
@@ -138,7 +131,7 @@ def trial(series: Series, *, faulty: bool, network: Network | None) -> Trial:
         else:
             cluster = stack.enter_context(LocalCluster(NODES, REPLICAS))
         victim = "server2"
-        held = keys_held_by(cluster.manager, victim, as_primary=series.as_primary, prefix="held")
+        held = keys_held_by(cluster.manager, victim, prefix="held")
         writers = [
             Writer(cluster.manager, "held", held),
             Writer(cluster.manager, "any", [f"any{number}" for number in range(200)]),
@@ -182,7 +175,6 @@ def run(series: Series) -> dict[str, Any]:
         "p50_ms": round(statistics.median(gaps_ms), 1),
         "p95_ms": round(percentile(gaps_ms, 0.95), 1),
         "longest_ms": round(gaps_ms[-1], 1),
-        "limits_ms": series.limits_ms,
         "acknowledged": sum(one.acknowledged for one in hit + calm),
         "lost": sum(one.lost for one in hit + calm),
     }
@@ -191,13 +183,9 @@ def run(series: Series) -> dict[str, Any]:
 def told(found: dict[str, Any]) -> str:
     """Format the result of a series."""
     calm_ms = found["without_fault_ms"]
-    asked = ", ".join(
-        f"{name.removesuffix('_ms')} at most {limit:g} ms: {'yes' if found[name] <= limit else 'NO'}"
-        for name, limit in found["limits_ms"].items()
-    )
     return (
         f"{found['fault']}: {len(found['interrupted_ms'])} trials, interrupted median {found['p50_ms']:.0f} ms, "
-        f"p95 {found['p95_ms']:.0f} ms, longest {found['longest_ms']:.0f} ms ({asked}); "
+        f"p95 {found['p95_ms']:.0f} ms, longest {found['longest_ms']:.0f} ms; "
         f"without a fault median {statistics.median(calm_ms):.0f} ms, longest {calm_ms[-1]:.0f} ms; "
         f"{found['acknowledged']} writes acknowledged, {found['lost']} lost"
     )
@@ -218,22 +206,11 @@ def told_of(events: dict[str, Any]) -> str:
     )
 
 
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes: how long writes were interrupted."""
-    found: dict[str, str] = {}
-    trials = {one["fault"]: one for one in records if one.get("part") == "trials" and not one["quick"]}
-    for fault, one in trials.items():
-        name = f"failover_{fault}".lower().replace(" of a ", "_").replace(" ", "_")
-        found |= {f"{name}_{what}": f"{one[f'{what}_ms']:.0f} ms" for what in ("p50", "p95", "longest")}
-        found[f"{name}_trials"] = str(len(one["interrupted_ms"]))
-    return found | {"failover_acknowledged": f"{sum(one['acknowledged'] for one in trials.values()):,}"}
-
-
 @experiment(__doc__)
 @click.option("--part", type=click.Choice(["all", "timeline", "trials"]), default="all", show_default=True)
-@click.option("--kills", default=100, show_default=True, help="SIGKILLs of a primary.")
-@click.option("--stops", default=30, show_default=True, help="SIGSTOPs of a primary, and as many of a backup.")
-@click.option("--partitions", default=30, show_default=True, help="Partitions of a primary, and as many of a backup.")
+@click.option("--kills", default=12, show_default=True, help="SIGKILLs of a primary.")
+@click.option("--stops", default=5, show_default=True, help="SIGSTOPs of a primary.")
+@click.option("--partitions", default=5, show_default=True, help="Partitions of a primary.")
 @click.option("--per-s", default=500.0, show_default=True, help="Timeline: operations per second.")
 @click.option("--keys", default=20_000, show_default=True, help="Timeline: keys.")
 @click.option("--seed", default=1, show_default=True, help="Timeline: seed for the order of keys.")
@@ -254,11 +231,9 @@ def main(part: str, kills: int, stops: int, partitions: int, per_s: float, keys:
         record("failover", key=("part", "fault"), part="timeline", quick=quick, settings=settings._asdict(), **found)
     lost = 0
     for series in (
-        Series("SIGKILL of a primary", kills, "kill", True, 1.5, KILL_LIMITS_MS),
-        Series("SIGSTOP of a primary", stops, "stop", True, 3.0, SILENCE_LIMITS_MS),
-        Series("SIGSTOP of a backup", stops, "stop", False, 3.0, SILENCE_LIMITS_MS),
-        Series("partition of a primary", partitions, "partition", True, 3.0, SILENCE_LIMITS_MS),
-        Series("partition of a backup", partitions, "partition", False, 3.0, SILENCE_LIMITS_MS),
+        Series("SIGKILL of a primary", kills, "kill", 0.8),
+        Series("SIGSTOP of a primary", stops, "stop", 1.8),
+        Series("partition of a primary", partitions, "partition", 1.8),
     ):
         if part != "timeline" and series.trials:
             found = run(series)

@@ -22,7 +22,6 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support.processes import running
 from zkv import LocalCluster
 
@@ -33,7 +32,7 @@ def burn(end: Connection) -> None:
         sum(range(10_000))
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--seconds", default=120, show_default=True)
 @click.option("--burners", default=2 * (os.cpu_count() or 1), show_default=True, help="CPU-bound processes.")
 def main(seconds: int, burners: int) -> None:
@@ -57,14 +56,6 @@ def main(seconds: int, burners: int) -> None:
     click.echo(
         f"{seconds} s with {burners} busy processes on {os.cpu_count()} cores: {puts:,} puts read back, "
         f"slowest call {longest_ms:.0f} ms, {changes} map changes, {after['health']}"
-    )
-    record(
-        "false_alarm",
-        seconds=seconds,
-        burners=burners,
-        puts=puts,
-        slowest_call_ms=round(longest_ms),
-        map_changes=changes,
     )
     sys.exit(1 if changes else 0)
 

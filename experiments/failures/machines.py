@@ -19,13 +19,12 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support import namespaces
 from tests.support.machine_trial import DAEMONS, HOSTS, Trial, inject_slurm_faults, inject_ssh_faults
 from tests.support.services import Site, missing
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--on", "engines", type=click.Choice([*DAEMONS]), multiple=True, default=[*DAEMONS])
 def main(engines: tuple[str, ...]) -> None:
     for on in engines:
@@ -40,7 +39,6 @@ def main(engines: tuple[str, ...]) -> None:
             (inject_ssh_faults if on == "ssh" else inject_slurm_faults)(trial)
             site.run("zkv-launch stop")
         click.echo(f"{on}: {json.dumps(trial.figures)}")
-        record("machines", key=("on",), on=on, **trial.figures)
         if trial.figures["lost"] or trial.figures["errors"]:
             sys.exit(1)
 

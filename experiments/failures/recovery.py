@@ -16,7 +16,6 @@ from __future__ import annotations
 import statistics
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +30,7 @@ from tests.support.measuring import percentile
 from zkv import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 
-QUIET_S = 5.0
+QUIET_S = 1.5
 """How long the load runs before the fault, and after the healing."""
 
 
@@ -69,24 +68,6 @@ def trial(nodes: int, keys: int, value_bytes: int, victim: str, pace_s: float) -
             "lost": load.lost,
             "acknowledged": load.acknowledged,
         }
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    newest = records[-1]
-    trials = newest["trials"]
-    healed_s = [one["healed_s"] for one in trials]
-    before, during = (statistics.median(one[f"p99_{when}_ms"] for one in trials) for when in ("before", "during"))
-    return {
-        "recovery_nodes": f"{newest['nodes']}",
-        "recovery_keys": f"{newest['keys']:,}",
-        "recovery_healed": f"{statistics.median(healed_s):.1f} s",
-        "recovery_p99_before": f"{before:.1f} ms",
-        "recovery_p99_during": f"{during:.1f} ms",
-        "recovery_longest": f"{max(one['longest_ms'] for one in trials):.0f} ms",
-        "recovery_acknowledged": f"{sum(one['acknowledged'] for one in trials):,}",
-        "recovery_lost": f"{sum(one['lost'] for one in trials):,}",
-    }
 
 
 @experiment(__doc__)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import random
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -58,20 +57,6 @@ def trial(victims: list[str], keys: int) -> dict[str, Any]:
         "lost": load.lost,
         "errors": len(load.errors),
         "acknowledged": load.acknowledged,
-    }
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes. Each record is one trial."""
-    healed_s = [took_s for row in records for took_s in row["healed_s"]]
-    return {
-        "respawn_trials": f"{len(records)}",
-        "respawn_whole": f"{sum(row['whole'] for row in records)}",
-        "respawn_healed_least": f"{min(healed_s):.1f} s",
-        "respawn_healed_most": f"{max(healed_s):.1f} s",
-        "respawn_acknowledged": f"{sum(row['acknowledged'] for row in records):,}",
-        "respawn_lost": f"{sum(row['lost'] + row['missing'] for row in records)}",
-        "respawn_errors": f"{sum(row['errors'] for row in records)}",
     }
 
 

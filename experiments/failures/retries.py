@@ -21,7 +21,7 @@ import heapq
 import random
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -30,7 +30,6 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from experiments.shared.wording import newest, number
 from tests.support.measuring import percentile
 from zkv.core.client.retry_policy import RetryBudget, backoff_ms
 from zkv.core.client.sending import ATTEMPT_MAX_MS, ATTEMPT_MS
@@ -249,29 +248,6 @@ def figures(model: Model, after_s: float) -> dict[str, Any]:
         "last_p50_ms": round(percentile(sorted(model.last_ms), 0.5), 2) if model.last_ms else None,
         "fast_parts": [round(part, 4) for part in parts],
     }
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    line = newest(records)
-    said = {
-        "retries_load": f"{100 * line['load']:.0f} %",
-        "retries_still": f"{line['still_s']:g} s",
-        "retries_simulated": f"{line['seconds']} s",
-    }
-    for retries, rules in line["found"].items():
-        for rule, one in rules.items():
-            name = f"retries_{retries}_{rule}"
-            recovered_s, last_ms = one["recovered_s"], one["last_p50_ms"]
-            said[f"{name}_answered"] = f"{100 * one['answered_part']:.0f} %"
-            said[f"{name}_lost"] = f"{100 - 100 * one['answered_part']:.0f} %"
-            said[f"{name}_wasted"] = f"{100 * one['wasted_part']:.0f} %"
-            said[f"{name}_tries"] = number(one["tries_per_request"])
-            said[f"{name}_recovered"] = (
-                "does not recover" if recovered_s is None else f"recovers after {recovered_s:.0f} s"
-            )
-            said[f"{name}_last_p50"] = "none" if last_ms is None else f"{number(last_ms)} ms"
-    return said
 
 
 @experiment(__doc__)

@@ -28,7 +28,6 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.forwarder import Slowness, start_forwarder
 from experiments.shared.healing import wait_healthy
-from experiments.shared.record import experiment, record
 from tests.support.measuring import percentile
 from tests.support.processes import Children, free_ports
 from zkv import Client
@@ -102,7 +101,7 @@ def measure(manager: str, way: dict[str, Any], values: dict[str, str], seconds: 
     return {name: round(figure, 4) for name, figure in figures.items()}
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--runs", default=5, show_default=True)
 @click.option("--seconds", default=3.0, show_default=True, help="Length of each measurement.")
 @click.option("--delay-ms", default=10.0, show_default=True, help="One-way delay.")
@@ -128,16 +127,6 @@ def main(runs: int, seconds: float, delay_ms: float, keys: int, seed: int) -> No
         pairs = zip(of["healthy"], of["slowed"], strict=True)
         times[way] = round(statistics.median(slowed["p99_ms"] / healthy["p99_ms"] for healthy, slowed in pairs), 3)
         click.echo(f"{way:12}p99 with the slow replica is {times[way]:.2f} times the baseline")
-    record(
-        "slow_replica",
-        runs=runs,
-        seconds=seconds,
-        delay_ms=delay_ms,
-        keys=keys,
-        seed=seed,
-        found=found,
-        p99_times=times,
-    )
     sys.exit(0 if times["any_hedged"] <= P99_TIMES else 1)
 
 

@@ -16,14 +16,12 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support import namespaces
 from tests.support.load import loaded
 from tests.support.measuring import summary
@@ -32,18 +30,7 @@ from tests.support.standby_trial import FAULTS, NODES, SPAN_S, Cluster, depose
 from zkv.cli.common.live import progress
 
 
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    newest = records[-1]
-    return {
-        "standbys_faults": str(newest["faults"] + newest["with_node"]),
-        "standbys_led": f"{max(one['longest_ms'] for one in newest['led'].values()) / 1000:.1f} s",
-        "standbys_with_node": f"{newest['longest_call_with_node']['longest_ms'] / 1000:.1f} s",
-        "standbys_lost": f"{newest['lost']} of {newest['written']:,}",
-    }
-
-
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--faults", default=52, show_default=True, help="Faults of the leader only.")
 @click.option("--with-node", default=12, show_default=True, help="Faults of the leader while a node is killed.")
 def main(faults: int, with_node: int) -> None:
@@ -78,7 +65,6 @@ def main(faults: int, with_node: int) -> None:
     }
     figures |= {"written": load.acknowledged, "lost": load.lost, "errors": load.errors}
     click.echo(json.dumps(figures, indent=1))
-    record("standbys", faults=faults, with_node=with_node, **figures)
     sys.exit(bool(load.lost or load.errors))
 
 

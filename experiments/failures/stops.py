@@ -20,14 +20,12 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support.measuring import summary
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
@@ -64,18 +62,7 @@ class Writer(threading.Thread):
                 self.written += 1
 
 
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    newest = [one for one in records if not one["quick"]][-1]
-    return {
-        "stops_count": f"{newest['stops']:,}",
-        "stops_written": f"{newest['written']:,}",
-        "stops_lost": f"{newest['lost']:,}",
-        "stops_back": f"{newest['back']['p50_ms'] / 1000:.1f} s",
-    }
-
-
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--stops", default=20, show_default=True, help="How often everything is killed.")
 @click.option("--replicas", default=2, show_default=True)
 @click.option("--seed", default=1, show_default=True)
@@ -109,7 +96,6 @@ def main(stops: int, replicas: int, seed: int, quick: bool) -> None:
             show(number + 1, stops)
     back = summary(back_ms[1:])
     click.echo(f"{stops} full stops, {written:,} writes acknowledged, {lost} lost; served again after {back}")
-    record("stops", quick=quick, stops=stops, nodes=NODES, replicas=replicas, written=written, lost=lost, back=back)
     sys.exit(1 if lost else 0)
 
 

@@ -23,7 +23,6 @@ import statistics
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
 from math import comb
 from pathlib import Path
 from typing import Any, Final
@@ -94,30 +93,6 @@ def trial(width: int, keys: int) -> dict[str, Any]:
         "errors": len(load.errors),
         "lost": load.lost,
     }
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    newest = [one for one in records if not one["quick"]][-1]
-    told = {
-        "striping_nodes": f"{newest['nodes']}",
-        "striping_keys": f"{newest['keys']:,}",
-        "striping_pairs": f"{newest['rows'][0]['pairs']}",
-        "striping_acknowledged": f"{sum(row['acknowledged'] for row in newest['rows']):,}",
-        "striping_lost": f"{sum(row['lost'] for row in newest['rows'])}",
-    }
-    for width in WIDTHS:
-        rows = [row for row in newest["rows"] if row["width"] == width]
-        median = {name: statistics.median(row[name] for row in rows) for name in rows[0] if name != "sent_keys"}
-        told |= {
-            f"striping_{width}_healed": f"{median['healed_s']:.1f} s",
-            f"striping_{width}_puts": f"{median['puts_per_s']:,.0f}",
-            f"striping_{width}_p99_before": f"{median['p99_before_ms']:.1f} ms",
-            f"striping_{width}_p99_during": f"{median['p99_during_ms']:.1f} ms",
-            f"striping_{width}_fatal": f"{median['fatal_pairs']:.0f}",
-            f"striping_{width}_lost_part": f"{100 * median['lost_part']:.0f} %",
-        }
-    return told
 
 
 @experiment(__doc__)

@@ -20,11 +20,10 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support.webservers import SERVERS, is_installed, measure
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--server", "servers", type=click.Choice(SERVERS), multiple=True, help="Only this one; may be repeated.")
 @click.option("--users", type=click.IntRange(1, 64), default=8, show_default=True, help="Concurrent requests.")
 @click.option("--requests", type=click.IntRange(3), default=300, show_default=True, help="Minimum per user.")
@@ -36,8 +35,6 @@ def main(servers: tuple[str, ...], users: int, requests: int) -> None:
             continue
         one = figures[server] = measure(server, users, requests)
         click.echo(f"{server}: {one['failed']} of {one['requests']:,} requests failed {one['failures'] or ''}")
-    if figures:
-        record("webservers", users=users, servers=figures)
     sys.exit(any(one["failed"] for one in figures.values()))
 
 

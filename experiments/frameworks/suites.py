@@ -2,38 +2,39 @@
 
 The script downloads the source package of each installed framework into a temporary directory and runs its backend
 tests against a cluster of three nodes. Celery's tests are slow, and need a Redis server for their own bookkeeping.
+Those that Celery runs only with Redis are included. If a test of Celery or kombu fails, it is repeated on Redis.
 
 \b
-    pip install pytest-timeout pytest-xprocess itsdangerous redis    # besides the extra `dev`, and redis-server
+    pip install pytest-timeout pytest-xprocess pytest-rerunfailures itsdangerous cryptography  # besides the extra `dev`
     python experiments/frameworks/suites.py
     python experiments/frameworks/suites.py django kombu
 
-Exit status 1 if a test fails for a reason that is not listed in `KNOWN`.
+Exit status 1 if a test fails on zkv alone, for a reason that is not listed in `KNOWN`.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import socket
 import subprocess
 import sys
 import tarfile
-import tempfile
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final, NamedTuple
 from xml.etree import ElementTree
+from xml.etree.ElementTree import Element
 
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from experiments.shared.record import experiment, record
+from experiments.shared.redis_servers import start_redis
+from tests.support.processes import Children
 from zkv import LocalCluster
+from zkv.launcher.ports import HOST
 
 # Each of these is a test module that runs a framework's tests on zkv. ZKV_MANAGER names the cluster.
 DJANGO: Final = """
@@ -86,30 +87,41 @@ class TestSerializer(fixtures._GenericSerializerTestSuite, TestBackend): pass
 class TestMutex(fixtures._GenericMutexTestSuite): backend = "zkv"
 """
 KOMBU: Final = """
-import kombu, pytest, zkv.integrations.kombu
+import os, socket, kombu, pytest, zkv.integrations.kombu
 from t.integration import common
 
+URL, closed_port = os.environ["TEST_BROKER"], socket.socket()
+closed_port.bind(("127.0.0.1", 0))
+CLOSED = f"{URL.partition(':')[0]}://127.0.0.1:{closed_port.getsockname()[1]}"
+
+@pytest.fixture(params=["", "prefix:"])
+def connection(request): return kombu.Connection(URL, transport_options={"global_keyprefix": request.param})
 @pytest.fixture
-def connection(): return kombu.Connection("zkv://")
+def invalid_connection(): return kombu.Connection(CLOSED)
 @pytest.fixture
-def invalid_connection(): return kombu.Connection("zkv://127.0.0.1:1")
-@pytest.fixture
-def failover_connection(): return kombu.Connection("zkv://127.0.0.1:1;zkv://")
+def failover_connection(): return kombu.Connection(f"{CLOSED};{URL}")
 @pytest.fixture(autouse=True)
-def empty(connection): connection.clone().transport.kv.flush("")
+def empty():
+    with kombu.Connection(URL) as one:
+        one.transport.kv.flush("") if URL.startswith("zkv") else one.channel().client.flushall()
 
 class TestBasics(common.BasicFunctionality): pass
 class TestExchanges(common.BaseExchangeTypes): pass
 class TestTimeToLive(common.BaseTimeToLive): pass
-class TestPriority(common.BasePriority): pass
+class TestPriority(common.BasePriority): PRIORITY_ORDER = "asc" if URL.startswith("zkv") else "desc"
 class TestMessage(common.BaseMessage): pass
 class TestEventLoop(common.BaseEventLoop): pass
 class TestFailover(common.BaseFailover): pass
 """
-CELERY: Final = """
-import zkv.integrations.kombu
-from t.integration.test_{} import *
-"""
+CELERY_OTHERS: Final = ("inspect", "group_chains", "serialization", "security")
+"""Celery's remaining modules use no broker, or are about one particular backend or Redis's sockets."""
+ONLY_REDIS: Final = re.compile(r"""(?<=\.startswith\()(['"]redis(://)?['"]|\('redis', 'rpc'\))""")
+"""The conditions on which Celery runs a test only with Redis, or expects it to fail there. zkv is added to them."""
+
+
+def celery_tests(*modules: str) -> str:
+    """Return a test module that has the tests of the given modules of Celery."""
+    return "".join(f"from t.integration.test_{module} import *\n" for module in modules)
 
 
 class Suite(NamedTuple):
@@ -126,22 +138,17 @@ SUITES: Final = {
     "cachelib": Suite("cachelib", "tests", CACHELIB),
     "dogpile": Suite("dogpile.cache", "tests", DOGPILE),
     "kombu": Suite("kombu", "t/integration", KOMBU),
-    "celery-tasks": Suite("celery", "t/integration", CELERY.format("tasks")),
-    "celery-inspect": Suite("celery", "t/integration", CELERY.format("inspect")),
-    "celery-chords": Suite("celery", "t/integration", CELERY.format("canvas"), "test_chord"),
-    "celery-chains": Suite("celery", "t/integration", CELERY.format("canvas"), "test_chain and not test_chord"),
-    "celery-canvas": Suite("celery", "t/integration", CELERY.format("canvas"), "not test_chain and not test_chord"),
+    "celery-tasks": Suite("celery", "t/integration", celery_tests("tasks")),
+    "celery-chords": Suite("celery", "t/integration", celery_tests("canvas"), "test_chord"),
+    "celery-chains": Suite("celery", "t/integration", celery_tests("canvas"), "test_chain and not test_chord"),
+    "celery-canvas": Suite("celery", "t/integration", celery_tests("canvas"), "not test_chain and not test_chord"),
+    "celery-others": Suite("celery", "t/integration", celery_tests(*CELERY_OTHERS)),
 }
 KNOWN: Final = {
-    r"msg_duplication|error_propagates_from_chord ": "Celery expects it to fail with Redis, too",
-    r"test_revoked.*NoneType": "a worker does not answer inspect while a task waits for its pool",
-    r"headers_no_match IndexError": "waits a second for the worker, which the failed test before leaves busy",
-    r"test_trace_log_arguments": "gives a line of the log 10 ms; under load it fails with Redis, too",
-    r"switches_to_alternate_url": "looks at Connection.port, which is not set, as a URL may name many managers",
     r"arbitrary_arg": "unknown arguments are refused, so that a misspelt secret is noticed",
-    r"TestTimeToLive": "messages do not expire in the broker, as with Redis",
-    r"TestPriority.*IndexError": "expects three messages of one drain_events, which hands out one, as with Redis",
-    r"TestEventLoop": "the transport blocks: it does not register with the event loop of kombu",
+    r"switches_to_alternate_url": "looks at Connection.port, which is not set, because a URL can name many managers",
+    r"cancels_subscription": "looks for a Pub/Sub channel on the Redis server",
+    r"test_chord_on_error ": "reads the parts of the chord from the Redis server",
 }
 """A pattern for the name of a test and its error -> why it fails."""
 
@@ -154,71 +161,66 @@ def source_of(package: str, directory: Path) -> Path:
     return next(path for path in directory.iterdir() if path.is_dir())
 
 
-@contextmanager
-def redis_port() -> Iterator[int]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
-        try:
-            yield port
-        finally:
-            server.kill()
+def run_tests(suite: Suite, source: Path, variables: dict[str, str], only: Sequence[str] = ()) -> list[Element]:
+    """Run the tests of a suite, or `only` those with the given ids, and return pytest's report of each."""
+    file = f"{suite.folder}/test_zkv.py"
+    options = ["-c", "zkv.ini", "-v", "--tb=short", "--show-capture=no", "--disable-warnings", "--junitxml=zkv.xml"]
+    options += ["-k", suite.only] + ["-p", "celery.contrib.pytest"] * (suite.package == "celery")
+    tests = [f"{file}::{test}" for test in only] or [file]
+    subprocess.run([sys.executable, "-m", "pytest", *options, *tests], cwd=source, env=variables, check=False)
+    return list(ElementTree.parse(source / "zkv.xml").iter("testcase"))
 
 
-def cases_of(suite: Suite) -> list[ElementTree.Element]:
-    """Run the tests, and return pytest's report of each."""
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        LocalCluster(nodes=3, replicas=2, shards=16) as cluster,
-        redis_port() if suite.package == "celery" else nullcontext(0) as port,
-    ):
-        source = source_of(suite.package, Path(directory))
-        file = source / suite.folder / "test_zkv.py"
-        file.write_text(suite.module)
-        (source / "zkv.ini").write_text("[pytest]\npython_classes = Test test_\ntimeout = 120\n")
-        ours = {
-            "ZKV_MANAGER": cluster.manager,
-            "TEST_BROKER": "zkv://",
-            "TEST_BACKEND": "zkv://",
-            "WORKER_LOGLEVEL": "INFO",
-            "REDIS_PORT": str(port),
-        }
-        options = ["-c", "zkv.ini", "-v", "--tb=short", "--show-capture=no", "--disable-warnings", "--junitxml=zkv.xml"]
-        options += ["-k", suite.only] + ["-p", "celery.contrib.pytest"] * (suite.package == "celery")
-        subprocess.run([sys.executable, "-m", "pytest", *options, file], cwd=source, env=os.environ | ours, check=False)
-        return list(ElementTree.parse(source / "zkv.xml").iter("testcase"))
+def id_of(case: Element) -> str:
+    owner = case.get("classname", "").partition("test_zkv")[2].lstrip(".")
+    return f"{owner}::{case.get('name')}".removeprefix("::")
 
 
-@experiment(__doc__)
+def errors_in(cases: Iterable[Element]) -> dict[str, str]:
+    """Return the first error of each test that failed, by its id."""
+    errors = ((case, [*case.iter("failure"), *case.iter("error")]) for case in cases)
+    return {id_of(case): found[0].get("message", "")[:200] for case, found in errors if found}
+
+
+def run_suite(suite: Suite) -> tuple[list[Element], set[str]]:
+    """Run a suite on zkv. Return the report of each test, and the ids of the failed tests that fail on Redis too."""
+    with Children() as children, LocalCluster(nodes=3, replicas=2, shards=16) as cluster:
+        source = source_of(suite.package, children.directory)
+        (source / suite.folder / "test_zkv.py").write_text(suite.module)
+        (source / "zkv.ini").write_text("[pytest]\npython_classes = Test test_\ntimeout = 300\n")
+        variables = os.environ | {"ZKV_MANAGER": cluster.manager}
+        if suite.package not in ("celery", "kombu"):
+            return run_tests(suite, source, variables), set()
+        for file in (source / suite.folder).glob("test_*.py"):
+            file.write_text(ONLY_REDIS.sub("('redis', 'zkv')", file.read_text()))
+        port = start_redis(children)
+        variables |= {"WORKER_LOGLEVEL": "INFO", "REDIS_HOST": HOST, "REDIS_PORT": str(port)}
+
+        def run_on(url: str, only: Sequence[str] = ()) -> list[Element]:
+            return run_tests(suite, source, variables | {"TEST_BROKER": url, "TEST_BACKEND": url}, only)
+
+        cases = run_on(cluster.manager.replace("tcp://", "zkv://"))
+        failed = list(errors_in(cases))
+        return cases, set(errors_in(run_on(f"redis://{HOST}:{port}", failed)) if failed else ())
+
+
+@click.command(help=__doc__)
 @click.argument("names", nargs=-1, type=click.Choice(list(SUITES)))
 def main(names: tuple[str, ...]) -> None:
     unexplained = 0
     for name in names or SUITES:
-        passed, failed, skipped = 0, {}, Counter[str]()
-        for case in cases_of(SUITES[name]):
-            test = f"{case.get('classname', '').rpartition('.')[2]}.{case.get('name')}"
-            if errors := [*case.iter("failure"), *case.iter("error")]:
-                error = errors[0].get("message", "")[:200]
-                why = next((why for known, why in KNOWN.items() if re.search(known, f"{test} {error}")), None)
-                failed[test] = why or f"unexplained: {error}"
-                unexplained += why is None
-            elif (skip := case.find("skipped")) is not None:
-                skipped[skip.get("message", "")] += 1
-            else:
-                passed += 1
-        print(f"{name}: {passed} passed, {len(failed)} failed, {skipped.total()} skipped or expected to fail")
-        for test, why in failed.items():
-            print(f"  {test}: {why}")
-        record(
-            "suites",
-            key=("suite",),
-            suite=name,
-            version=version(SUITES[name].package),
-            passed=passed,
-            failed=failed,
-            skipped=skipped,
-        )
+        cases, fail_on_redis = run_suite(SUITES[name])
+        errors = errors_in(cases)
+        skipped = {id_of(case): skip.get("message") for case in cases if (skip := case.find("skipped")) is not None}
+        passed = {id_of(case) for case in cases} - errors.keys() - skipped.keys()
+        print(f"{name}: {len(passed)} passed, {len(errors)} failed, {len(skipped)} skipped or expected to fail")
+        for test, error in errors.items():
+            known = (why for pattern, why in KNOWN.items() if re.search(pattern, f"{test} {error}"))
+            why = "fails on Redis too" if test in fail_on_redis else next(known, None)
+            print(f"  {test}: {why or f'unexplained: {error}'}")
+            unexplained += why is None
+        for reason, count in Counter(skipped.values()).items():
+            print(f"  {count} skipped: {reason}")
     sys.exit(unexplained > 0)
 
 

@@ -34,7 +34,6 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.failures.slow_replica import cluster
 from experiments.shared.filling import fill, key_of
 from experiments.shared.record import experiment, record
-from experiments.shared.wording import newest, number
 from tests.support.measuring import median_of, summary
 from tests.support.processes import answer, running
 from zkv import AsyncClient, Client
@@ -170,17 +169,6 @@ def reader(end: Connection, manager: str, way: str) -> None:
 
 
 # --- the experiment -------------------------------------------------------------------------------------------------
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    said = {}
-    for way, states in newest(records)["medians"].items():
-        for state, one in states.items():
-            said[f"balancing_{way}_{state}_p50"] = f"{number(one['p50_ms'])} ms"
-            said[f"balancing_{way}_{state}_p99"] = f"{number(one['p99_ms'])} ms"
-            said[f"balancing_{way}_{state}_per_s"] = f"{round(one['reads_per_s'], -2):,}"
-    return said
 
 
 @experiment(__doc__)

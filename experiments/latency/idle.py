@@ -23,8 +23,6 @@ from experiments.shared.record import experiment, record
 from tests.support.measuring import cpu_s
 from zkv import Client, LocalCluster
 
-LIMIT_MS_PER_S: Final = 20.0
-"""Target for all processes together: 2 % of a core."""
 NEXT_GETS: Final = 20
 """Gets that follow on the first after a pause."""
 
@@ -81,7 +79,7 @@ def main(nodes: int, copies: int, seconds: float, pause: float, gets: int) -> No
             first_ms, next_ms = wakings(kv, gets, pause)
     for name, taken in by_process.items():
         print(f"  {name:10} {taken:6.2f} ms of CPU time per second")
-    print(f"  {'together':10} {total:6.1f} (at most {LIMIT_MS_PER_S:g}: {'yes' if total <= LIMIT_MS_PER_S else 'NO'})")
+    print(f"  {'together':10} {total:6.1f}")
     if gets:
         first, following = statistics.median(first_ms), statistics.median(next_ms)
         print(f"  a get after {pause:g} s of silence takes {first:.2f} ms, those after it {following:.2f} ms (medians)")

@@ -13,7 +13,7 @@ so it includes queueing.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -22,7 +22,6 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from experiments.shared.wording import newest, number
 from tests.support.measuring import median_of
 from zkv import Client, LocalCluster
 from zkv.bench.clients import Plan, fill, run
@@ -81,29 +80,8 @@ def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
     return [{"size": size, "bytes": SIZES[size], **one} for size, one in latencies(plans, runs).items()]
 
 
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    line = newest(records)
-    loads = {one["part"]: one for one in line["loads"]}
-    sizes = {one["size"]: one for one in line["sizes"]}
-    said = {"latency_full_per_s": f"{round(line['full_per_s'], -2):,.0f}"}
-    for name, one in (
-        ("low", loads[0.1]),
-        ("half", loads[0.5]),
-        ("high", loads[0.9]),
-        ("full", loads[1.0]),
-        ("small", sizes["16 B"]),
-        ("64kb", sizes["64 KB"]),
-        ("1mb", sizes["1 MB"]),
-    ):
-        for kind in KINDS:
-            for percentile in ("p50", "p99"):
-                said[f"latency_{name}_{kind}_{percentile}"] = f"{number(one[kind][f'{percentile}_ms'])} ms"
-    return said
-
-
 @experiment(__doc__)
-@click.option("--seconds", default=1.5, show_default=True, help="Length of each measurement.")
+@click.option("--seconds", default=1.0, show_default=True, help="Length of each measurement.")
 @click.option("--runs", default=3, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test: one run of one second each.")
 def main(seconds: float, runs: int, quick: bool) -> None:

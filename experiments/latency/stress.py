@@ -224,7 +224,7 @@ def measured(
     "--shard-map",
     type=click.Path(dir_okay=False),
     metavar="FILE",
-    help="Placement file that the cluster follows (docs/OPERATIONS.md).  [default: the manager places shards]",
+    help="Placement file that the cluster follows (docs/operating/running.md).  [default: the manager places shards]",
 )
 @click.option("--nodes", type=click.IntRange(1, 64), help="Number of nodes.  [default: 5, or from --shard-map]")
 @click.option("--replicas", type=click.IntRange(1, 16), help="Replicas per shard.  [default: 3, or from --shard-map]")

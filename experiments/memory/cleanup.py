@@ -153,24 +153,6 @@ def ms(figure: float) -> str:
     return f"{figure:.0f} ms" if figure >= 10 else f"{figure:.1f} ms"
 
 
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    rows = [one for one in records if not one["quick"]][-1]["rows"]
-    of = {(row["way"], row["keys"], row["writes_per_s"]): row for row in rows}
-    told: dict[str, str] = {}
-    for way in WAYS:
-        usual, hurried = (of[way, KEYS[-1], per_s] for per_s in (USUAL_WRITES_PER_S, WRITES_PER_S[-1]))
-        told |= {
-            f"cleanup_{way}_busy": ms(usual["busy_ms_per_s"]),
-            f"cleanup_{way}_longest": ms(usual["longest_ms"]),
-            f"cleanup_{way}_overdue": f"{usual['most_overdue']:,}",
-            f"cleanup_{way}_busy_hurried": ms(hurried["busy_ms_per_s"]),
-            f"cleanup_{way}_longest_hurried": ms(hurried["longest_ms"]),
-            f"cleanup_{way}_overdue_hurried": f"{hurried['most_overdue']:,}",
-        }
-    return told
-
-
 @experiment(__doc__)
 @click.option("--seconds", default=5, show_default=True, help="Virtual time of each measurement.")
 @click.option("--runs", default=3, show_default=True)

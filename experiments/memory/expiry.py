@@ -25,7 +25,7 @@ import random
 import statistics
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -34,7 +34,6 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, put_with_ttls, value_of
-from experiments.shared.record import experiment, record
 from tests.support.measuring import cpu_s, curve, median_of, paced, summary
 from tests.support.processes import working
 from zkv import Client, LocalCluster
@@ -276,31 +275,10 @@ def writes(settings: Settings) -> dict[str, Any]:
     return figures | {"rows": rows}
 
 
-# --- the report -----------------------------------------------------------------------------------------------------
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    of = {one["part"]: one for one in records if not one["quick"]}  # the newest of each part
-    lag, writes = of["lag"], of["writes"]
-    return {
-        "expiry_keys": f"{lag['expiring_keys']:,}",
-        "expiry_expired": f"{lag['expired_per_s']:,}",
-        "expiry_written": f"{lag['written_per_s']:,}",
-        "expiry_lag_worst": f"{lag['lag_p99_ms_worst']:.0f} ms",
-        "expiry_reads": f"{lag['reads_at_expiry'] + lag['reads_before_expiry']:,}",
-        "expiry_reads_wrong": f"{lag['reads_at_expiry_wrong'] + lag['reads_before_expiry_wrong']}",
-        "expiry_put_times": f"{writes['single_p99_times']:.1f} times",
-        "expiry_idle": f"{writes['idle_cpu_ms_per_s']['none']:.0f} ms",
-        "expiry_idle_far": f"{writes['idle_cpu_ms_per_s']['far']:.0f} ms",
-        "expiry_idle_expiring": f"{writes['idle_cpu_ms_per_s']['expiring']:.0f} ms",
-    }
-
-
 # --- the command ----------------------------------------------------------------------------------------------------
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--part", type=click.Choice(["lag", "writes", "all"]), default="all", show_default=True)
 @click.option("--keys", default=1_000_000, show_default=True, help="Keys with a TTL.")
 @click.option("--expiring-per-s", default=5000, show_default=True, help="How many of them expire each second.")
@@ -322,7 +300,6 @@ def main(part: str, quick: bool, **options: Any) -> None:
         for name, figure in found.items():
             if name != "samples":
                 click.echo(f"{name.replace('_', ' ')}: {figure}")
-        record("expiry", key=("part",), part="lag", quick=quick, settings=settings._asdict(), **found)
         wrong = found["reads_at_expiry_wrong"] + found["reads_before_expiry_wrong"]
         good &= found["lag_p99_ms_worst"] <= LAG_LIMIT_MS and not wrong
     if part in ("writes", "all"):
@@ -331,7 +308,6 @@ def main(part: str, quick: bool, **options: Any) -> None:
             click.echo(f"{what}: p99 {found[f'{what}_p99_ms']} ms, {found[f'{what}_p99_times']} times")
             good &= found[f"{what}_p99_times"] <= P99_TIMES
         click.echo(f"an idle node, ms of CPU time per second: {found['idle_cpu_ms_per_s']}")
-        record("expiry", key=("part",), part="writes", quick=quick, settings=settings._asdict(), **found)
     sys.exit(0 if good else 1)
 
 

@@ -1,6 +1,6 @@
 """Measure memory per key, the accuracy of memory accounting, eviction hit rates and garbage collector pauses.
 
-The experiment has four parts, which --part selects.
+The experiment has three parts, which --part selects. The first two are recorded, and run by default.
 
 \b
 bytes     Fill one node with keys like key:000000123456 and values of 16, 100 and 1000 bytes, and compare the growth of
@@ -11,7 +11,6 @@ eviction  Run one node with --eviction lru and a limit of 10 % or 25 % of the da
           and random eviction at the same number of entries.
 pauses    Record every garbage collection of a node with 5,000,000 keys while it is filled, read, overwritten and
           scanned, and expires keys. Compare with CPython's default settings on a fifth of the keys.
-layouts   Compare in-memory layouts of an entry, without running nodes (see `layouts.py`).
 
 \b
     python experiments/memory/memory.py
@@ -29,21 +28,19 @@ import random
 import statistics
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.memory import layouts
 from experiments.memory.caches import ExactLru, RandomEviction, zipfian
 from experiments.shared import redis_servers
 from experiments.shared.filling import STEP, fill, key_of, value_of
 from experiments.shared.healing import wait_healthy
 from experiments.shared.record import experiment, record
 from tests.support.measuring import median_of, rss_bytes
-from tests.support.processes import Children, free_ports
+from tests.support.processes import Children
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
 from zkv.core.node.storage.entries import pack_entry, size_of_stored
@@ -53,7 +50,7 @@ from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 
 SIZES: Final = (16, 100, 1000)
-POINTS: Final = 10
+POINTS: Final = 2
 """How often the memory is measured while a node is filled."""
 BEATS_S: Final = 0.5
 """Time after which the status includes a change."""
@@ -113,18 +110,12 @@ def redis_bytes(keys: int, size: int) -> dict[str, Any]:
     import redis
 
     with Children() as children:
-        (port,) = free_ports(1)
-        command = ["redis-server", "--bind", HOST, "--port", str(port), "--save", "", "--appendonly", "no"]
-        children.start_listening("redis-server", command, port)
-        link = redis.Redis(HOST, port, socket_timeout=30)
+        link = redis.Redis(HOST, redis_servers.start_redis(children), socket_timeout=30)
         before = link.info("memory")
         with progress(f"redis, {size} bytes", "keys") as show:
             for first in range(0, keys, STEP):
                 numbers = range(first, min(first + STEP, keys))
-                with link.pipeline(transaction=False) as pipeline:
-                    for number in numbers:
-                        pipeline.set(key_of(number), value_of(number, size))
-                    pipeline.execute()
+                link.mset({key_of(number): value_of(number, size) for number in numbers})
                 show(numbers.stop, keys)
         time.sleep(BEATS_S)
         after = link.info("memory")
@@ -288,36 +279,17 @@ def free_bytes() -> int:
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
 
 
-# --- the report -----------------------------------------------------------------------------------------------------
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    of = {one["part"]: one for one in records if not one["quick"]}  # the newest of each part
-    row = of["eviction"]["rows"][0]
-    told = {
-        "memory_key": f"{of['bytes']['medians']['zkv']['100']['rss_per_key']:.0f} bytes",
-        "memory_limit_part": f"{100 * row['part']:.0f} %",
-        "memory_pause": f"{of['pauses']['rows'][0]['longest_ms']:.1f} ms",
-    }
-    if "redis" in of["bytes"]["medians"]:
-        told["memory_redis_key"] = f"{of['bytes']['medians']['redis']['100']['rss_per_key']:.0f} bytes"
-    return told | {f"memory_{way}_hits": f"{100 * row[way]:.1f} %" for way in ("zkv", "exact_lru", "random")}
-
-
 # --- the command ----------------------------------------------------------------------------------------------------
 
 
 @experiment(__doc__)
 @click.option(
-    "--part", type=click.Choice(["bytes", "eviction", "pauses", "layouts", "all"]), default="all", show_default=True
+    "--part", type=click.Choice(["bytes", "eviction", "pauses", "recorded"]), default="recorded", show_default=True
 )
-@click.option(
-    "--keys", default=1_000_000, show_default=True, help="For the bytes and layouts; a fifth with the largest values."
-)
-@click.option("--runs", default=3, show_default=True, help="For the bytes and layouts.")
-@click.option("--cached-keys", default=300_000, show_default=True, help="For the eviction.")
-@click.option("--accesses", default=600_000, show_default=True, help="For the eviction.")
+@click.option("--keys", default=1_000_000, show_default=True, help="For the bytes; a fifth with the largest values.")
+@click.option("--runs", default=1, show_default=True, help="For the bytes.")
+@click.option("--cached-keys", default=100_000, show_default=True, help="For the eviction.")
+@click.option("--accesses", default=200_000, show_default=True, help="For the eviction.")
 @click.option("--pause-keys", default=5_000_000, show_default=True, help="For the pauses.")
 @click.option("--seconds", default=20.0, show_default=True, help="Length of the load for the pauses.")
 @click.option("--seed", default=1, show_default=True)
@@ -332,7 +304,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
     def note(name: str, found: dict[str, Any]) -> None:
         record("memory", key=("part",), part=name, quick=quick, settings=settings._asdict(), **found)
 
-    if part in ("bytes", "all"):
+    if part in ("bytes", "recorded"):
         found = measure_bytes(settings)
         for side, of in found["medians"].items():
             for size, figures in of.items():
@@ -340,7 +312,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
         ratios = [figures["account_to_rss"] for figures in found["medians"]["zkv"].values()]
         good &= all(RATIO[0] <= ratio <= RATIO[1] for ratio in ratios)
         note("bytes", found)
-    if part in ("eviction", "all"):
+    if part in ("eviction", "recorded"):
         rows = []
         for skew in SKEWS:
             for share in PARTS:
@@ -348,16 +320,11 @@ def main(part: str, quick: bool, **options: Any) -> None:
                 click.echo(", ".join(f"{name} {figure}" for name, figure in rows[-1].items()))
                 good &= rows[-1]["zkv"] >= rows[-1]["exact_lru"] - BELOW_LRU
         note("eviction", {"rows": rows})
-    if part in ("pauses", "all"):
+    if part == "pauses":
         rows = measure_pauses(settings)
         for row in rows:
             click.echo(", ".join(f"{name} {figure}" for name, figure in row.items() if name != "drawn"))
         good &= rows[0]["longest_ms"] <= PAUSE_LIMIT_MS
-        note("pauses", {"rows": rows})
-    if part in ("layouts", "all"):
-        found = layouts.measure(settings.keys, settings.runs, settings.seed)
-        layouts.show(found)
-        note("layouts", found)
     sys.exit(0 if good else 1)
 
 

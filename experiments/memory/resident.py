@@ -16,13 +16,12 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support.memory_workloads import WORKLOADS, run
 from zkv.core.settings import ClusterSettings
 from zkv.runtime.node.resident_memory import MIB, overhead_bytes
 
 
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.option("--limit-mib", default=200, show_default=True, type=click.IntRange(16), help="Limit of each node.")
 @click.option("--workload", "names", multiple=True, type=click.Choice(list(WORKLOADS)), help="Default: all of them.")
 def main(limit_mib: int, names: tuple[str, ...]) -> None:
@@ -33,7 +32,6 @@ def main(limit_mib: int, names: tuple[str, ...]) -> None:
         figures = run(WORKLOADS[name], limit)
         peak, account = figures["peak_bytes"] // MIB, figures["account_bytes"] // MIB
         print(f"{name}: peak {peak} MiB of {bound // MIB} allowed, entries {account} MiB, {figures['wrong']} wrong")
-        record("resident", key=("workload",), workload=name, limit_bytes=limit, bound_bytes=bound, **figures)
         failed |= figures["peak_bytes"] > bound or figures["wrong"] > 0
     sys.exit(int(failed))
 

@@ -13,32 +13,17 @@ Exit status 1 if the client had an error, the shard map changed, or an attacker 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import experiment, record
 from tests.support.attack_trial import run_attack
 from tests.support.attackers import ATTACKERS
 from zkv import LocalCluster
 
 
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    attacks = records[-1]["attacks"].values()
-    return {
-        "attacks_count": str(len(attacks)),
-        "attacks_errors": str(sum(one["errors"] for one in attacks)),
-        "attacks_let_in": str(sum(one["let_in"] for one in attacks)),
-        "attacks_calm": f"{max(one['calm']['p99_ms'] for one in attacks):.0f} ms",
-        "attacks_p99": f"{max(one['attacked']['p99_ms'] for one in attacks):.0f} ms",
-    }
-
-
-@experiment(__doc__)
+@click.command(help=__doc__)
 @click.argument("names", nargs=-1, type=click.Choice(list(ATTACKERS)))
 @click.option("--seconds", default=8.0, show_default=True, help="Length of each attack.")
 def main(names: tuple[str, ...], seconds: float) -> None:
@@ -49,7 +34,6 @@ def main(names: tuple[str, ...], seconds: float) -> None:
         took = f"p99 {one['calm']['p99_ms']:.1f} ms before, {one['attacked']['p99_ms']:.1f} ms meanwhile"
         harm = f"{one['errors']} errors, {one['map_changes']} map changes{', LET IN' * one['let_in']}"
         click.echo(f"{name}: {took}; {one['grown_mb']} MB more; {harm}; rejected: {one['rejected']}")
-    record("attacks", seconds=seconds, attacks=attacks)
     sys.exit(any(one["errors"] or one["map_changes"] or one["let_in"] for one in attacks.values()))
 
 

@@ -8,8 +8,8 @@ from typing import Final
 
 from zkv import Client
 from zkv.cli.common.live import progress
-from zkv.client.operations import call_error
 from zkv.client.plans import Many
+from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.shardmap import ShardMap

@@ -1,4 +1,4 @@
-"""Run an in-memory Redis Cluster on loopback, for comparison with zkv.
+"""Run in-memory Redis servers on loopback, for comparison with zkv.
 
 Snapshots and the append-only file are off. All other settings are Redis's defaults, except for some that only speed up
 the start. Replication is asynchronous: a write is acknowledged when the master has it.
@@ -48,6 +48,23 @@ def versions() -> dict[str, str]:
     return {"redis-server": found["v"], "redis-py": version("redis"), "hiredis": version("hiredis")}
 
 
+def start_redis(children: Children, replicas: int = 0) -> int:
+    """Start one Redis server with this many replicas. Return its port once the replicas are connected."""
+    import redis
+
+    ports = free_ports(1 + replicas)
+    for port in ports:
+        options = ["--bind", HOST, "--port", str(port), "--save", "", "--appendonly", "no"]
+        options += ["--dbfilename", f"{port}.rdb", "--repl-diskless-sync-delay", "0"]
+        if port != ports[0]:
+            options += ["--replicaof", HOST, str(ports[0])]
+        children.start_listening(f"redis{port}", ["redis-server", *options], port)
+    with redis.Redis(HOST, ports[0], socket_timeout=2 * FORM_S) as link:
+        link.set("ready", 1)
+        _until("a replica does not connect", lambda: link.wait(replicas, 100) == replicas)
+    return ports[0]
+
+
 class RedisServers(Closing):
     """A context manager: `masters` masters with `replicas` replicas each, ready within the block.
 
@@ -59,7 +76,6 @@ class RedisServers(Closing):
         self.replicas = replicas
         self._children = Children()
         self._links: list[Any] = []
-        self._first_syncs = 0
         # Two for each server: one for clients, one for the cluster's own messages.
         ports = free_ports(2 * masters * (1 + replicas))
         self.ports, self._bus_ports = ports[::2], ports[1::2]
@@ -84,10 +100,6 @@ class RedisServers(Closing):
         for number in range(self.masters, len(self._links)):
             _until("a replica does not catch up", self._has_all, number)
         return time.monotonic() - began_s
-
-    def full_syncs(self) -> int:
-        """Return how often a replica has needed a full resynchronisation since the start."""
-        return sum(link.info("stats")["sync_full"] for link in self._links) - self._first_syncs
 
     def close(self) -> None:
         """Stop all servers and wait for them to exit."""
@@ -140,7 +152,6 @@ class RedisServers(Closing):
             for name, value in SERVING.items():
                 link.config_set(name, value)
         self.settle()
-        self._first_syncs = self.full_syncs()
 
     def _is_whole(self, link: Any) -> bool:
         """Return whether a server reports the cluster as ok, and lists every replica to clients."""
@@ -181,5 +192,5 @@ def _until(why: str, condition: Callable[..., bool], *arguments: Any) -> None:
     deadline_s = time.monotonic() + FORM_S
     while not condition(*arguments):
         if time.monotonic() > deadline_s:
-            raise TimeoutError(f"Redis Cluster: {why} after {FORM_S:g} s")
+            raise TimeoutError(f"Redis: {why} after {FORM_S:g} s")
         time.sleep(LOOK_S)

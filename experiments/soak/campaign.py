@@ -1,7 +1,7 @@
 """Run a chaos test and check every guarantee under combined faults.
 
 This runs `zkv-bench campaign` and records its results. Real processes are killed, paused and partitioned under load,
-and everything that the clients observed is checked.
+and everything that the clients observed is checked. This includes a bank whose clients are killed during transactions.
 
 \b
     python experiments/soak/campaign.py                 ten minutes
@@ -14,9 +14,8 @@ Exit status 1 if a guarantee was violated.
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -28,19 +27,6 @@ from zkv.cli.commands.chaos import format_report, run_chaos_test
 QUICK_MINUTES: Final = 0.5
 QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut off", "calm": BASELINE, "all": ALL}
 """Word in the names of quotes -> kind of fault."""
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes."""
-    newest = records[-1]
-    found = {f"campaign_{name}": f"{newest[name]:,}" for name in ("operations", "faults", "unknown")}
-    found |= {f"campaign_{name}": f"{newest[name]:,}" for name in ("lost", "stale", "doubled", "other")}
-    found["campaign_minutes"] = f"{newest['seconds'] / 60:.0f} minutes"
-    for word, kind in QUOTED.items():
-        for name in ("p50", "p95", "max"):
-            took_ms = newest["outages"].get(kind, {}).get(f"{name}_ms")
-            found[f"campaign_{word}_{name}"] = "-" if took_ms is None else f"{took_ms:,} ms"
-    return found
 
 
 @experiment(__doc__)

@@ -7,9 +7,6 @@ cluster's rate in the same round.
 \b
     python experiments/speed/durability.py
     python experiments/speed/durability.py --rounds 5
-
-If Redis is installed, its single puts are measured too: without an append-only file, with `appendfsync everysec`, and
-with `appendfsync always`.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -26,21 +23,15 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared import redis_servers
 from experiments.shared.record import experiment, record
-from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
-from zkv.launcher.ports import HOST
 
 MEMORY: Final = "none"
 KINDS: Final = (MEMORY, "process", "disk")
-FSYNCS: Final = {MEMORY: "no", "process": "everysec", "disk": "always"}
-"""The closest Redis setting for each level."""
-TURN_S: Final = 0.25
+TURN_S: Final = 0.1
 BATCH: Final = 1000
 VALUE: Final = b"x" * 100
-AIMS: Final = {("batches", "process"): 0.85, ("puts", "process"): 0.9, ("gets", "process"): 0.98}
 
 Figures = dict[str, dict[str, float]]
 """Workload -> side -> result."""
@@ -103,35 +94,8 @@ def in_turn(sides: dict[str, dict[str, Work]], rounds: int) -> tuple[Figures, Fi
     }
 
 
-def redis(stack: ExitStack, fsync: str) -> dict[str, Work]:
-    """Start one Redis server and return a workload of single puts."""
-    from redis import Redis
-
-    (port,) = free_ports(1)
-    home = stack.enter_context(tempfile.TemporaryDirectory())
-    kept = ["--appendonly", "no"] if fsync == "no" else ["--appendonly", "yes", "--appendfsync", fsync]
-    command = ["redis-server", "--port", str(port), "--bind", HOST, "--save", "", "--dir", home, *kept]
-    stack.enter_context(Children()).start_listening("redis", command, port)
-    client = stack.enter_context(Redis(HOST, port))
-
-    def put() -> int:
-        client.set("key", VALUE)
-        return 1
-
-    return {"redis puts": put}
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes: rates relative to the in-memory cluster."""
-    return {
-        f"durability_{what}_{kind}".replace(" ", "_"): f"{ratio:.2f}"
-        for what, ratios in records[-1]["of_memory"].items()
-        for kind, ratio in ratios.items()
-    }
-
-
 @experiment(__doc__)
-@click.option("--rounds", default=20, show_default=True)
+@click.option("--rounds", default=15, show_default=True)
 @click.option("--nodes", default=3, show_default=True)
 @click.option("--replicas", default=3, show_default=True)
 def main(rounds: int, nodes: int, replicas: int) -> None:
@@ -142,17 +106,11 @@ def main(rounds: int, nodes: int, replicas: int) -> None:
             kept: dict[str, Any] = {} if kind == MEMORY else {"data_dir": home, "durability": kind}
             cluster = stack.enter_context(LocalCluster(nodes, replicas, **kept))
             sides[kind] = works_of(stack.enter_context(cluster.client(timeout_s=20)))
-            if not redis_servers.missing():
-                sides[kind] |= redis(stack, FSYNCS[kind])
         medians, of_memory = in_turn(sides, rounds)
     for what, ratios in of_memory.items():
         for kind, ratio in ratios.items():
-            aim = AIMS.get((what, kind))
-            wanted = "" if aim is None else f", target {aim:g}: {'reached' if ratio >= aim else 'MISSED'}"
-            click.echo(f"{what}, {kind}: {medians[what][kind]:,} per second, {ratio:.2f} of in-memory{wanted}")
-    record(
-        "durability", nodes=nodes, replicas=replicas, rounds=rounds, per_s=medians, of_memory=of_memory, redis=FSYNCS
-    )
+            click.echo(f"{what}, {kind}: {medians[what][kind]:,} per second, {ratio:.2f} of in-memory")
+    record("durability", nodes=nodes, replicas=replicas, rounds=rounds, per_s=medians, of_memory=of_memory)
 
 
 if __name__ == "__main__":

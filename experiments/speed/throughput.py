@@ -1,191 +1,154 @@
-"""Compare zkv's throughput with the floor and with other stores that are used from Python.
+"""Measure the throughput of seven nodes with 1, 3 and 5 replicas.
 
-The load is half puts and half gets of small values, on seven nodes with 1, 3 and 5 replicas. Clients send one operation
-at a time (`one`), pipelines of puts and gets (`pipelined`), multi-key calls (`batched`) or use coroutines (`asyncio`),
-from 1 to 8 processes that share the operations. The sides are zkv, the floor (`floor.py`), Redis Cluster through
-redis-py, memcached through pymemcache, and the dict of a `multiprocessing` manager. Their runs are interleaved, each on
-a new cluster, and every value read is checked. The script reports medians and ranges; ratios compare adjacent runs.
-
-zkv and the floor acknowledge a put when all replicas have it, and Redis when the master has it. The others are not
-replicated.
+One client process puts new keys with small values and reads each of them back, so half of the operations are puts and
+half are gets. It uses mput and mget (`batched`), pipelines of alternating puts and gets (`pipelined`), or coroutines
+with one operation in flight each (`asyncio`). Each run uses a new cluster, the numbers of replicas take turns, and
+every value read is checked. The script reports medians and ranges.
 
 \b
     python experiments/speed/throughput.py
-    python experiments/speed/throughput.py --client batched --processes 1 --replicas 3 --side zkv --side floor
-    python experiments/speed/throughput.py --part rounds
-    python experiments/speed/throughput.py --quick
-
-`--part rounds` compares single gets with a bare round trip, and compares single puts, 64 clients with one operation in
-flight each, and 1 MB values with the floor.
-
-The clients `one` and `asyncio` run a twentieth and a quarter of the operations.
+    python experiments/speed/throughput.py --client batched --replicas 3 --runs 1 --no-record
 """
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import statistics
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.filling import key_of, value_of
 from experiments.shared.record import experiment, record
-from experiments.speed.peers import ASYNCIO, BATCHED, CLIENTS, ONE, PEERS, Peer, present, versions
-from experiments.speed.throughput_clients import ClientPool, Task, done
-from experiments.speed.throughput_rounds import rounds
-from experiments.speed.throughput_table import Rates, show, summary
-from zkv.cli.common.live import progress
+from zkv import AsyncClient, Client, LocalCluster
 
-PART_OF: Final = {ONE: 20, ASYNCIO: 4}
-"""Divisor of the number of operations, for the slower kinds of client."""
-ASKED: Final[dict[tuple[str, int], dict[str, float]]] = {
-    **{(BATCHED, copies): {"floor": 0.75, "redis": 10 if copies == 1 else 5} for copies in (1, 3, 5)},
-    **{(ASYNCIO, copies): {"redis": 5} for copies in (1, 3, 5)},
+STEP: Final = 8192
+"""Operations in one call or pipeline."""
+COROUTINES: Final = 256
+TIMEOUT_S: Final = 30.0
+WARM_KEYS: Final = 1000
+
+Items = list[tuple[str, bytes]]
+Timed = tuple[float, list[Any]]
+"""The seconds that a workload took, and the values that it read."""
+
+
+def batched(manager: str, items: Items) -> Timed:
+    """Alternate between mput and mget."""
+    batches = [dict(items[first : first + STEP]) for first in range(0, len(items), STEP)]
+    found: list[Any] = []
+    with Client(manager, timeout_s=TIMEOUT_S) as kv:
+        kv.mget([key for key, _ in items[:WARM_KEYS]])  # connect to all nodes
+        began_s = time.perf_counter()
+        for batch in batches:
+            kv.mput(batch)
+            found += kv.mget(list(batch))
+        return time.perf_counter() - began_s, found
+
+
+def pipelined(manager: str, items: Items) -> Timed:
+    """Run pipelines in which each put is followed by a get of a key that the previous pipeline wrote."""
+    size = STEP // 2
+    batches = [items[first : first + size] for first in range(0, len(items), size)]
+    found: list[Any] = []
+    with Client(manager, timeout_s=TIMEOUT_S) as kv:
+        kv.mget([key for key, _ in items[:WARM_KEYS]])
+        began_s = time.perf_counter()
+        for written, read in zip([*batches, []], [[], *batches], strict=True):
+            with kv.pipeline() as pipeline:
+                for put, get in zip_longest(written, read):
+                    if put:
+                        pipeline.put(*put)
+                    if get:
+                        pipeline.get(get[0])
+            found += [result for result in pipeline.results if isinstance(result, bytes)]
+        return time.perf_counter() - began_s, found
+
+
+async def coroutines(manager: str, items: Items) -> Timed:
+    """Alternate between puts and gets in coroutines that share a client."""
+    found: list[Any] = [None] * len(items)
+    async with AsyncClient(manager, timeout_s=TIMEOUT_S) as kv:
+
+        async def work(first: int) -> None:
+            for index in range(first, len(items), COROUTINES):
+                key, value = items[index]
+                await kv.put(key, value)
+                found[index] = await kv.get(key)
+
+        await kv.mget([key for key, _ in items[:WARM_KEYS]])
+        began_s = time.perf_counter()
+        await asyncio.gather(*map(work, range(COROUTINES)))
+        return time.perf_counter() - began_s, found
+
+
+CLIENTS: Final[dict[str, tuple[Callable[[str, Items], Timed], int]]] = {
+    "batched": (batched, 1),
+    "pipelined": (pipelined, 4),
+    "asyncio": (lambda manager, items: asyncio.run(coroutines(manager, items)), 10),
 }
-"""(client, replicas) -> side -> target for zkv's throughput relative to that side, with one client process."""
-QUICK: Final[dict[str, Any]] = {
-    "nodes": 3,
-    "replicas": (1, 3),
-    "operations": 8000,
-    "step": 1024,
-    "coroutines": 32,
-    "runs": 1,
-    "processes": (1, 2),
-}
+"""Name -> (workload, divisor of the number of operations). The divisors give the workloads similar durations."""
 
 
-def tasks_for(peer: Peer, clients: tuple[str, ...], settings: dict[str, Any]) -> list[Task]:
-    """Return the tasks that this peer supports."""
-    sizes = settings["step"], settings["value_bytes"], settings["coroutines"]
-    tasks = []
-    for client in clients:
-        if client in peer.clients:
-            slow = ONE if client == BATCHED and peer.slow_batches else client
-            tasks.append(Task(client, settings["operations"] // PART_OF.get(slow, 1), *sizes))
-    return tasks
-
-
-def compare(clients: tuple[str, ...], processes: tuple[int, ...], names: list[str], settings: dict[str, Any]) -> None:
-    """Do all runs. Then print a table and record a line of results for each number of copies, kind of client and number
-    of processes."""
-    nodes, runs = settings["nodes"], settings["runs"]
-    turns = [(copies, run, name) for copies in settings["replicas"] for run in range(runs) for name in names]
-    rates: dict[tuple[int, str, int], Rates] = {
-        (copies, client, count): {} for copies in settings["replicas"] for client in clients for count in processes
-    }
-    counts: dict[tuple[str, str, int], int] = {}
-    with progress("throughput", "clusters") as told:
-        for number, (copies, _, name) in enumerate(turns):
-            told(number, len(turns))
-            peer = PEERS[name]
-            with peer.servers(nodes, copies) as servers, ClientPool(peer, servers.address, max(processes)) as pool:
-                for task in tasks_for(peer, clients, settings):
-                    for count in processes:
-                        servers.settle()
-                        rate = pool.ops_per_s(task, count)
-                        rates[copies, task.client, count].setdefault(name, []).append(rate)
-                        counts[name, task.client, count] = done(task, count)
-        told(len(turns), len(turns))
-    other_versions = versions(names)
-    for (copies, client, count), found in rates.items():
-        if not found:
-            continue
-        operations = {name: counts[name, client, count] for name in found}
-        title = f"{client}, {copies} {'copies' if copies > 1 else 'copy'} of each key, client processes: {count}"
-        few = {name: done_ for name, done_ in operations.items() if done_ < settings["operations"]}
-        if few:
-            listed = ", ".join(f"{name} {done_:,}" for name, done_ in few.items())
-            title += f"\n(fewer operations than {settings['operations']:,}: {listed})"
-        asked = ASKED.get((client, copies), {}) if count == 1 else {}
-        show(title, found, "ops/s", asked)
-        record(
-            "throughput",
-            key=("part", "client", "figure", "processes", "replicas"),
-            part="operations",
-            client=client,
-            processes=count,
-            **settings | {"replicas": copies, "operations": operations},
-            asked=asked,
-            other_versions=other_versions,
-            **summary(found, "ops_per_s"),
-        )
-
-
-def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes: one client process, operations per second and ratios."""
-    found: dict[str, str] = {}
-    for one in records:
-        if one.get("part") == "operations" and one["processes"] == 1 and not one["quick"]:
-            name = f"throughput_{one['client']}_{one['replicas']}"
-            found |= {f"{name}_{side}": f"{rate:,.0f}" for side, rate in one["medians"].items()}
-            found |= {f"{name}_to_{side}": f"{times:.2g}" for side, times in one["median_zkv_to"].items()}
-    return found
+def measure(client: str, manager: str, operations: int, value_bytes: int) -> float:
+    """Run one workload on keys of its own and return the operations per second."""
+    workload, divisor = CLIENTS[client]
+    first = list(CLIENTS).index(client) * operations
+    numbers = range(first, first + operations // divisor // 2)
+    items = [(key_of(number), value_of(number, value_bytes)) for number in numbers]
+    gc.collect()
+    gc.freeze()  # the collector must not spend the measured time on the prepared items
+    took_s, found = workload(manager, items)
+    gc.unfreeze()
+    if found != [value for _, value in items]:
+        raise click.ClickException(f"a get of the {client} client returned a wrong value")
+    return 2 * len(items) / took_s
 
 
 @experiment(__doc__)
-@click.option("--part", type=click.Choice(("operations", "rounds")), default="operations", show_default=True)
-@click.option("--nodes", default=7, show_default=True, help="Server processes of each side.")
-@click.option(
-    "--replicas",
-    multiple=True,
-    type=click.IntRange(min=1),
-    default=(1, 3, 5),
-    show_default=True,
-    help="Replicas of each key. The default for --part rounds is 1 and 3.",
-)
-@click.option("--client", "clients", multiple=True, type=click.Choice(CLIENTS), default=CLIENTS, show_default=True)
-@click.option(
-    "--processes",
-    multiple=True,
-    type=click.IntRange(1, 8),
-    default=(1, 2, 4, 8),
-    show_default=True,
-    help="Client processes, that share the operations.",
-)
-@click.option("--side", "sides", multiple=True, type=click.Choice(list(PEERS)), default=tuple(PEERS), show_default=True)
-@click.option("--operations", default=200_000, show_default=True, help="Total over all client processes.")
-@click.option("--step", default=8192, show_default=True, help="Operations of a call, or of a pipeline.")
+@click.option("--nodes", default=7, show_default=True)
+@click.option("--replicas", multiple=True, type=click.IntRange(min=1), default=(1, 3, 5), show_default=True)
+@click.option("--client", "clients", multiple=True, type=click.Choice(list(CLIENTS)), default=tuple(CLIENTS))
+@click.option("--operations", type=click.IntRange(min=100), default=300_000, show_default=True, help="For `batched`.")
 @click.option("--value-bytes", default=16, show_default=True)
-@click.option("--coroutines", default=256, show_default=True, help="Coroutines per asyncio client.")
-@click.option("--runs", default=5, show_default=True, help="Clusters of each side for each number of copies.")
-@click.option("--seed", default=1, show_default=True, help="Recorded with the results; the load is not random.")
-@click.option("--quick", is_flag=True, help="Smoke test: small clusters and one run, unless options override them.")
-@click.pass_context
+@click.option("--runs", type=click.IntRange(min=1), default=3, show_default=True)
 def main(
-    context: click.Context,
-    /,
-    part: str,
-    clients: tuple[str, ...],
-    processes: tuple[int, ...],
-    sides: tuple[str, ...],
-    quick: bool,
-    **settings: Any,
+    nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, value_bytes: int, runs: int
 ) -> None:
-    def named(option: str) -> bool:
-        return context.get_parameter_source(option) is not click.core.ParameterSource.DEFAULT
-
-    if part == "rounds" and not named("replicas"):
-        settings["replicas"] = (1, 3)
-    if quick:
-        changed = {name: value for name, value in QUICK.items() if not named(name)}
-        processes = changed.pop("processes", processes)
-        settings |= changed
-    settings["quick"] = quick
-    for copies in settings["replicas"]:
-        if copies > settings["nodes"]:
-            raise click.UsageError(f"--replicas {copies} exceeds --nodes {settings['nodes']}")
-    names = present(sides, lambda line: click.echo(line, err=True))
-    if not names:
-        raise click.UsageError("none of these sides can run here: name another --side")
-    try:
-        if part == "rounds":
-            rounds(names, settings)
-        else:
-            compare(clients, processes, names, settings)
-    except RuntimeError as error:
-        sys.exit(f"throughput: {error}")
+    if max(replicas) > nodes:
+        raise click.UsageError(f"--replicas {max(replicas)} exceeds --nodes {nodes}")
+    rates: dict[tuple[str, int], list[int]] = {(client, count): [] for client in clients for count in replicas}
+    for count in replicas * runs:
+        with LocalCluster(nodes, count) as cluster:
+            for client in clients:
+                rates[client, count].append(round(measure(client, cluster.manager, operations, value_bytes)))
+    for (client, count), found in rates.items():
+        median = round(statistics.median(found))
+        click.echo(f"{client:10} replicas: {count} {median:10,} operations/s ({min(found):,} to {max(found):,})")
+        record(
+            "throughput",
+            key=("client", "replicas"),
+            part="operations",
+            quick=False,
+            client=client,
+            processes=1,
+            nodes=nodes,
+            replicas=count,
+            operations={"zkv": operations // CLIENTS[client][1]},
+            step=STEP,
+            coroutines=COROUTINES,
+            value_bytes=value_bytes,
+            runs=runs,
+            ops_per_s={"zkv": found},
+            medians={"zkv": median},
+        )
 
 
 if __name__ == "__main__":

@@ -93,8 +93,10 @@ def test_newest_with_each_returns_one_line_per_configuration(results: Path) -> N
 
 
 @pytest.mark.usefixtures("results")
-def test_figure_without_results_is_skipped() -> None:
+def test_figure_without_results_is_reported() -> None:
     needed("matplotlib")
     for name in figures.DRAWINGS:
-        assert f"{figures.image(name)!r}".startswith(f"{name}: skipped")
+        assert figures.image(name) == figures.left_out(name)
+        with pytest.raises(SystemExit, match=name):
+            figures.draw(name)
     assert f"{figures.table([('a', 'b')])!r}" == "not measured yet"

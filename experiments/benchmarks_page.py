@@ -1,0 +1,332 @@
+"""Write docs/benchmarks.md and the README's headline figures from results/. No experiment is run.
+
+The text of the page is in benchmarks_page.txt, where `$name` stands for the value of the function of that name below.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from statistics import median
+from string import Template
+from typing import Any, Final
+
+sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
+from experiments.shared.record import ROOT, recorded
+
+TEMPLATE: Final = Path(__file__).with_suffix(".txt")
+PAGE: Final = ROOT / "docs" / "benchmarks.md"
+README: Final = ROOT / "README.md"
+HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of headline figures -->)", re.DOTALL)
+USED: Final = (
+    "compare",
+    "transactions",
+    "collections",
+    "celery",
+    "throughput",
+    "durability",
+    "latency",
+    "failover",
+    "recovery",
+    "memory",
+    "idle",
+    "scale",
+)
+CALLS: Final = {"async get": "`get` with asyncio", "mput": "`mput` of 8,192 keys", "mget": "`mget` of 8,192 keys"}
+FAULTS: Final = {
+    "SIGKILL of a primary": "crash (SIGKILL)",
+    "SIGSTOP of a primary": "no response (SIGSTOP)",
+    "partition of a primary": "network partition",
+}
+SECRET: Final = "zkv with a secret"
+
+Line = dict[str, Any]
+
+
+def number(value: float) -> str:
+    """Format a measurement with three significant digits, or with two if it is less than 100."""
+    rounded = float(f"{value:.{3 if value >= 100 else 2}g}")
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:.1f}" if rounded >= 1 else f"{rounded:.2f}"
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Return a Markdown table in which all columns but the first are aligned to the right."""
+    lines = ["| " + " | ".join(map(str, row)) + " |" for row in (head, *rows)]
+    return "\n".join([lines[0], "|---|" + "--:|" * (len(head) - 1), *lines[1:]])
+
+
+def lines_of(experiment: str, **where: object) -> list[Line]:
+    """Return the recorded lines of an experiment that have these values."""
+    return [line for line in recorded(experiment) if all(line.get(name) == value for name, value in where.items())]
+
+
+def call_of(line: Line) -> str:
+    """Return the name of the call that a line of the comparison measured."""
+    return CALLS.get(line["call"], f"`{line['call']}`")
+
+
+def environment() -> str:
+    lines = [line for name in USED for line in recorded(name)]
+    machine = lines[0]["machine"]
+    versions = lines[0]["versions"] | lines[0].get("other_versions", {})
+    return "\n".join(
+        [
+            f"- Machine: {machine['cpus']} cores ({machine.get('processor', machine['architecture'])}), "
+            f"{machine.get('memory_gib', '?')} GiB of memory, {machine['system']}.",
+            f"- Software: {', '.join(f'{name} {version}' for name, version in versions.items())}.",
+            f"- Measured on {max(line['when'] for line in lines)[:10]}, at commit "
+            f"{', '.join(sorted({line['commit'] for line in lines}))}.",
+        ]
+    )
+
+
+def comparison() -> str:
+    rows = []
+    for line in recorded("compare"):
+        ours = line["medians"]["zkv"]
+        own = [call_of(line), line["nodes"], line["replicas"], line["durability"], number(ours)]
+        peers = [(side, rate) for side, rate in line["medians"].items() if not side.startswith("zkv")]
+        for columns in [(side, number(rate), f"{ours / rate:.2f}") for side, rate in peers] or [("", "", "")]:
+            rows.append([*own, *columns])
+            own = [""] * len(own)
+    return table(["call", "nodes", "replicas", "durability", "zkv, keys/s", "peer", "peer, keys/s", "zkv / peer"], rows)
+
+
+def secret() -> str:
+    rows = [
+        (call_of(line), line["nodes"], line["replicas"], f"{line['medians'][SECRET] / line['medians']['zkv']:.2f}")
+        for line in lines_of("compare", durability="memory")
+        if SECRET in line["medians"]
+    ]
+    return table(["call", "nodes", "replicas", "with / without a secret"], rows)
+
+
+def transactions() -> str:
+    rows = []
+    for line in lines_of("transactions", part="cost"):
+        us = line["median_us"]
+        own = (number(us[name]) for name in ("get", "put", "one shard", "two shards"))
+        rows.append(["zkv", line["durability"], *own, f"{us['two shards'] / us['put']:.1f}"])
+        if "etcd put" in us:
+            put, transfer = us["etcd put"], us["etcd transfer"]
+            rows.append(["etcd", "disk", "", number(put), number(transfer), "", f"{transfer / put:.1f}"])
+    head = ["", "durability", "get, µs", "put, µs", "transfer in one shard, µs", "in two shards, µs", "transfer / put"]
+    (audit,), (ranges,) = (lines_of("transactions", part=part) for part in ("audit", "range"))
+    (small, large), us = ranges["keys"], ranges["median_us"]
+    return (
+        f"{table(head, rows)}\n\n"
+        f"While 8 processes transfer between 100 accounts, an audit of all of them takes {number(audit['median_ms'])} "
+        f"ms\n(the longest of {audit['audits']}: {number(audit['max_ms'])} ms).\n\n"
+        f"A range of 20 entries takes {number(us['small'])} µs in a partition of {small:,} keys, and "
+        f"{number(us['large'])} µs in one of {large:,}.\nAfter a crash of the large partition's primary, the next "
+        f"range returns after {number(ranges['takeover_ms'])} ms."
+    )
+
+
+def collections() -> str:
+    (calls,), (sizes,), (jobs,), (crash,) = (
+        lines_of("collections", part=part) for part in ("calls", "sizes", "jobs", "failover")
+    )
+
+    def beside_redis(head: list[str], figures: Line) -> str:
+        rows = (
+            [name, number(one["zkv"]), number(one["Redis"]) if "Redis" in one else ""] for name, one in figures.items()
+        )
+        return table(head, rows)
+
+    by_size = [
+        (name, number(sizes[field]["small"]), number(sizes[field]["large"]))
+        for name, field in (
+            ("top ten and a rank", "leaders_us"),
+            ("a new worker takes and releases a job", "first_job_us"),
+        )
+    ]
+    parts = (
+        f"One node and one Redis server each hold collections of {calls['items']:,} items. Redis's queue is a pair of "
+        "lists,\nwithout timeouts, priorities or attempts. Memory is the growth of the process, for items "
+        "with a name of 12 bytes.",
+        beside_redis(["calls", "zkv, µs", "Redis, µs"], calls["median_us"]),
+        beside_redis(["item of a", "zkv, bytes", "Redis, bytes"], calls["item_bytes"]),
+        table(["µs, on one node", *(f"{count:,} items" for count in sizes["items"])], by_size),
+        f"The members of the larger sorted set are freed {number(sizes['collected_s'])} s after it is deleted. "
+        f"The longest get of another key\nin that time takes {number(sizes['longest_get_ms'])} ms.",
+        f"With three replicas, a job takes as long as {jobs['median_us']['job'] / jobs['median_us']['put']:.1f} puts. "
+        f"After a crash of the queue's primary, a put in its\nshard returns after {crash['median_ms'][0]} ms, and "
+        f"after {crash['median_ms'][1]} ms while {crash['workers'][1]} workers of one process wait for jobs.",
+    )
+    return "\n\n".join(parts)
+
+
+def celery() -> str:
+    (speed,), (faults,) = (lines_of("celery", part=part) for part in ("speed", "faults"))
+    rows = [
+        [title, *(number(one[name]) for name in one), number(one["zkv"] / one["Redis"]) if "Redis" in one else ""]
+        for title, one in (("tasks per second", speed["tasks_per_s"]), ("`delay().get()`, ms", speed["round_trip_ms"]))
+    ]
+    head = [f"Celery {speed['celery']}", *speed["tasks_per_s"], "zkv / Redis"]
+    return (
+        f"{table(head, rows)}\n\n"
+        f"Of {faults['tasks']:,} tasks with `acks_late`, {faults['lost']} are lost and {faults['repeated']} run twice "
+        f"while a node is killed {faults['killed']['nodes']} times\nand one of three workers "
+        f"{faults['killed']['workers']} times. Half of the tasks are in chords, and {faults['wrong_results']} results "
+        "are missing or wrong."
+    )
+
+
+def throughput() -> str:
+    rates = {(line["client"], line["replicas"]): line["medians"]["zkv"] for line in recorded("throughput")}
+    counts = sorted({count for _, count in rates})
+    clients = {"batched": "`mput` and `mget`", "pipelined": "pipelines", "asyncio": "256 coroutines"}
+    rows = [
+        [name, *(number(rates[client, count]) if (client, count) in rates else "" for count in counts)]
+        for client, name in clients.items()
+    ]
+    return table(["operations/s", *(f"{count} replica{'s' * (count > 1)}" for count in counts)], rows)
+
+
+def latency() -> str:
+    line = recorded("latency")[-1]
+    cases = [
+        (f"{number(one['part'] * line['full_per_s'])} operations/s ({one['part']:.0%})", one)
+        for one in line["loads"]
+        if one["part"] in (0.1, 0.5, 0.9)
+    ]
+    cases += [(f"values of {one['size']}", one) for one in line["sizes"] if one["size"] in ("16 B", "64 KB", "1 MB")]
+    rows = [
+        [name, *(number(one[kind][part]) for kind in ("get", "put") for part in ("p50_ms", "p99_ms"))]
+        for name, one in cases
+    ]
+    return table(["load", "get p50, ms", "get p99, ms", "put p50, ms", "put p99, ms"], rows)
+
+
+def failover() -> str:
+    rows = [
+        (
+            FAULTS[line["fault"]],
+            len(line["interrupted_ms"]),
+            number(line["p50_ms"]),
+            number(line["longest_ms"]),
+            f"{line['acknowledged']:,}",
+            line["lost"],
+        )
+        for line in lines_of("failover", part="trials")
+    ]
+    return table(["fault", "trials", "median, ms", "longest, ms", "writes acknowledged", "writes lost"], rows)
+
+
+def recovery() -> str:
+    line = recorded("recovery")[-1]
+    figures = [
+        number(median(trial[name] for trial in line["trials"]))
+        for name in ("healed_s", "p99_before_ms", "p99_during_ms")
+    ]
+    head = ["keys", "replicas restored after, s", "p99 before, ms", "p99 during recovery, ms"]
+    return table(head, [[f"{line['keys']:,}", *figures]])
+
+
+def durability() -> str:
+    rates = recorded("durability")[-1]["per_s"]
+    calls = {"puts": "`put`", "batches": "`mput` of 1,000 keys", "gets": "`get`"}
+    rows = [
+        [name, *(f"{rates[call][level] / rates[call]['none']:.2f}" for level in ("process", "disk"))]
+        for call, name in calls.items()
+    ]
+    return table(["call", "`process` / memory", "`disk` / memory"], rows)
+
+
+def memory() -> str:
+    rows = [
+        [f"{int(size):,}", *(number(side[size]["rss_per_key"]) for side in line["medians"].values())]
+        for line in lines_of("memory", part="bytes")
+        for size in line["medians"]["zkv"]
+    ]
+    return table(["value, bytes", "zkv, bytes per key", "Redis, bytes per key"], rows)
+
+
+def idle() -> str:
+    line = recorded("idle")[-1]
+    return f"An idle cluster of {line['nodes']} nodes uses {number(line['total_ms_per_s'] / 10)}% of one core in total."
+
+
+def scale() -> str:
+    lines = recorded("scale")
+    columns = [
+        (
+            line["formation"]["map_bytes"] / 1000,
+            line["awake"]["manager_us"] / 10_000,
+            line["rest"]["manager_us"] / 10_000,
+            line["host"]["taken_over_ms"],
+            line["at_once"]["took_ms"] / 1000,
+            max(line[phase]["longest_ms"] for phase in ("formation", "host", "at_once")),
+        )
+        for line in lines
+    ]
+    names = (
+        "shard map, kB",
+        "manager's CPU time with clients, % of a core",
+        "manager's CPU time when idle, % of a core",
+        "failover after a host stops responding, ms",
+        "growing from a tenth of the nodes, s",
+        "manager's longest step, ms",
+    )
+    rows = [[name, *map(number, values)] for name, *values in zip(names, *columns, strict=True)]
+    return table(["", *(f"{line['nodes']:,} nodes" for line in lines)], rows)
+
+
+def page() -> str:
+    """Return the text of docs/benchmarks.md."""
+    parts = (
+        environment,
+        comparison,
+        secret,
+        transactions,
+        collections,
+        celery,
+        throughput,
+        latency,
+        failover,
+        recovery,
+        durability,
+        memory,
+        idle,
+        scale,
+    )
+    return Template(TEMPLATE.read_text(encoding="utf-8")).substitute({part.__name__: part() for part in parts})
+
+
+def headline() -> str:
+    """Return the README's headline figures."""
+    rows = {line["row"]: line["medians"] for line in recorded("compare")}
+    items = [
+        f"{title}: {number(rows[row]['zkv'])} {unit} per second ({name}: {number(rows[row][peer])})."
+        for row, title, unit, peer, name in (
+            ("get", "Single gets from one node", "calls", "Redis", "Redis"),
+            ("put-replicated", "Single puts to three replicas", "calls", "Redis with WAIT 2", "Redis with `WAIT 2`"),
+            ("put-disk", "The same, synced to disk", "calls", "etcd", "etcd"),
+        )
+        if peer in rows.get(row, ())
+    ]
+    items += [
+        f"Batches on seven nodes with three replicas: {number(line['medians']['zkv'])} operations per second."
+        for line in lines_of("throughput", client="batched", replicas=3)
+    ]
+    gaps = {line["fault"]: number(line["p50_ms"]) for line in lines_of("failover", part="trials")}
+    crash, stop, _ = FAULTS
+    if crash in gaps and stop in gaps:
+        items.append(f"Failover: {gaps[crash]} ms after a crash, and {gaps[stop]} ms if a node stops responding.")
+    return "".join(f"- {item}\n" for item in items)
+
+
+def main() -> None:
+    """Write the page and the headline figures."""
+    PAGE.write_text(page(), encoding="utf-8")
+    text, found = HEADLINE.subn(lambda _: headline(), README.read_text(encoding="utf-8"))
+    if not found:
+        sys.exit("README.md lacks the lines <!-- headline figures --> and <!-- end of headline figures -->: add them")
+    README.write_text(text, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,319 @@
+"""Compute the numbers and tables of the report from results/.
+
+Each function in `EXPERIMENTS` receives the records of the experiment that it is named after. Its value "x" fills the
+placeholder `${experiment_x}`. Tables have one row or column for each configuration that was measured.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+Records = Sequence[dict[str, Any]]
+Values = dict[str, str]
+
+REPLICAS: Final = (1, 3, 5)
+SELECTION_POLICIES: Final = {
+    "random": "random",
+    "capacity": "weighted by capacity",
+    "sticky": "sticky",
+    "zkv": "zkv",
+    "zkv_hedged": "zkv, hedged",
+}
+RETRY_POLICIES: Final = {"at_once": "immediate", "pauses": "backoff", "budget": "backoff and budget"}
+RETRY_VARIANTS: Final = {
+    "in_order": "arrival order",
+    "new_first": "retries last",
+    "late_counts": "arrival order, late replies accepted",
+    "both": "retries last, late replies accepted",
+}
+EXPIRY_METHODS: Final = {"wheel": "timing wheel", "scan": "full scan"}
+
+
+def number(value: float, unit: str = "") -> str:
+    """Format a number with two significant digits, or with all digits before the point: 0.43, 3.1, 27, 5,812."""
+    form = ",.0f" if value >= 9.95 or not value else ".1f" if value >= 0.995 else ".2g"
+    return f"{value:{form}} {unit}".rstrip()
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 trial", "2 trials"."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def percent(fraction: float) -> str:
+    """Format a fraction as a whole percentage."""
+    return f"{100 * fraction:.0f} %"
+
+
+def duration(seconds: float) -> str:
+    """Format a duration in seconds or minutes, or in hours if it is at least two hours."""
+    if seconds >= 7200:
+        return number(seconds / 3600, "hours")
+    return counted(round(seconds / 60), "minute") if seconds >= 60 else counted(round(seconds), "second")
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
+    lines = [f"| {' | '.join(row)} |" for row in (header, *rows)]
+    return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
+
+
+def throughput(records: Records) -> Values:
+    """Return zkv's rates with one client process."""
+    lines = {(one["client"], one["replicas"]): one for one in records if one["processes"] == 1}
+    batched, coroutines = lines["batched", 3], lines["asyncio", 3]
+    clients = {"batched": f"batches of {batched['step']:,} keys", "asyncio": f"{coroutines['coroutines']} coroutines"}
+    return {
+        "nodes": counted(batched["nodes"], "node"),
+        "cores": counted(batched["machine"]["cpus"], "core"),
+        "value": counted(batched["value_bytes"], "byte"),
+        "runs": counted(len(batched["ops_per_s"]["zkv"]), "run"),
+        "table": table(
+            ["operations per second", *(counted(replicas, "replica") for replicas in REPLICAS)],
+            (
+                [label, *(number(lines[client, replicas]["medians"]["zkv"]) for replicas in REPLICAS)]
+                for client, label in clients.items()
+            ),
+        ),
+    }
+
+
+def balance(records: Records) -> Values:
+    """Return the key count of the fullest node relative to the mean."""
+    line = records[-1]
+    return {
+        "keys": counted(line["keys"], "key"),
+        "nodes": counted(line["nodes"], "node"),
+        "fullest": f"{100 * (max(kind['max_to_mean'] for kind in line['kinds'].values()) - 1):.1f} %",
+    }
+
+
+def failover(records: Records) -> Values:
+    """Return the size of the timeline's load, and its errors."""
+    line = records[-1]
+    return {"rate": number(line["settings"]["per_s"]), "errors": number(sum(line["bins"]["errors"]))}
+
+
+def latency(records: Records) -> Values:
+    """Return the rate that saturates the cluster."""
+    return {"saturated": number(records[-1]["full_per_s"])}
+
+
+def cleanup(records: Records) -> Values:
+    """Return the costs of both methods at the largest number of keys."""
+    rows = records[-1]["rows"]
+    keys = max(row["keys"] for row in rows)
+    chosen = sorted((row for row in rows if row["keys"] == keys), key=lambda row: row["writes_per_s"])
+    return {
+        "keys": counted(keys, "key"),
+        "table": table(
+            ["writes per second", "method", "longest pause", "CPU time per second", "most expired keys in memory"],
+            (
+                [
+                    number(row["writes_per_s"]),
+                    EXPIRY_METHODS[row["way"]],
+                    number(row["longest_ms"], "ms"),
+                    number(row["busy_ms_per_s"], "ms"),
+                    f"{row['most_overdue']:,}",
+                ]
+                for row in chosen
+            ),
+        ),
+    }
+
+
+def balancing(records: Records) -> Values:
+    """Return the p99 latency of each selection policy."""
+    medians = records[-1]["medians"]
+    states = list(medians["zkv"])
+    return {
+        "table": table(
+            ["p99 latency", *("all healthy" if state == "healthy" else f"one {state}" for state in states)],
+            (
+                [label, *(number(medians[policy][state]["p99_ms"], "ms") for state in states)]
+                for policy, label in SELECTION_POLICIES.items()
+            ),
+        )
+    }
+
+
+def retries(records: Records) -> Values:
+    """Return the outcome of each retry policy."""
+    line = records[-1]
+
+    def row(policy: str, variant: str) -> list[str]:
+        found = line["found"][policy][variant]
+        return [
+            RETRY_POLICIES[policy],
+            RETRY_VARIANTS[variant],
+            percent(found["answered_part"]),
+            number(found["tries_per_request"]),
+            "no recovery" if found["recovered_s"] is None else number(found["recovered_s"], "s"),
+        ]
+
+    shown = [(policy, "in_order") for policy in RETRY_POLICIES]
+    shown += [("budget", "late_counts"), ("at_once", "new_first"), ("budget", "both")]
+    return {
+        "load": percent(line["load"]),
+        "stall": duration(line["still_s"]),
+        "wasted": percent(line["found"]["at_once"]["in_order"]["wasted_part"]),
+        "table": table(
+            ["retries", "queueing", "requests answered", "attempts per request", "recovery time"],
+            (row(*one) for one in shown),
+        ),
+    }
+
+
+def memory(records: Records) -> Values:
+    """Return the hit rates of the first eviction workload."""
+    row = records[-1]["rows"][0]
+    hits = {policy: f"{100 * row[policy]:.1f} %" for policy in ("zkv", "exact_lru", "random")}
+    return hits | {"limit": percent(row["part"])}
+
+
+def striping(records: Records) -> Values:
+    """Return the medians for each scatter width."""
+    line = records[-1]
+    rows = line["rows"]
+    widths = sorted({row["width"] for row in rows})
+
+    def medians(field: str) -> list[float]:
+        return [statistics.median(row[field] for row in rows if row["width"] == width) for width in widths]
+
+    return {
+        "nodes": counted(line["nodes"], "node"),
+        "keys": counted(line["keys"], "key"),
+        "table": table(
+            ["scatter width", *map(str, widths)],
+            [
+                ["time to restore all replicas", *(number(one, "s") for one in medians("healed_s"))],
+                ["p99 latency before the crash", *(number(one, "ms") for one in medians("p99_before_ms"))],
+                ["p99 latency during recovery", *(number(one, "ms") for one in medians("p99_during_ms"))],
+                ["batched writes per second", *map(number, medians("puts_per_s"))],
+                [
+                    f"pairs of nodes (of {rows[0]['pairs']}) whose simultaneous loss loses data",
+                    *(f"{one:.0f}" for one in medians("fatal_pairs")),
+                ],
+                ["keys lost with such a pair", *map(percent, medians("lost_part"))],
+            ],
+        ),
+    }
+
+
+def respawn(records: Records) -> Values:
+    """Return the totals of all trials. Each record is one trial."""
+    return {
+        "trials": counted(len(records), "trial"),
+        "keys": counted(records[-1]["keys"], "key"),
+        "longest": number(max(seconds for one in records for seconds in one["healed_s"]), "s"),
+        "acknowledged": f"{sum(one['acknowledged'] for one in records):,}",
+        "lost": f"{sum(one['lost'] + one['missing'] for one in records):,}",
+    }
+
+
+def acknowledgement(records: Records) -> Values:
+    """Return the latency and the lost writes of both modes."""
+    line = records[-1]
+
+    def lost(trials: Records) -> str:
+        return f"{sum(one['lost'] for one in trials):,} of {sum(one['acknowledged'] for one in trials):,}"
+
+    modes = ("all", "primary")
+    return {
+        "trials": counted(line["deaths"], "trial"),
+        "cut": f"{line['cut_ms']:g} ms",
+        "lost": lost(line["killed"]["all"] + line["cut_off"]["all"]),
+        "table": table(
+            ["", *(f'`ack="{mode}"`' for mode in modes)],
+            [
+                ["median latency of a put", *(f"{line['latency'][mode]['p50_ms']:.2f} ms" for mode in modes)],
+                ["p99 latency of a put", *(number(line["latency"][mode]["p99_ms"], "ms") for mode in modes)],
+                ["acknowledged writes lost: crash", *(lost(line["killed"][mode]) for mode in modes)],
+                ["acknowledged writes lost: partition, then crash", *(lost(line["cut_off"][mode]) for mode in modes)],
+            ],
+        ),
+    }
+
+
+def elasticity(records: Records) -> Values:
+    """Return the steps of the last trial, which is also the one in the figure."""
+    quiet, join, drain, total = records[-1]["rows"]
+    return {
+        "keys": counted(records[-1]["keys"], "key"),
+        "join": number(join["took_s"], "s"),
+        "drain": number(drain["took_s"], "s"),
+        "p99_before": number(quiet["p99_ms"], "ms"),
+        "p99_join": number(join["p99_ms"], "ms"),
+        "p99_drain": number(drain["p99_ms"], "ms"),
+        "sent": f"{join['sent']:,}",
+        "minimum": f"{join['least']:,}",
+        "errors": counted(total["errors"], "failed call"),
+        "lost": counted(total["lost"], "lost write"),
+    }
+
+
+def prove(records: Records) -> Values:
+    """Return the summary of the simulation run with all variants."""
+    line = [one for one in records if not one.get("only_transactions")][-1]
+    return {
+        "duration": duration(line["seconds"]),
+        "seeds": counted(line["seeds"], "seed"),
+        "simulated": duration(3600 * line["simulated_hours"]),
+        "operations": counted(line["operations"], "operation"),
+        "faults": counted(sum(line["faults"].values()), "fault"),
+        "violations": counted(line["violations"], "violation"),
+        "rules": f"{len(line['rules'])} of the {len(line['rules']) + len(line['rules_not_exercised'])}",
+    }
+
+
+def campaign(records: Records) -> Values:
+    """Return the summary of the chaos test."""
+    line = records[-1]
+    nouns = {
+        "operations": "operation",
+        "faults": "fault",
+        "lost": "lost write",
+        "stale": "stale read",
+        "doubled": "duplicated write",
+        "other": "other violation",
+        "unknown": "write",
+    }
+    return {field: counted(line[field], noun) for field, noun in nouns.items()} | {
+        "duration": duration(line["seconds"]),
+        "bank": _bank_paragraph(line["bank"]) if "bank" in line else "",
+    }
+
+
+def _bank_paragraph(bank: dict[str, Any]) -> str:
+    return (
+        f"\n\nIn the same run, a bank committed {counted(bank['transactions'], 'transaction')}, including "
+        f"{counted(bank['audits'], 'audit')} of its total, with {counted(bank['conflicts'], 'conflict')}.\n"
+        f"Its clients were killed {counted(bank['clients_killed'], 'time')} and paused "
+        f"{counted(bank['clients_paused'], 'time')}. The checks found {counted(bank['wrong_totals'], 'wrong total')},\n"
+        f"{counted(bank['cycles'], 'dependency cycle')} and {counted(bank['locks_left'], 'lock')} left behind."
+    )
+
+
+EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
+    function.__name__: function
+    for function in (
+        failover,
+        throughput,
+        balance,
+        latency,
+        cleanup,
+        balancing,
+        retries,
+        memory,
+        striping,
+        respawn,
+        acknowledgement,
+        elasticity,
+        prove,
+        campaign,
+    )
+}
+PARTS: Final = {"failover": "timeline", "throughput": "operations", "memory": "eviction"}
+"""The part that the report uses, for experiments that have several."""
