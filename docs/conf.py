@@ -1,7 +1,7 @@
-"""How Sphinx makes the site (`make site`): from the pages where they lie, in the order in which one reads them.
+"""Sphinx configuration for `make site`, which builds the site from the Markdown pages in place.
 
-Sphinx with MyST was taken because its search works without internet, also when pages are opened from disk; that of
-Zensical and of Material for MkDocs then loads a script from elsewhere.
+The site uses Sphinx with MyST because its search works offline, even when pages are opened from disk. The search of
+Zensical and of Material for MkDocs loads a script from the internet in that case.
 """
 
 from __future__ import annotations
@@ -16,36 +16,55 @@ from zkv import __version__
 
 NAVIGATION: Final = {
     "README": {
-        "Use it": ["docs/CLIENT", "docs/SERVERS", "docs/RECIPES", "examples/README", "docs/REFERENCE", "docs/TESTING"],
-        "Run it": [
-            "docs/OPERATIONS",
-            "docs/MACHINES",
-            "docs/ETCD",
-            "docs/KUBERNETES",
-            "docs/PLATFORMS",
-            "docs/BACKUP",
-            "docs/UPGRADING",
-            "docs/MEMORY",
-            "docs/MONITORING",
-            "docs/SECURITY",
-            "docs/SETTINGS",
-            "docs/STORAGE",
-            "docs/DUMP",
-            "docs/BENCH",
+        "Getting started": ["docs/tutorial", "docs/comparison", "examples/README"],
+        "Guides": [
+            "docs/guide/client",
+            "docs/guide/ordered-keys",
+            "docs/guide/collections",
+            "docs/guide/transactions",
+            "docs/guide/recipes",
+            "docs/guide/celery",
+            "docs/guide/web-servers",
+            "docs/guide/testing",
+            "docs/guide/commands",
+            "docs/guide/import-export",
         ],
-        "How it works": ["ARCHITECTURE", "docs/SAFETY", "docs/PROTOCOL"],
-        "What was measured": ["docs/REPORT", "docs/PERFORMANCE", "docs/SCALE", "experiments/README"],
-        "The project": ["CONTRIBUTING", "docs/RELEASING", "CHANGELOG"],
+        "Operating": [
+            "docs/operating/sizing",
+            "docs/operating/deploy",
+            "docs/operating/kubernetes",
+            "docs/operating/managers",
+            "docs/operating/security",
+            "docs/operating/running",
+            "docs/operating/monitoring",
+            "docs/operating/backup",
+            "docs/operating/upgrading",
+            "docs/operating/troubleshooting",
+            "docs/operating/load-testing",
+        ],
+        "Reference": ["docs/reference/api", "docs/reference/settings", "docs/benchmarks", "CHANGELOG"],
+        "Internals": [
+            "docs/internals/architecture",
+            "docs/internals/safety",
+            "docs/internals/storage",
+            "docs/internals/protocol",
+            "docs/internals/formats",
+            "docs/internals/simulator",
+            "docs/REPORT",
+            "experiments/README",
+            "CONTRIBUTING",
+        ],
     },
     "examples/README": {"Programs": ["examples/*"]},
     "experiments/README": {"Figures": ["experiments/notebooks/*"]},
 }
-"""Page -> title of a group -> the pages in it. A page that is missing here is a warning, and so an error."""
+"""Page -> title of a group -> the pages in it. The build fails if a page is missing here."""
 
 project = "zkv"
 extensions = ["myst_parser"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "examples/*", "experiments/README.md", "experiments/notebooks/*.ipynb"]
+include_patterns = ["*.md", "docs/**.md", "examples/*", "experiments/README.md", "experiments/notebooks/*.ipynb"]
+exclude_patterns = ["docs/report/*"]  # templates of docs/REPORT.md
 source_suffix = dict.fromkeys([".md", ".py", ".ipynb"], "markdown")
 myst_heading_anchors = 4
 highlight_language = "text"
@@ -62,7 +81,7 @@ html_show_copyright = False
 
 
 def read(app: Any, name: str, source: list[str]) -> None:
-    """Make Markdown of what Sphinx has read, and add the pages that come below it."""
+    """Convert a source file to Markdown, and append its entries of the navigation."""
     source[0] = to_markdown(Path(app.env.doc2path(name)), source[0])
     others = sorted(app.env.found_docs - {name})
     for title, patterns in NAVIGATION.get(name, {}).items():
@@ -71,7 +90,7 @@ def read(app: Any, name: str, source: list[str]) -> None:
 
 
 def finish(app: Any, error: Exception | None) -> None:
-    """Who opens the folder begins with the README."""
+    """Make the README the index page."""
     if error is None:
         shutil.copyfile(app.outdir / "README.html", app.outdir / "index.html")
 

@@ -1,8 +1,7 @@
-"""Makes a PDF of a Markdown page, in `make pdf` of the report: `python docs/pdf.py ARCHITECTURE.md build/page.pdf`.
+"""Convert a Markdown page to PDF: `python docs/pdf.py docs/REPORT.md build/zkv-report.pdf`, as `make pdf` does.
 
-Markdown becomes Typst, whose Python package sets it, with its own fonts and without internet: other ways to a good PDF
-need libraries or programs of the system. Links within the page and to the web work; after one to a file stands where
-that is, since there is no file beside a PDF.
+The page is translated to Typst, whose Python package includes its fonts and needs neither network access nor system
+libraries. Links within the page and to the web are kept. A link to another file is followed by that file's path.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 LINE_PT: Final = 470
 """Width of the text."""
 LETTER: Final = 0.602
-"""Width of a letter of code, as a part of its size."""
+"""Width of a character of code, as a fraction of the font size."""
 STYLE: Final = """
 #set document(title: title)
 #set page(paper: "a4", margin: (x: (210mm - 470pt) / 2, y: 24mm), numbering: "1 / 1")
@@ -54,7 +53,7 @@ STYLE: Final = """
 
 
 class Page:
-    """One page on its way to Typst."""
+    """Translates one Markdown page to Typst."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -70,7 +69,7 @@ class Page:
         return "".join(map(self.of, node.children))
 
     def blocks(self, nodes: list[SyntaxTreeNode]) -> str:
-        """As arguments of a function."""
+        """Return the nodes as the arguments of a Typst function."""
         return "".join(f"[{self.inside(node)}], " for node in nodes)
 
     def of(self, node: SyntaxTreeNode) -> str:
@@ -112,7 +111,7 @@ class Page:
                 return self.of_table(node)
             case "html_block" | "html_inline" if node.content.startswith("<!--"):
                 return ""
-        raise ValueError(f"there is no way yet to set a {node.type}: {node.content!r}")
+        raise ValueError(f"unsupported Markdown element {node.type}: {node.content!r}")
 
     def of_heading(self, node: SyntaxTreeNode) -> str:
         text = "".join(part.content for part in node.children[0].children)
@@ -144,7 +143,7 @@ class Page:
 
 
 def of_code(text: str, language: str) -> str:
-    """A block whose letters are so small that its longest line fits, down to what can be read."""
+    """Return a code block, with the font reduced to fit the longest line, but not below 6 pt."""
     longest = max(map(len, text.splitlines()), default=0)
     size = min(8.0, max(6.0, (LINE_PT - 12) / LETTER / (longest or 1) - 0.01))
     return f"#text(size: {size:.2f}pt, raw({quoted(text)}, block: true, lang: {quoted(language or 'text')}))\n\n"
@@ -157,10 +156,10 @@ def quoted(text: str) -> str:
 def main() -> None:
     page, pdf = map(Path, sys.argv[1:])
     if not page.exists():
-        sys.exit(f"{page} is not there")
+        sys.exit(f"{page} does not exist")
     source = Page(page.resolve()).to_typst()
     pdf.parent.mkdir(parents=True, exist_ok=True)
-    compiled: Any = typst.compile  # its annotations want all of these to be of one type
+    compiled: Any = typst.compile  # its annotations require all arguments to have the same type
     try:
         compiled(source.encode(), output=pdf, root=ROOT, ignore_system_fonts=True)
     except typst.TypstError as error:

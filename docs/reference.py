@@ -1,4 +1,4 @@
-"""Generate docs/REFERENCE.md from the signatures and docstrings of the public interface.
+"""Generate docs/reference/api.md from the signatures and docstrings of the public interface.
 
 `make reference` runs this script, and a test fails if the page is out of date. To correct the page, change the
 docstring.
@@ -13,18 +13,23 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any, Final
 
+import zkv
 from zkv import (
-    AdminRefused,
     AsyncClient,
+    AsyncTransaction,
     CallReport,
     Client,
+    CollectionInfo,
     DeleteResult,
+    Deque,
     Entry,
     Event,
-    LaunchError,
+    Hash,
     LocalCluster,
     Map,
     PutResult,
+    SortedSet,
+    Transaction,
     codecs,
     errors,
 )
@@ -32,27 +37,26 @@ from zkv.client.operations import KeyOperations, Operations
 from zkv.client.options import ClientBase
 from zkv.client.pipelines import Pipeline
 from zkv.client.plans import Handle
-from zkv.client.recipes import locks
+from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.mirrors import Mirror
 from zkv.client.recipes.queues import Job, WorkQueue
+from zkv.client.recipes.queues.transactional import TransactionQueue
 from zkv.client.scan import ScanOperations
 from zkv.client.watch import Watch
 from zkv.codecs import Codec, PickleCodec
 
-WIDTH: Final = 100
-"""Maximum line length of a signature."""
-
 HEAD: Final = """\
-# Reference
+# Python reference
 
-<!-- Made by `python docs/reference.py > docs/REFERENCE.md` (`make reference`); do not edit. -->
+<!-- Made by `python docs/reference.py > docs/reference/api.md` (`make reference`); do not edit. -->
 
-This page describes the public names of `zkv` and `zkv.codecs`. For an introduction, see [CLIENT.md](CLIENT.md).
+This page summarizes the public names of `zkv` and `zkv.codecs`. Python's `help()`, as in `help(zkv.Client.put)`, shows
+the full description of each, with the types of the arguments, the errors and examples. For an introduction, see
+[the client guide](../guide/client.md).
 
-A `Key` is a `str` or `bytes`. Names that end in `_s` are in seconds; such arguments accept a `Duration`, which is a
-number or a `timedelta`. In the examples, `kv` is a `Client` of an empty cluster, `cluster` is its `LocalCluster`, and
-`...` stands for any text. The test suite runs the examples.
+A key is a `str`, `bytes` or a [tuple](../guide/ordered-keys.md). Names that end in `_s` are in seconds; such arguments
+accept a number or a `timedelta`.
 """
 
 ASYNC: Final = """\
@@ -64,6 +68,8 @@ Its methods return coroutines, except for these, which return immediately:
 - `scan()`: iterate with `async for`.
 - `watch()`: use the watch with `async with` and `async for`, or call `await watch.poll()`.
 - `queue()`: await the methods of the queue, and use its jobs with `async with`.
+- `hash()`, `deque()` and `sorted_set()`: await the methods of the collection.
+- `ephemeral()`: use it with `async with`.
 - `mirror()`: use the mirror with `async with`.
 - `stats()`.
 
@@ -78,18 +84,20 @@ A pipeline has the single-key methods `get`, `entry`, `exists`, `put`, `cas`, `g
 
 LOCAL_CLUSTER: Final = """\
 The attribute `manager` is the manager's endpoint, which stays the same after a restart. For the pytest fixtures, see
-[TESTING.md](TESTING.md).
+[the testing guide](../guide/testing.md).
 """
 
 CODECS: Final = (Codec, PickleCodec)
-RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CallReport)
+RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CollectionInfo, CallReport)
 Section = list[str]
 
 
 def to_markdown() -> str:
-    """Return the text of docs/REFERENCE.md."""
+    """Return the text of docs/reference/api.md."""
     single_key = [name for name in vars(KeyOperations) if not name.startswith("_")]
-    multi_key = [name for name in (*vars(Operations), *vars(ScanOperations)) if not name.startswith("_")]
+    multi_key = [
+        name for name in (*vars(Operations), *vars(RangeOperations), *vars(ScanOperations)) if not name.startswith("_")
+    ]
     others = [name for name in _public(Client) if name not in {*single_key, *multi_key, "locate"}]
     client = [
         *_class(Client, _prose(_introduction(Client)), _bullets(ClientBase)),
@@ -99,12 +107,30 @@ def to_markdown() -> str:
     ]
     sections = {
         "Client": client,
-        "AsyncClient": ["## AsyncClient", ASYNC, *_prose(_introduction(AsyncClient))],
+        "AsyncClient": ["## AsyncClient", ASYNC, *_prose(_introduction(AsyncClient))[1:]],
         "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute"])],
         "Handle": [*_class(Handle, _doc(Handle), signature=False), *_methods(Handle, _public(Handle))],
-        "Lock": [*_class(Lock, _doc(Lock), _lock_attributes(), signature=False), *_methods(Lock, _public(Lock))],
+        "Transaction": [
+            *_class(Transaction, _doc(Transaction), signature=False),
+            *_methods(Transaction, _public(Transaction)),
+            "### AsyncTransaction",
+            *_doc(AsyncTransaction),
+        ],
+        **{
+            cls.__name__: [
+                *_class(cls, _doc(cls), signature=False),
+                *_methods(cls, [name for name in _public(cls) if hasattr(cls.__bases__[0], name)]),
+                f"### Async{cls.__name__}",
+                *_doc(getattr(zkv, f"Async{cls.__name__}")),
+            ]
+            for cls in (Hash, Deque, SortedSet)
+        },
+        "Lock": [
+            *_class(Lock, _doc(Lock), ["Created by `Client.lock`."], signature=False),
+            *_methods(Lock, _public(Lock)),
+        ],
         "Watch": [
-            *_class(Watch, _doc(Watch), ["Created by [`Client.watch`](#client-watch)."], signature=False),
+            *_class(Watch, _doc(Watch), ["Created by `Client.watch`."], signature=False),
             *_methods(Watch, _public(Watch)),
         ],
         **{
@@ -112,6 +138,7 @@ def to_markdown() -> str:
             for cls, names in (
                 (WorkQueue, _public(WorkQueue)),
                 (Job, ["value"]),
+                (TransactionQueue, _public(TransactionQueue)),
                 (Mirror, ["wait_for", "age_s", "close"]),
             )
         },
@@ -119,10 +146,10 @@ def to_markdown() -> str:
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
         "Codecs": [
             "## Codecs",
-            *_doc(codecs),
+            *_doc(codecs)[:2],
             *(part for cls in CODECS for part in (f"### {cls.__name__}", *_doc(cls))),
         ],
-        "Errors": list(_errors()),
+        "Errors": _errors(),
         "LocalCluster": [
             *_class(LocalCluster, _doc(LocalCluster), _doc(LocalCluster.__init__)[1:], [LOCAL_CLUSTER]),
             *_methods(LocalCluster, _public(LocalCluster)),
@@ -139,7 +166,7 @@ def to_markdown() -> str:
 def _class(cls: type, *about: Section, signature: bool = True) -> Section:
     parts = [f"## {cls.__name__}"]
     if signature:
-        parts.append(_fenced(_signature(cls.__name__, inspect.signature(cls)).removesuffix(" -> None")))
+        parts.append(f"`{_signature(cls.__name__, inspect.signature(cls))}`")
     return parts + [part for section in about for part in section]
 
 
@@ -169,12 +196,6 @@ def _bullets(cls: type) -> Section:
     return parts
 
 
-def _lock_attributes() -> Section:
-    limits = inspect.cleandoc(locks.__doc__ or "").split("\n\n")[1:]
-    token = "The attribute `token` is the fencing token while the lock is held, and None otherwise."
-    return [f"Created by [`Client.lock`](#client-lock). {token}", *limits]
-
-
 def _result(cls: type) -> Section:
     """Format a NamedTuple, with the docstrings of its fields."""
     fields = []
@@ -185,16 +206,8 @@ def _result(cls: type) -> Section:
     return [f"### {cls.__name__}", *_doc(cls), "\n".join(fields)]
 
 
-def _errors() -> Iterator[str]:
-    yield "## Errors"
-    yield from _doc(errors)
-    classes = [getattr(errors, name) for name in errors.__all__]
-    classes.sort(key=lambda cls: inspect.getsourcelines(cls)[1])
-    for cls in (*classes, AdminRefused, LaunchError):
-        yield f"### {cls.__name__}"
-        bases = [base.__name__ for base in cls.__bases__]
-        yield f"Subclass of {' and '.join(f'`{base}`' for base in bases)}."
-        yield from _doc(cls)
+def _errors() -> Section:
+    return ["## Errors", *_doc(errors)[1:3], "### ZkvError", *_doc(errors.ZkvError)]
 
 
 # --- methods -------------------------------------------------------------------------------------------------------
@@ -213,75 +226,34 @@ def _public(cls: type) -> list[str]:
 
 
 def _methods(cls: type, names: list[str], title: str = "") -> Section:
-    parts = [f"**{title}**: " + " · ".join(f"[`{name}`](#{_id(cls, name)})" for name in names)] if title else []
+    """Format methods and properties as a list, with the first paragraph of each docstring."""
+    items = []
     for name in names:
         thing = getattr(cls, name)
-        shown = f"{cls.__name__}.{name}"
         if isinstance(thing, property):
-            signatures = [f"{name}: {thing.fget.__annotations__['return']}"]
+            signature = f"{name}: {thing.fget.__annotations__['return']}"
         else:
-            signatures = _overloads(cls, name) or [_signature(name, inspect.signature(thing))]
-        parts += [f'<a id="{_id(cls, name)}"></a>', f"### {shown}", _fenced("\n".join(signatures)), *_doc(thing)]
-    return parts
-
-
-def _id(cls: type, name: str) -> str:
-    return f"{cls.__name__}-{name}".lower()
+            signature = f"{_signature(name, inspect.signature(thing))} -> {_result_type(cls, name)}"
+        items.append(f"- `{signature}`\\\n  {' '.join(_doc(thing)[0].split())}")
+    return [f"### {title}" if title else "", "\n".join(items)]
 
 
 def _signature(name: str, signature: inspect.Signature) -> str:
-    """Format a signature as in source code, without `self`."""
-    parts = []
-    star = False
-    for parameter in signature.parameters.values():
-        if parameter.name == "self":
-            continue
-        if parameter.kind is parameter.KEYWORD_ONLY and not star:
-            star = True
-            parts.append("*")
-        text = parameter.name
-        if parameter.kind is parameter.VAR_POSITIONAL:
-            text = f"*{text}"
-        elif parameter.kind is parameter.VAR_KEYWORD:
-            text = f"**{text}"
-        star = star or parameter.kind is parameter.VAR_POSITIONAL
-        if parameter.annotation is not parameter.empty:
-            text += f": {parameter.annotation}"
-        if parameter.default is not parameter.empty:
-            # A default that is a bare object() means "not given".
-            text += f" = {parameter.default!r}" if type(parameter.default) is not object else " = ..."
-        parts.append(text)
-        if parameter.kind is parameter.POSITIONAL_ONLY:
-            parts.append("/")
-    returns = "" if signature.return_annotation is signature.empty else f" -> {signature.return_annotation}"
-    return _wrapped(name, parts, returns)
+    """Format a call without `self` and annotations. A default that is a bare object() means "not given"."""
+    parameters = [one.replace(annotation=one.empty) for one in signature.parameters.values() if one.name != "self"]
+    return name + re.sub(r"<object object at \w+>", "...", str(inspect.Signature(parameters)))
 
 
-def _overloads(cls: type, name: str) -> list[str]:
-    """Return the `@overload` signatures of a method, if it has any."""
-    found = []
-    for node in ast.walk(_parsed(cls)):
-        if not isinstance(node, ast.FunctionDef) or node.name != name:
-            continue
-        if any(isinstance(each, ast.Name) and each.id == "overload" for each in node.decorator_list):
-            node.args.args = [each for each in node.args.args if each.arg != "self"]
-            parts = re.split(r", (?![^\[]*\])", re.sub(r"(?<=\S)=(?=\S)", " = ", ast.unparse(node.args)))
-            assert node.returns is not None
-            found.append(_wrapped(name, parts, f" -> {ast.unparse(node.returns)}"))
-    return found
-
-
-def _wrapped(name: str, parts: list[str], returns: str) -> str:
-    line = f"{name}({', '.join(parts)}){returns}"
-    if len(line) <= WIDTH:
-        return line
-    lines = [""]
-    for part in parts:
-        if lines[-1] and len(lines[-1]) + len(part) + 6 > WIDTH:
-            lines.append("")
-        lines[-1] += f"{' ' if lines[-1] else ''}{part},"
-    inner = "\n".join(f"    {each}" for each in lines).removesuffix("*,").removesuffix("/,").removesuffix(",")
-    return f"{name}(\n{inner},\n){returns}"
+def _result_type(cls: type, name: str) -> str:
+    """Return the result type of a method, or the union of those of its overloads."""
+    overloads = [
+        part
+        for node in ast.walk(_parsed(cls))
+        if isinstance(node, ast.FunctionDef) and node.name == name and node.returns
+        if "overload" in map(ast.unparse, node.decorator_list)
+        for part in re.split(r" \| (?![^\[]*\])", ast.unparse(node.returns))
+    ]
+    return " | ".join(dict.fromkeys(overloads)) or str(inspect.signature(getattr(cls, name)).return_annotation)
 
 
 # --- docstrings ----------------------------------------------------------------------------------------------------
@@ -292,21 +264,16 @@ def _doc(thing: Any) -> Section:
 
 
 def _prose(text: str) -> Section:
-    """Split a docstring into paragraphs, and put examples and indented text in code fences."""
+    """Split a docstring into paragraphs. Omit examples and the text that introduces them, and fence diagrams."""
     parts: Section = []
     for paragraph in re.split(r"\n\s*\n", inspect.cleandoc(text)):
-        before, prompt, example = paragraph.partition(">>> ")
-        if prompt:
-            parts += [before.strip(), f"```pycon\n{prompt}{example}\n```"]
-        elif paragraph.startswith((" ", "with ")):
-            parts.append(_fenced(textwrap.dedent(paragraph), "text" if "─" in paragraph else "python"))
-        else:
+        if "─" in paragraph:
+            parts.append(f"```text\n{textwrap.dedent(paragraph)}\n```")
+        elif ">>> " not in paragraph and not paragraph.startswith((" ", "with ")):
             parts.append(paragraph)
-    return [part for part in parts if part]
-
-
-def _fenced(text: str, language: str = "python") -> str:
-    return f"```{language}\n{text}\n```"
+        elif parts and parts[-1].endswith(":"):
+            parts.pop()
+    return parts
 
 
 def _parsed(cls: type) -> ast.ClassDef:

@@ -1,19 +1,16 @@
-"""Loads many records in batches and counts them by kind, while a node is killed.
+"""Load many records in batches and count them by kind, while a node is killed.
 
-Why it is right: a pipeline sends one message to each node, all nodes in parallel, and waits once for all of them. The
-operations are independent of each other (a pipeline is no transaction), and each takes effect at most once, however
-often its message had to be sent. So the counts are exact, although their node died. If a deadline passes nevertheless,
-`outcome_unknown` tells which operations may have been done: puts can then be repeated, increments cannot.
+A pipeline sends one message to each node and waits for all replies together. It is not a transaction, but each
+operation takes effect at most once, however often the client resends it. The counts are therefore exact. If a call
+times out, `outcome_unknown` says whether an operation may have been applied: a put can then be repeated, but an
+increment cannot.
 
     python examples/batch_loader.py
-
-It kills a node, so it always starts a cluster of its own.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from itertools import islice
 
 from zkv import LocalCluster
 
@@ -24,18 +21,14 @@ BATCH = 500
 
 def main() -> None:
     with LocalCluster(nodes=4, replicas=2) as cluster, cluster.client() as kv:
-        records = iter(RECORDS)
-        loaded = 0
-        while batch := list(islice(records, BATCH)):
-            with kv.pipeline(timeout_s=30) as pipeline:
-                for record in batch:
-                    pipeline.put(f"record:{record['id']}", record)
-                    total = pipeline.incr(f"count:{record['kind']}")
-            loaded += len(batch)
-            if loaded == len(RECORDS) // 2:
+        for start in range(0, len(RECORDS), BATCH):
+            if start == len(RECORDS) // 2:
                 cluster.kill(kv.locate("count:bird"))
-                print("half of it is loaded; killed the node that counts the birds")
-        print(f"the last record was number {total.result()} of its kind")
+                print("killed the primary of a counter halfway through the load")
+            with kv.pipeline(timeout_s=30) as pipeline:
+                for record in RECORDS[start : start + BATCH]:
+                    pipeline.put(f"record:{record['id']}", record)
+                    pipeline.incr(f"count:{record['kind']}")
 
         found = kv.mget([f"record:{record['id']}" for record in RECORDS])
         print("all records are there:", found == RECORDS)

@@ -1,79 +1,42 @@
-"""A decorator that caches results for several processes: what one has computed, the others need not compute again.
+"""Share the results of an expensive function between processes with `kv.cached`.
 
-Why it is right: `put(if_absent=True)` is decided by the key's primary, so of several processes that compute the same
-value at the same time exactly one stores it, and all return that one. `get` returns the default `MISSING` for a missing
-key, so a cached None is recognised. The cache outlives the processes that fill it, and survives the death of any one
-node; results expire after an hour (`ttl_s`).
+On a cache miss, one caller computes the result while the others wait for it. Three processes that need the same 100
+results at the same time therefore compute each of them once.
 
     python examples/cache_decorator.py
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
-from functools import partial, wraps
 from multiprocessing import get_context
-from typing import ParamSpec, TypeVar
 
 from zkv import Client, LocalCluster
 
-P = ParamSpec("P")
-T = TypeVar("T")
-MISSING = object()
-TTL_S = 3600.0
+PROCESSES = 3
 
 
-def cached(kv: Client) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Decorator: keep the results of a function in the cluster, by the function's name and its arguments' repr."""
-
-    def decorate(function: Callable[P, T]) -> Callable[P, T]:
-        @wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-            key = f"cache:{function.__qualname__}:{args!r}:{sorted(kwargs.items())!r}"
-            found: T = kv.get(key, MISSING)
-            if found is not MISSING:
-                return found
-            result = function(*args, **kwargs)
-            if kv.put(key, result, if_absent=True, ttl_s=TTL_S) is None:  # another process was faster: take its result
-                return wrapper(*args, **kwargs)
-            return result
-
-        return wrapper
-
-    return decorate
-
-
-def work(manager: str, numbers: range) -> int:
-    """What each process does: add up an expensive function."""
+def total_steps(manager: str) -> int:
+    """Return the sum of the Collatz step counts of 1 to 100."""
     with Client(manager) as kv:
 
-        @cached(kv)
+        @kv.cached(ttl_s=3600, name="collatz_steps")  # an inner function needs a name
         def collatz_steps(number: int) -> int:
-            kv.incr("cache:computed")
+            kv.incr("computed")
             steps = 0
             while number != 1:
                 number = number // 2 if number % 2 == 0 else 3 * number + 1
                 steps += 1
             return steps
 
-        return sum(collatz_steps(number) for number in numbers)
+        return sum(collatz_steps(number) for number in range(1, 101))
 
 
 def main() -> None:
-    with ExitStack() as stack:
-        # The cluster that ZKV_MANAGER names, or a temporary one.
-        manager = os.environ.get("ZKV_MANAGER") or stack.enter_context(LocalCluster(nodes=3, replicas=2)).manager
-        kv = stack.enter_context(Client(manager))
-        kv.flush("cache:")  # left by a former run
-
-        print("this process:   ", work(manager, range(1, 101)))
-        computed = kv.get("cache:computed")
-        with ProcessPoolExecutor(3, mp_context=get_context("spawn")) as pool:
-            print("three more:     ", *pool.map(partial(work, manager), [range(1, 101)] * 3))
-        print("computed:       ", computed, "values, then", kv.get("cache:computed") - computed, "more")
+    with LocalCluster(nodes=3, replicas=2) as cluster, cluster.client() as kv:
+        with ProcessPoolExecutor(PROCESSES, mp_context=get_context("spawn")) as pool:
+            print("totals:", *pool.map(total_steps, [kv.manager] * PROCESSES))
+        print(f"{100 * PROCESSES} calls computed {kv.get('computed')} results")
 
 
 if __name__ == "__main__":

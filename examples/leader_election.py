@@ -1,16 +1,14 @@
-"""Leader election: if the leader is killed another takes over, and late writes of a former leader are refused.
+"""Elect a leader with a lock, and reject the late writes of a former leader with a fencing token.
 
-Why it is right: the leader holds a lock, and renews it. When it dies the others see the lock unchanged for `ttl_s`,
-and one of them takes it over by compare-and-set. A leader that was paused for long may still believe that it leads. So
-each holder of the lock gets a fencing token, greater than that of every holder before, and what the leader writes to
-(here: a SQLite file, outside of zkv) refuses a token smaller than one it has seen.
+The leader holds a lock and renews it. If it dies, another candidate acquires the lock after `ttl_s`. A leader that was
+only paused may still believe that it leads. Each holder of the lock therefore gets a token greater than all earlier
+ones, and the protected resource, here a SQLite file, rejects a token smaller than one it has seen.
 
     python examples/leader_election.py
 """
 
 from __future__ import annotations
 
-import os
 import sqlite3
 import tempfile
 import time
@@ -24,12 +22,12 @@ TTL_S = 0.5
 
 
 def write(ledger: Path, token: int, text: str) -> bool:
-    """Write into the ledger, unless it has seen a greater token; returns whether it was written."""
+    """Write to the ledger unless it has seen a greater token. Return whether the write was accepted."""
     with closing(sqlite3.connect(ledger, timeout=30)) as db, db:
         return db.execute("UPDATE ledger SET token = ?, text = ? WHERE token <= ?", (token, text, token)).rowcount == 1
 
 
-def campaign(manager: str, ledger: Path, name: str) -> None:
+def run_candidate(manager: str, ledger: Path, name: str) -> None:
     """Repeatedly become the leader, and lead until another process takes over."""
     with Client(manager) as kv:
         while True:
@@ -46,11 +44,7 @@ def campaign(manager: str, ledger: Path, name: str) -> None:
 
 
 def main() -> None:
-    with ExitStack() as stack:
-        # The cluster that ZKV_MANAGER names, or a temporary one.
-        manager = os.environ.get("ZKV_MANAGER") or stack.enter_context(LocalCluster(nodes=3, replicas=2)).manager
-        kv = stack.enter_context(Client(manager))
-        kv.mdelete(kv.keys("election:"))  # left by a former run
+    with LocalCluster(nodes=3, replicas=2) as cluster, cluster.client() as kv, ExitStack() as stack:
         ledger = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "ledger.db"
         with closing(sqlite3.connect(ledger)) as db, db:
             db.execute("CREATE TABLE ledger AS SELECT 0 AS token, '' AS text")
@@ -58,7 +52,7 @@ def main() -> None:
         spawn = get_context("spawn")
         candidates = {}
         for name in ("ada", "bob", "eve"):
-            candidates[name] = spawn.Process(target=campaign, args=(manager, ledger, name))
+            candidates[name] = spawn.Process(target=run_candidate, args=(kv.manager, ledger, name))
             candidates[name].start()
             stack.callback(candidates[name].kill)
         tokens = []
@@ -70,7 +64,7 @@ def main() -> None:
             candidates[name].kill()
             candidates[name].join()
         print("tokens grow:", tokens == sorted(tokens))
-        print("a write of the first leader, too late:", "taken" if write(ledger, tokens[0], "me!") else "refused")
+        print("late write of the first leader:", "accepted" if write(ledger, tokens[0], "late") else "rejected")
 
 
 if __name__ == "__main__":

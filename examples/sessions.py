@@ -1,19 +1,17 @@
-"""Sessions and settings of a web application, as dicts that all its processes share: `zkv.Map`.
+"""Share the sessions and settings of a web application between its processes with `zkv.Map`.
 
-Why it is right: a Map is a `MutableMapping` over the keys with a prefix, and its single operations are atomic. Of
-several processes that call `setdefault` for the same key one sets the value, and all get it; of several that `pop` a
-key only one gets its value. What is read from a Map is a copy: change it, and put it back (or use `Client.cas`, if
-several processes may change it).
+A Map is a `MutableMapping` over the keys with a prefix, and its operations on single keys are atomic. If several
+processes call `setdefault` for one key, they all get the same value. If several `pop` a key, only one gets its value. A
+value read from a Map is a copy, so use `Client.update` to change it safely. Django and Starlette have ready-made
+session backends in `zkv.integrations`.
 
     python examples/sessions.py
 """
 
 from __future__ import annotations
 
-import os
 import secrets
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
 from multiprocessing import get_context
 
 from zkv import Client, LocalCluster, Map
@@ -22,7 +20,7 @@ PROCESSES = 3
 
 
 def web_process(manager: str) -> tuple[str, int]:
-    """What each process of the application does: the secret it signs cookies with, and how many vouchers it won."""
+    """Return the shared cookie secret, and the number of vouchers that this process redeemed."""
     with Client(manager) as kv:
         settings, vouchers = Map(kv, "app:setting:"), Map(kv, "app:voucher:")
         secret = settings.setdefault("secret", secrets.token_hex(16))  # the first process sets it
@@ -31,25 +29,18 @@ def web_process(manager: str) -> tuple[str, int]:
 
 
 def main() -> None:
-    with ExitStack() as stack:
-        # The cluster that ZKV_MANAGER names, or a temporary one.
-        manager = os.environ.get("ZKV_MANAGER") or stack.enter_context(LocalCluster(nodes=3, replicas=2)).manager
-        kv = stack.enter_context(Client(manager))
-        Map(kv, "app:").clear()  # left by a former run
-
+    with LocalCluster(nodes=3, replicas=2) as cluster, cluster.client() as kv:
         sessions = Map(kv, "app:session:")
         sessions["s1"] = {"user": "ada", "cart": ["lamp"]}
         sessions.update(s2={"user": "bob", "cart": []}, s3={"user": "eve", "cart": []})
-        session = sessions["s1"]
-        session["cart"].append("book")
-        sessions["s1"] = session
+        kv.update("app:session:s1", lambda session: {**session, "cart": [*session["cart"], "book"]})
         print("ada's cart:", sessions["s1"]["cart"])
         del sessions["s3"]
-        print("who is there:", sorted(session["user"] for session in sessions.values()))
+        print("logged in:", sorted(session["user"] for session in sessions.values()))
 
         Map(kv, "app:voucher:").update({f"{number}": "10 % off" for number in range(20)})
         with ProcessPoolExecutor(PROCESSES, mp_context=get_context("spawn")) as pool:
-            results = list(pool.map(web_process, [manager] * PROCESSES))
+            results = list(pool.map(web_process, [kv.manager] * PROCESSES))
         print("secrets in use:", len({secret for secret, _ in results}))
         print("20 vouchers were won", sum(won for _, won in results), "times")
 

@@ -1,18 +1,15 @@
-"""A barrier for a training job: in each step the workers wait until the gradients of all are there.
+"""Keep the workers of a training job in step with a barrier made of `incr` and `wait`.
 
-Why it is right: `incr` counts each arrival exactly once, also when it had to be tried again because a node died. (If
-one were counted twice, the barrier would open too early.) The last worker to arrive puts a key that the others `wait`
-for. Each worker's gradient is acknowledged before it arrives, and reads see every acknowledged write: so after the
-barrier every worker reads the gradients of all.
+`incr` counts each arrival exactly once, even across a failover, so the barrier cannot open early. The last worker to
+arrive writes the key that the others wait for. Each worker stores its gradient before it arrives, and reads see every
+acknowledged write, so after the barrier every worker reads all gradients.
 
     python examples/training_barrier.py
 """
 
 from __future__ import annotations
 
-import os
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
 from functools import partial
 from multiprocessing import get_context
 
@@ -23,7 +20,7 @@ STEPS = 25
 
 
 def barrier(kv: Client, name: str, parties: int) -> None:
-    """Return once `parties` workers have come here."""
+    """Return once `parties` workers have reached the barrier."""
     if kv.incr(f"{name}:arrived") == parties:
         kv.put(f"{name}:open", True)
     kv.wait(f"{name}:open", timeout_s=60)
@@ -45,14 +42,8 @@ def train(manager: str, rank: int) -> tuple[float, float]:
 
 
 def main() -> None:
-    with ExitStack() as stack:
-        # The cluster that ZKV_MANAGER names, or a temporary one.
-        manager = os.environ.get("ZKV_MANAGER") or stack.enter_context(LocalCluster(nodes=3, replicas=2)).manager
-        kv = stack.enter_context(Client(manager))
-        kv.mdelete(kv.keys("train:"))  # left by a former run
-
-        with ProcessPoolExecutor(WORKERS, mp_context=get_context("spawn")) as pool:
-            models = list(pool.map(partial(train, manager), range(WORKERS)))
+    with LocalCluster(nodes=3, replicas=2) as cluster, ProcessPoolExecutor(WORKERS, get_context("spawn")) as pool:
+        models = list(pool.map(partial(train, cluster.manager), range(WORKERS)))
         a, b = models[0]
         print(f"after {STEPS} steps: y = {a:.2f} * x + {b:.2f}")
         print(f"all {WORKERS} workers have the same model:", len(set(models)) == 1)

@@ -1,9 +1,8 @@
-"""A web server that counts visits, with `AsyncClient` and plain asyncio. Any number of servers may run side by side.
+"""Count visits in a stateless web server, with `AsyncClient` and plain asyncio.
 
-Why it is right: the server keeps no state of its own. `incr` counts each visit once, whichever server process it came
-to, and whichever node dies meanwhile. The client belongs to the event loop: the operations of all handlers in one round
-of the loop are sent together, so many visitors at once cost few messages. If the cluster cannot answer in time, the
-visitor gets status 503 within the deadline; the connection is not left hanging.
+`incr` counts each visit once, so any number of these servers can run side by side. The client batches the operations of
+concurrent handlers, so many visitors cost few messages. If the cluster does not answer within the deadline, the visitor
+gets status 503.
 
     python examples/web_handler.py
 """
@@ -12,8 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-from contextlib import ExitStack
 from typing import Any
 
 from zkv import AsyncClient, LocalCluster, TimedOut, Unavailable
@@ -29,7 +26,7 @@ async def answer(kv: AsyncClient, path: str) -> tuple[str, dict[str, Any]]:
 
 
 async def handle(kv: AsyncClient, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """One request, one answer."""
+    """Read one request and send the response."""
     try:
         head = await reader.readuntil(b"\r\n\r\n")
         path = head.split()[1].decode()
@@ -43,7 +40,7 @@ async def handle(kv: AsyncClient, reader: asyncio.StreamReader, writer: asyncio.
 
 
 async def visit(port: int, path: str) -> dict[str, Any]:
-    """What a browser does."""
+    """Request `path` as a browser would, and return the decoded response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
     _, _, body = (await reader.read()).partition(b"\r\n\r\n")
@@ -55,7 +52,6 @@ async def visit(port: int, path: str) -> dict[str, Any]:
 
 async def serve(manager: str) -> None:
     async with AsyncClient(manager) as kv:
-        await kv.mdelete(await kv.keys("web:"))  # left by a former run
         server = await asyncio.start_server(lambda reader, writer: handle(kv, reader, writer), "127.0.0.1", 0)
         async with server:
             port = server.sockets[0].getsockname()[1]
@@ -68,10 +64,8 @@ async def serve(manager: str) -> None:
 
 
 def main() -> None:
-    with ExitStack() as stack:
-        # The cluster that ZKV_MANAGER names, or a temporary one.
-        manager = os.environ.get("ZKV_MANAGER") or stack.enter_context(LocalCluster(nodes=3, replicas=2)).manager
-        asyncio.run(serve(manager))
+    with LocalCluster(nodes=3, replicas=2) as cluster:
+        asyncio.run(serve(cluster.manager))
 
 
 if __name__ == "__main__":

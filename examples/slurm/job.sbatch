@@ -2,10 +2,10 @@
 #SBATCH --nodes=3
 #SBATCH --ntasks-per-node=2
 #SBATCH --time=10
-# A job with a store that lives as long as it does. From the root of the repository: sbatch examples/slurm/job.sbatch
+# Run a cluster for the duration of a job. From the root of the repository: sbatch examples/slurm/job.sbatch
 set -e
 
-export ZKV_RUN_DIR=$PWD/zkv-$SLURM_JOB_ID  # on a file system that all machines share: the ranks read their secret there
+export ZKV_RUN_DIR=$PWD/zkv-$SLURM_JOB_ID  # must be on a shared file system, because the ranks read the secret from it
 zkv-launch start --on allocation --detach
 trap 'zkv-launch stop' EXIT
 

@@ -1,4 +1,4 @@
-"""The ranks of a Slurm job share out an integral, and the first one adds up. job.sbatch gives them their store."""
+"""Compute an integral with the ranks of a Slurm job. Rank 0 adds up the parts. job.sbatch starts the cluster."""
 
 import os
 
@@ -7,7 +7,7 @@ from zkv import Client
 PARTS, STEPS = 60, 10_000
 
 with Client() as kv:
-    while (part := kv.incr("taken") - 1) < PARTS:  # each number is given out once, so quick ranks do more
+    while (part := kv.incr("taken") - 1) < PARTS:  # each part goes to exactly one rank
         points = ((part + (step + 0.5) / STEPS) / PARTS for step in range(STEPS))
         kv.put(f"part:{part}", sum(4 / (1 + x * x) for x in points) / (PARTS * STEPS))
     if os.environ.get("SLURM_PROCID", "0") == "0":

@@ -1,9 +1,9 @@
-"""Run the examples in the docstrings of zkv's public classes, from which docs/REFERENCE.md is generated.
+"""Run the examples in the docstrings of zkv's public classes, from which docs/reference/api.md is generated.
 
 Each docstring starts with an empty cluster. In its examples, `kv` is a client and `cluster` is the `LocalCluster`.
 asyncio and zkv's public names are already imported, and `...` matches anything. Docstrings are collected from the
 concrete classes, because these have all methods. Every public name must have an example, except the methods of
-`LocalCluster`, whose examples are in docs/TESTING.md.
+`LocalCluster`, whose examples are in docs/guide/testing.md.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from zkv.client.plans import Handle
 from zkv.client.recipes.locks import AsyncLock, Lock
 from zkv.client.recipes.mirrors import Mirror
 from zkv.client.recipes.queues import Job, WorkQueue
+from zkv.client.recipes.queues.transactional import TransactionQueue
 from zkv.client.watch import AsyncWatch, Watch
 from zkv.codecs import Codec, PickleCodec
 
@@ -38,6 +39,7 @@ CLASSES: Final = (
     AsyncWatch,
     Map,
     WorkQueue,
+    TransactionQueue,
     Job,
     Mirror,
     CallReport,

@@ -28,15 +28,16 @@ from tests.process.support import environment, own_network
 
 PAGES: Final = [
     str(path.relative_to(ROOT))
-    for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.md")])
+    for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*.md")])
+    if path.parent.name != "report"  # templates of docs/REPORT.md
     if "<!-- Made by " not in path.read_text(encoding="utf-8")  # from docstrings, which test_doctests.py tests
 ]
-SLOW: Final = ("docs/BENCH.md", "docs/TESTING.md")
+SLOW: Final = ("docs/operating/load-testing.md", "docs/guide/testing.md")
 KINDS: Final = {"console", "python", "pycon", "json", "ini", "text"}
 LIMIT_S: Final = 60.0
 """Timeout of one command, program or session. Only what hangs takes that long."""
 SETTLES_S: Final = 15.0
-LOOKS: Final = re.compile(r"zkv-admin (?:status|map|events|advise)\b")
+LOOKS: Final = re.compile(r"zkv(?:[- ]admin)? (?:status|map|events|advise)\b")
 """These commands show a state that the cluster may reach only after a while. They are repeated for up to SETTLES_S."""
 
 WRONG: Final = """

@@ -1,10 +1,10 @@
-"""Check the tables, test vectors and hex examples of docs/PROTOCOL.md against the code."""
+"""Check the tables of docs/internals/protocol.md and the protocol's test vectors against the code."""
 
 from __future__ import annotations
 
-import importlib
 import random
 import re
+import tomllib
 from ast import literal_eval
 from functools import cache
 from pathlib import Path
@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple
 import pytest
 import xxhash
 
+from docs.protocol_tables import PAGE, TABLE, cells, updated
 from zkv import values
-from zkv.core import features, operations, shardmap
+from zkv.core import operations, shardmap
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Publish, Send
@@ -23,27 +24,14 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
-from zkv.values import codes
 
-TEXT: Final = (Path(__file__).parents[2] / "docs" / "PROTOCOL.md").read_text(encoding="utf-8")
+TEXT: Final = PAGE.read_text(encoding="utf-8")
+TABLES: Final = {found["name"]: cells(found["rows"]) for found in TABLE.finditer(TEXT)}
+VECTORS: Final = tomllib.loads(Path(__file__).with_name("protocol-vectors.toml").read_text(encoding="utf-8"))
 CLUSTER: Final = 0xC1C2C3C4C5C6C7C8
 MANAGER_BOOT: Final = 0x0A0A0A0A0A0A0A0A
 CLIENT: Final = 0x0C0C0C0C0C0C0C0C
 BOOTS: Final = {0x1111111111111111: "server1", 0x2222222222222222: "server2"}
-
-
-def table(name: str) -> list[list[str]]:
-    """Return the rows of the table marked `<!-- table: name -->`, without the header and without backticks."""
-    found = re.search(rf"<!-- table: {name} -->\n(?:\|.*\n){{2}}((?:\|.*\n)+)", TEXT)
-    assert found, f"no table {name}"
-    return [[cell.strip().strip("`") for cell in line.strip().strip("|").split("|")] for line in found[1].splitlines()]
-
-
-def example(name: str) -> bytes:
-    """Return the bytes of the block marked `<!-- example: name -->`, in which # starts a comment."""
-    found = re.search(rf"<!-- example: {name} -->\n```text\n(.*?)```", TEXT, re.DOTALL)
-    assert found, f"no example {name}"
-    return bytes.fromhex("".join(line.partition("#")[0] for line in found[1].splitlines()))
 
 
 # --- a small cluster on a perfect network ---------------------------------------------------------------------------
@@ -130,7 +118,7 @@ def to_client(kind: int) -> bytes:
 
 
 def actual_examples() -> dict[str, bytes]:
-    """Return the frames that the code sends, by the names of the document's examples."""
+    """Return the frames that the code sends, by their names in the test vectors."""
     return {
         "hello-manager": chosen("client", wire.HELLO, 0),
         "map": to_client(wire.MAP),
@@ -143,17 +131,13 @@ def actual_examples() -> dict[str, bytes]:
     }
 
 
-@pytest.mark.parametrize("name", re.findall(r"<!-- example: ([a-z-]+) -->", TEXT))
-def test_hex_example_matches_sent_frame(name: str) -> None:
-    assert example(name).hex(" ") == actual_examples()[name].hex(" ")
-
-
-def test_every_example_is_in_the_document() -> None:
-    assert set(re.findall(r"<!-- example: ([a-z-]+) -->", TEXT)) == set(actual_examples())
+def test_frame_vectors_match_sent_frames() -> None:
+    vectors = {name: bytes.fromhex(re.sub("#.*", "", text)).hex(" ") for name, text in VECTORS["frames"].items()}
+    assert vectors == {name: frame.hex(" ") for name, frame in actual_examples().items()}
 
 
 def test_sent_bodies_have_documented_fields() -> None:
-    fields = {row[1]: row[2] for row in table("kinds")}
+    fields = {row[1].rstrip("*"): row[2].strip("`") for row in TABLES["kinds"]}
     seen = set()
     for one in conversation():
         name = wire.KIND_NAMES[one.kind]
@@ -165,7 +149,6 @@ def test_sent_bodies_have_documented_fields() -> None:
         elif documented == "nil":
             assert body is None, name
         elif name == "JOIN":
-            assert documented.strip("{}").split(", ") == [one for one in messages.Join._fields if one != "settings"]
             assert set(body) <= set(messages.Join._fields)
     assert {"MAP", "MAP_DELTA", "WELCOME", "REQUEST", "REPLY", "ACK", "LEASE", "GRANT", "TAIL_PULL"} <= seen
 
@@ -173,112 +156,43 @@ def test_sent_bodies_have_documented_fields() -> None:
 # --- tables ---------------------------------------------------------------------------------------------------------
 
 
-def test_header_table_matches_code() -> None:
-    sizes = {1: "B", 2: "2s", 8: "Q"}
-    offset = 0
-    layout = "<"
-    for row in table("header"):
-        assert int(row[0]) == offset
-        offset += int(row[1])
-        layout += sizes[int(row[1])]
-    assert (layout, offset) == (wire.HEADER.format, wire.HEADER.size)
-    assert wire.MAGIC.hex(" ") == "7a 6b"
-    assert f"Protocol version {wire.PROTOCOL}." in TEXT
+def test_tables_are_current() -> None:
+    assert updated(TEXT) == TEXT, "run `make reference`"
 
 
-def test_kinds_table_matches_code() -> None:
-    assert {int(row[0]): row[1] for row in table("kinds")} == wire.KIND_NAMES
+def test_every_row_has_a_description() -> None:
+    assert not [row for rows in TABLES.values() for row in rows if not row[-1]]
 
 
-def test_features_table_matches_code() -> None:
-    assert {row[0] for row in table("features")} == features.SUPPORTED
+def test_update_corrects_a_constant_and_keeps_its_description() -> None:
+    stale = TEXT.replace(f"| protocol | 1 | {wire.PROTOCOL} |", "| protocol | 1 | 0 |")
+    assert stale != TEXT
+    assert updated(stale) == TEXT
 
 
-def test_operations_table_matches_code() -> None:
-    rows = {int(row[0]): row[1] for row in table("operations")}
-    assert rows == {number: one.name.upper().replace(" ", "_") for number, one in operations.TABLE.items()}
-
-
-def test_statuses_table_matches_code() -> None:
-    rows = {int(row[0]): row for row in table("statuses")}
-    names = [name for name, value in vars(wire).items() if name.isupper() and isinstance(value, int)]
-    statuses = names[names.index("OK") : names.index("BAD_REQUEST")]
-    assert {code: row[1] for code, row in rows.items()} == {getattr(wire, name): name for name in statuses}
-    assert {code for code, row in rows.items() if row[2] == "definite"} == wire.DEFINITE
-    assert {code for code, row in rows.items() if row[2] == "done"} == wire.FINAL_STATUSES
-
-
-def test_refusals_table_matches_code() -> None:
-    rows = {int(row[0]): row[1] for row in table("refusals")}
-    assert rows == {
-        getattr(wire, name): name
-        for name in ("BAD_REQUEST", "WRONG_BOOT", "WRONG_CLUSTER", "NO_STATE", "FORBIDDEN", "UNSUPPORTED")
-    }
-
-
-def test_parts_table_matches_code() -> None:
-    assert [(int(row[0]), row[1]) for row in table("parts")] == [
-        (number, name_of(part)) for number, part in enumerate(messages.PARTS)
-    ]
-
-
-def name_of(record: type) -> str:
-    """Return the protocol name of a record: ACTIVE_ACK for `ActiveAck`."""
-    return re.sub(r"(?<!^)(?=[A-Z])", "_", record.__name__).upper()
-
-
-def test_records_have_documented_fields() -> None:
-    # Reversed, so that the first of two records of one kind wins. A single field is documented by its content.
-    records = {wire.KIND_NAMES[kind]: record for record, kind in reversed(messages.KIND_OF.items())}
-    single_field = {"DEAD": ["boot"], "DEAD_ACK": ["boot"], "TAILS": ["answer"]}
-    for _, name, body, _ in table("kinds"):
-        if body.startswith("[") and name not in ("MAP", "MAP_DELTA"):  # these have their own encoding
-            fields = re.findall(r"[a-z_]+", body.removesuffix(", nil"))
-            assert fields == single_field.get(name, list(records[name]._fields)), name  # type: ignore[attr-defined]
-
-
-@pytest.mark.parametrize(("name", "pattern"), [("scans", "SCAN_[A-Z]+"), ("events", "[A-Z]+_EVENT")])
-def test_scan_mode_and_event_tables_match_code(name: str, pattern: str) -> None:
-    found = {value: key for key, value in vars(wire).items() if re.fullmatch(pattern, key)}
-    assert {int(row[0]): row[1] for row in table(name)} == found
-
-
-def test_member_states_table_matches_code() -> None:
-    rows = table("states")
-    assert [row[1].lower() for row in rows] == list(shardmap.STATE_NAMES)
-    assert all(getattr(shardmap, row[1]) == int(row[0]) for row in rows)
-
-
-def test_limits_table_matches_code() -> None:
-    for what, value, home in table("limits"):
-        module, _, name = home.rpartition(".")
-        assert getattr(importlib.import_module(module), name) == int(value), what
+def test_update_refuses_a_page_without_a_table() -> None:
+    with pytest.raises(ValueError, match="statuses"):
+        updated(TEXT.replace("<!-- from code: statuses -->", ""))
 
 
 # --- test vectors ---------------------------------------------------------------------------------------------------
 
 
 def test_key_hash_vectors_match_code() -> None:
-    for key_text, packed, digest, of_1024, of_4 in table("hashes"):
+    for key_text, packed, digest, of_1024, of_4 in VECTORS["hashes"]:
         key = literal_eval(key_text)
         raw = key.encode() if isinstance(key, str) else key
         assert raw.hex() == packed
         assert f"{xxhash.xxh3_64_intdigest(raw):016x}" == digest
-        assert shardmap.shard_of(key, 1024) == int(of_1024)
-        assert shardmap.shard_of(key, 4) == int(of_4)
+        assert shardmap.shard_of(key, 1024) == of_1024
+        assert shardmap.shard_of(key, 4) == of_4
 
 
 def test_value_encoding_vectors_match_code() -> None:
-    for value_text, packed in table("values"):
+    for value_text, packed in VECTORS["values"]:
         module = re.match(r"[a-z]+(?=\.)", value_text)
         value = eval(value_text, {module[0]: pytest.importorskip(module[0])} if module else {})
         assert wire.pack(values.TYPED.encode(value)).hex(" ") == packed, value_text
-
-
-def test_extension_codes_table_matches_code() -> None:
-    for code, name, _ in table("extensions"):
-        assert getattr(codes, name) == int(code)
-    assert len(table("extensions")) == sum(name.startswith("CODE_") for name in vars(codes))
 
 
 def test_packed_column_example_matches_code() -> None:

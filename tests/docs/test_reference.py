@@ -1,36 +1,53 @@
-"""docs/REFERENCE.md is what `make reference` makes of the docstrings, and lacks nothing that zkv exports."""
-
-from __future__ import annotations
+"""The pages in docs/reference/ are current, short, and lack nothing that zkv exports."""
 
 import re
 from pathlib import Path
-from typing import Final
+
+import pytest
 
 import zkv
-from docs.reference import to_markdown
+from docs import reference, settings
+from zkv.cli.commands.start import start
+from zkv.cli.common import options
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "REFERENCE.md"
-
-
-def test_the_page_is_current() -> None:
-    assert PAGE.read_text(encoding="utf-8") == to_markdown(), "run `make reference`"
+PAGES = Path(__file__).parents[2] / "docs/reference"
 
 
-def test_everything_exported_has_a_heading() -> None:
-    headings = set(re.findall(r"^#{2,3} (\w+)$", to_markdown(), re.MULTILINE))
-    assert not {name for name in zkv.__all__ if name != "__version__"} - headings
+@pytest.mark.parametrize(
+    ("name", "generator", "limit"), [("api.md", reference, 35_000), ("settings.md", settings, 15_000)]
+)
+def test_page_is_current_and_short(name, generator, limit):
+    text = generator.to_markdown()
+    assert (PAGES / name).read_text(encoding="utf-8") == text, "run `make reference settings`"
+    assert len(text.encode()) <= limit
 
 
-def test_every_method_has_one_anchor_and_every_link_a_place_to_go() -> None:
-    page = to_markdown()
-    anchors = re.findall(r'<a id="([\w-]+)"></a>', page)
-    assert len(anchors) == len(set(anchors)) > 40
-    titles = {title.lower() for title in re.findall(r"^## (\w+)$", page, re.MULTILINE)}
-    assert not set(re.findall(r"\]\(#([\w-]+)\)", page)) - {*anchors, *titles}
+def test_every_exported_name_has_a_heading_or_is_in_the_tree_of_errors():
+    described = re.findall(r"(?m)^(?:#{2,3} |.*── )(\w+)", reference.to_markdown())
+    assert set(zkv.__all__) - set(described) == {"__version__"}
 
 
-def test_signatures_show_what_calls_return() -> None:
-    page = to_markdown()
-    assert "\nexists(key: Key, *, timeout_s: Duration | None = None) -> bool\n" in page
-    assert "\nlocate(key: Key, *, timeout_s: Duration | None = None) -> str\n" in page
+@pytest.mark.parametrize("cls", [zkv.Client, zkv.LocalCluster, zkv.Deque, zkv.SortedSet])
+def test_every_public_method_is_listed(cls):
+    section = reference.to_markdown().partition(f"\n## {cls.__name__}\n")[2].partition("\n## ")[0]
+    hints = {"set", "expire"}  # Redis's names, which only point to ours
+    assert {name for name in dir(cls) if not name.startswith("_")} - hints <= set(re.findall(r"(?m)^- `(\w+)", section))
+
+
+def test_every_link_within_the_page_has_a_target():
+    page = reference.to_markdown()
+    assert set(re.findall(r"\]\(#([\w-]+)\)", page)) <= set(re.findall(r"(?m)^## (\w+)$", page.lower()))
+
+
+def test_signatures_show_what_calls_return():
+    page = reference.to_markdown()
+    assert "`exists(key, *, timeout_s=None) -> bool`" in page
+    assert re.search(r"`put\(.*\) -> PutResult \| None`", page)
     assert not re.search(r"(One|Many|Generator|Coroutine)\[", page)
+
+
+def test_settings_page_has_all_flags_of_start_and_all_exit_statuses():
+    page = settings.to_markdown()
+    assert [one.name for one in start.params if not one.hidden and not any(f"`{x}" in page for x in one.opts)] == []
+    statuses = {value for name, value in vars(options).items() if name.startswith("EXIT_")}
+    assert statuses <= set(map(int, re.findall(r"(?m)^\|(\d+)\|", page)))

@@ -6,6 +6,7 @@ from __future__ import annotations
 import ast
 import importlib
 import re
+import tomllib
 from collections import defaultdict
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -14,13 +15,19 @@ from typing import Final
 import pytest
 
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
-from zkv.sim.mutations.catalog import MUTATIONS
+from zkv.sim.mutations.blind_catalog import MUTATIONS
 
 ROOT: Final = Path(__file__).parents[2]
 FOLDERS: Final = ("docs", "examples", "experiments", "launch", "tests", "zkv")
-ARCHITECTURE: Final = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-SAFETY: Final = (ROOT / "docs" / "SAFETY.md").read_text(encoding="utf-8")
-CODE: Final = re.findall(r"`([^`\n]+)`", re.sub(r"(?ms)^```.*?^```$", "", ARCHITECTURE + SAFETY))
+ARCHITECTURE: Final = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
+SAFETY: Final = (ROOT / "docs/internals/safety.md").read_text(encoding="utf-8")
+INDEX: Final = tomllib.loads((ROOT / "tests/safety-index.toml").read_text(encoding="utf-8"))
+INDEXED: Final = {
+    field: [name for section in INDEX.values() for entry in section.values() for name in entry.get(field, ())]
+    for field in ("code", "mutations", "tests")
+}
+INTERNALS: Final = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "docs/internals").glob("*.md"))
+CODE: Final = re.findall(r"`([^`\n]+)`", re.sub(r"(?ms)^```.*?^```$", "", INTERNALS)) + INDEXED["code"]
 RULES: Final = dict(re.findall(r"(?ms)^### (\d+)\. (.*?)(?=^##|\Z)", SAFETY))
 """Number -> title and text."""
 PAGES: Final = sorted(
@@ -29,7 +36,7 @@ PAGES: Final = sorted(
     if path.parent != ROOT / "docs" / "report"  # pieces of docs/REPORT.md
 )
 PROGRAMS: Final = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
-MADE_UP: Final = {"NAME.py", "app.py", "results/EXPERIMENT.jsonl"}
+MADE_UP: Final = {"NAME.py", "hello.py", "app.py", "results/EXPERIMENT.jsonl"}
 """Names that stand for others, or for a user's program."""
 CITED: Final = re.compile(r"\bSAFETY\s+(\d+(?:(?:\s*[-–,]\s*|\s+(?:and|to)\s+)\d+)*)")
 
@@ -57,9 +64,12 @@ def test_names_in_the_cores_exist() -> None:
     modules: dict[str, list[str]] = defaultdict(list)  # a node and a client may both have a module of that name
     for path in (ROOT / "zkv" / "core").rglob("*.py"):
         modules[path.stem].append(".".join(path.relative_to(ROOT).with_suffix("").parts))
-    dotted = [word for word in CODE if re.fullmatch(r"[a-z]+(\.\w+)+", word) and not word.endswith((".py", ".md"))]
+    dotted = [
+        word for word in CODE if re.fullmatch(r"[a-z_]+(\.\w+)+", word) and not word.endswith((".py", ".md", ".sqlite"))
+    ]
     named = [word for word in dotted if word.partition(".")[0] in modules]
     assert len(named) > 50
+    assert not [word for word in INDEXED["code"] if word not in named and not (ROOT / word).is_file()]
 
     def exists(word: str) -> bool:
         module, *path = word.split(".")
@@ -71,24 +81,32 @@ def test_names_in_the_cores_exist() -> None:
     assert not [word for word in named if not exists(word)]
 
 
-def test_tests_and_plants_exist() -> None:
+def test_indexed_tests_exist_and_all_mutations_are_indexed() -> None:
     tests = {
         name
         for path in (ROOT / "tests").rglob("test_*.py")
         for name in re.findall(r"^def (test_\w+)", path.read_text(encoding="utf-8"), re.MULTILINE)
     }
-    named = [word for word in CODE if re.fullmatch(r"test_[\w*]+", word)]
+    named = INDEXED["tests"]
     assert len(named) > 50
     assert not [word for word in named if not any(fnmatchcase(name, word) for name in tests)]
-    assert not [word for word in CODE if re.fullmatch(r"rule-\d\d-[a-z-]+", word) and word not in MUTATIONS]
-    assert not [name for name in MUTATIONS if f"`{name}`" not in SAFETY and not name.startswith("unseen-")]
+    assert not [name for name in INDEXED["mutations"] if name not in MUTATIONS]
+    assert not [name for name in MUTATIONS if name not in INDEXED["mutations"] and not name.startswith("unseen-")]
 
 
-def test_every_rule_says_what_goes_wrong_where_it_lives_and_what_shows_it() -> None:
+def test_every_rule_has_counterexample_code_and_test() -> None:
     assert [*map(int, RULES)] == [*range(1, len(RULES) + 1)] == [*RULE_COUNTERS]
     for number, text in RULES.items():
-        for part in ("- *Without it:* ", "- *Where:* `", "- *Test:* `"):
-            assert part in text, f"rule {number}"
+        entry = INDEX["rule"][number]
+        assert "*Without it:* " in text, f"rule {number}"
+        assert entry["code"], f"rule {number}"
+        assert entry.get("tests") or entry.get("mutations"), f"rule {number}"
+    assert [*INDEX["rule"]] == [*RULES]
+    assert {field for section in INDEX.values() for entry in section.values() for field in entry} == {*INDEXED}
+
+
+def test_every_directed_schedule_is_indexed() -> None:
+    assert re.findall(r"^(\d+)\. \*Rules? ", SAFETY, re.MULTILINE) == [*INDEX["schedule"]]
 
 
 def test_every_rule_that_is_cited_is_there() -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
-from experiments import report
+from experiments import report, report_values
+from experiments.shared import record
 
 
 def test_report_is_up_to_date() -> None:
@@ -21,6 +23,29 @@ def test_report_figures_are_drawn_from_results() -> None:
     for figure in shown:
         assert (report.REPORT.parent / figure).exists(), f"make figures draws no {figure}"
         assert figure.stem in DRAWINGS
+
+
+@pytest.mark.parametrize("content", ["", '{"part": "operations", "processes": 1, "client": "batched", "replicas": 1}'])
+def test_missing_result_names_its_file(content: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for file in record.RESULTS.glob("*.jsonl"):
+        shutil.copy(file, tmp_path)
+    (tmp_path / "throughput.jsonl").write_text(content)
+    monkeypatch.setattr(record, "RESULTS", tmp_path)
+    with pytest.raises(report.Wrong, match=r"results/throughput\.jsonl"):
+        report.report()
+
+
+def test_bank_appears_only_if_the_chaos_test_recorded_one() -> None:
+    line = {name: value for name, value in report.results("campaign")[-1].items() if name != "bank"}
+    fields = "transactions", "audits", "conflicts", "clients_killed", "clients_paused", "wrong_totals", "cycles"
+    bank = {name: 101 + number for number, name in enumerate((*fields, "locks_left"))}
+    assert report_values.campaign([line])["bank"] == ""
+    assert all(str(count) in report_values.campaign([line | {"bank": bank}])["bank"] for count in bank.values())
+
+
+def test_every_computed_value_is_used() -> None:
+    template = report.text()
+    assert [name for name in report.values() if f"${{{name}}}" not in template] == []
 
 
 @pytest.mark.parametrize(

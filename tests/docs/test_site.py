@@ -57,7 +57,7 @@ def test_every_page_of_the_site_is_whole(tmp_path: Path) -> None:
     options = ("--quiet", "--fail-on-warning", "-c", "docs", "-d", tmp_path / "doctrees")
     assert run("-m", "sphinx", *options, ".", tmp_path / "site") == (0, "")
     pages = {path: Html(path) for path in (tmp_path / "site").rglob("*.html")}
-    assert {"index", "CLIENT", "counter", "failover"} <= {path.stem for path in pages}
+    assert {"index", "client", "counter", "failover"} <= {path.stem for path in pages}
     for path, page in pages.items():
         assert not [url for url in page.loaded if urlsplit(url).netloc], f"{path} needs the internet"
         for url in [*page.links, *page.loaded]:
@@ -71,9 +71,8 @@ def test_every_page_of_the_site_is_whole(tmp_path: Path) -> None:
 def test_a_pdf_has_tables_code_and_figures_and_no_broken_link(tmp_path: Path) -> None:
     pytest.importorskip("typst", reason="typst is not here: make pdf, or pip install '.[docs]'")
     pdf, page = tmp_path / "page.pdf", tmp_path / "page.md"
-    for name in ("ARCHITECTURE", "docs/STORAGE", "docs/REPORT"):
-        if (ROOT / f"{name}.md").exists():
-            assert run("docs/pdf.py", f"{name}.md", pdf) == (0, "")
-            assert pdf.read_bytes().startswith(b"%PDF-")
+    for name in ("docs/internals/architecture.md", "docs/REPORT.md"):
+        assert run("docs/pdf.py", name, pdf) == (0, "")
+        assert pdf.read_bytes().startswith(b"%PDF-")
     page.write_text("# A page\n\n[A link](#nowhere)\n")
     assert run("docs/pdf.py", page, pdf) == (1, f"{page}: label `<nowhere>` does not exist in the document\n")

@@ -36,7 +36,7 @@ def masked(output: str) -> str:
     output = re.sub(r"^(\w+) +\d+ +(tcp:)", r"\1 PID \2", output, flags=re.MULTILINE)
     output = re.sub(r"[^\s=]*/zkv-trace-\w+", "DIR", output)
     output = re.sub(r"(?<=\S) {2,}", " ", output)
-    before, kill, after = output.partition("$ zkv-launch kill")
+    before, kill, after = output.partition("$ zkv launch kill")
     return before + kill + re.sub(r", server\d$", ", SERVER", after, flags=re.MULTILINE)
 
 

@@ -1,0 +1,149 @@
+"""Update the tables of docs/internals/protocol.md from the code. `make reference` runs this script.
+
+In a table that follows `<!-- from code: NAME -->`, the rows and all columns but the last come from the code. The last
+column is written by hand in the page, and stays with the name in the second column. A test fails if a table is out of
+date or a row has no description.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterable, Iterator
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+from zkv.core import features, operations, shardmap
+from zkv.core.protocol import messages, wire
+from zkv.values import codes
+
+PAGE: Final = Path(__file__).parent / "internals" / "protocol.md"
+TABLE: Final = re.compile(r"(<!-- from code: (?P<name>\w+) -->\n(?:\|.*\n){2})(?P<rows>(?:\|.*\n)*)")
+
+Row = tuple[object, ...]
+
+_BODIES: Final = {
+    wire.MAP: "[cluster, version, timelines, members, epochs, changed, chosen, sets, extras]",
+    wire.MAP_DELTA: "[cluster, base, version, members, removed, numbers, epochs, changed, chosen, sets, extras]",
+    wire.MAP_PULL: "waits",
+    wire.HELLO: "sent",
+    wire.VERSION: "version",
+    wire.JOIN: "{" + ", ".join(messages.Join._fields) + "}",
+    wire.STATUS: "{…}",
+    wire.DEAD: "[boot, …]",
+    wire.DEAD_ACK: "[boot, …]",
+    wire.TAILS: "[tail, …]",
+    wire.BATCH: "[part, …]",
+}
+"""The bodies that are not an array of the fields of a record."""
+
+_LIMITS: Final = {
+    "core.protocol.wire": "FRAGMENT_BYTES",
+    "core.transport.reassembly": "FRAGMENTS_LIMIT",
+    "core.limits": "SHORT_BYTES REQUEST_BYTES REPLY_QUEUE_BYTES TTL_LIMIT_MS",
+    "runtime.transport.sockets": "NODE_LIMIT_BYTES MANAGER_LIMIT_BYTES MESSAGE_LIMIT_BYTES",
+    "core.node.serving.validation": "OPS_LIMIT PAGES_LIMIT",
+    "core.node.serving.scan": "PAGE_KEYS PAGE_BYTES REPLY_BYTES MAX_SCANS",
+    "core.node.serving.watch": "WAIT_MS REPLY_EVENTS POLLS_LIMIT",
+    "core.node.serving.sessions": "RECORDS_LIMIT OPERATIONS_LIMIT SESSIONS_LIMIT",
+    "core.node.serving.fair_queue": "SENDER_BYTES WAITING_BYTES",
+    "core.node.replication.primary": "REPLIES_LIMIT",
+    "core.node.replication.streams": "WINDOW_BATCHES WINDOW_BYTES",
+    "core.manager.membership.admission": "MEMBER_LIMIT",
+    "values": "DEPTH_LIMIT",
+}
+"""Module below `zkv` -> its constants that the page lists."""
+
+
+def _matching(module: ModuleType, pattern: str) -> list[Row]:
+    """Return the value and the name of each integer constant whose name matches."""
+    return [(value, name) for name, value in vars(module).items() if type(value) is int and re.fullmatch(pattern, name)]
+
+
+def _from_to(first: str, last: str) -> list[Row]:
+    """Return the integer constants that `wire` defines from `first` on, up to but excluding `last`."""
+    rows = _matching(wire, "[A-Z_]+")
+    names = [name for _, name in rows]
+    return rows[names.index(first) : names.index(last)]
+
+
+def _header() -> Iterator[Row]:
+    fixed = {"magic": f"`{wire.MAGIC.hex(' ')}`", "protocol": wire.PROTOCOL}
+    offset = 0
+    for name, code in zip((*fixed, *wire.Header._fields), re.findall(r"\d*\w", wire.HEADER.format), strict=True):
+        yield offset, name, struct.calcsize(code), fixed.get(name, "")
+        offset += struct.calcsize(code)
+
+
+def _fields(record: Any) -> str:
+    return f"[{', '.join(record._fields)}]" if record._fields else "nil"
+
+
+def _kinds() -> Iterator[Row]:
+    records = {kind: record for record, kind in reversed(messages.KIND_OF.items())}  # the first of two records wins
+    for kind, name in sorted(wire.KIND_NAMES.items()):
+        yield kind, name + "*" * (kind in wire.LONG), f"`{_BODIES.get(kind) or _fields(records[kind])}`"
+
+
+def _statuses() -> Iterator[Row]:
+    for code, name in _from_to("OK", "BAD_REQUEST"):
+        yield code, name, "final" if code in wire.FINAL_STATUSES else "definite" if code in wire.DEFINITE else "unknown"
+
+
+def _operation_name(number: int) -> str:
+    return operations.TABLE[number].name.upper().replace(" ", "_")
+
+
+def _features() -> Iterator[Row]:
+    for feature in sorted(features.SUPPORTED):
+        guarded = [_operation_name(number) for number, needed in operations.FEATURE_OF.items() if needed == feature]
+        yield ", ".join(guarded) or "none", f"`{feature}`"
+
+
+def _limits() -> Iterator[Row]:
+    for module, names in _LIMITS.items():
+        for name in names.split():
+            yield f"{getattr(import_module(f'zkv.{module}'), name):,.0f}", f"`{module.rpartition('.')[2]}.{name}`"
+
+
+def _tables() -> dict[str, Iterable[Row]]:
+    return {
+        "header": _header(),
+        "kinds": _kinds(),
+        "refusals": _from_to("BAD_REQUEST", "REASON_CHARS"),
+        "extensions": _matching(codes, "CODE_.*"),
+        "states": [(getattr(shardmap, name.upper()), name.upper()) for name in shardmap.STATE_NAMES],
+        "operations": [(number, _operation_name(number)) for number in sorted(operations.TABLE)],
+        "acks": _matching(wire, "(ACK|WATCH)_.*"),
+        "statuses": _statuses(),
+        "scans": _matching(wire, "SCAN_[A-Z]+"),
+        "events": _matching(wire, "[A-Z]+_EVENT"),
+        "parts": [(number, part.__name__, f"`{_fields(part)[1:-1]}`") for number, part in messages.PART_TYPES.items()],
+        "limits": _limits(),
+        "features": _features(),
+    }
+
+
+def cells(rows: str) -> list[list[str]]:
+    """Split the rows of a Markdown table into cells."""
+    return [[cell.strip() for cell in line[1:-1].split("|")] for line in rows.splitlines()]
+
+
+def updated(page: str) -> str:
+    """Return the page with current tables. Raises ValueError if it lacks one."""
+    tables = _tables()
+    if missing := tables.keys() - {found["name"] for found in TABLE.finditer(page)}:
+        raise ValueError(f"{PAGE.name} lacks the tables {sorted(missing)}; mark each with <!-- from code: NAME -->")
+
+    def table(found: re.Match[str]) -> str:
+        described = {row[1].rstrip("*"): row[-1] for row in cells(found["rows"])}
+        rows = [(*row, described.get(str(row[1]).rstrip("*"), "")) for row in tables[found["name"]]]
+        return found[1] + "".join(f"| {' | '.join(map(str, row))} |\n" for row in rows)
+
+    return TABLE.sub(table, page)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(updated(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
