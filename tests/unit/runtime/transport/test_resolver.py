@@ -178,6 +178,7 @@ def test_link_and_side_port_follow_changed_address(dns, context, old_stays):
     links.subscribe(side)
     dns.records["a.test"] = ["127.0.0.3"]
     if old_stays:
+        poll_until(links, lambda: not resolver._lookups.has_job("a.test"))  # `refresh` does not repeat a running lookup
         resolver.refresh("a.test")
     else:
         old.close()
