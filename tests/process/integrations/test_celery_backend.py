@@ -11,13 +11,13 @@ import pytest
 from celery import Celery, exceptions, states
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
-from tests.process.support import WAIT_S, environment
+from tests.process.support import WAIT_S, environment, eventually
 from zkv import LocalCluster
 from zkv.integrations.celery.chords import Chord, part_name
 from zkv.integrations.celery.result_waits import ResultWait
-from zkv.integrations.clients import client_at, close_all
+from zkv.integrations.clients import close_all
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 
 @pytest.fixture(scope="module")
@@ -25,12 +25,6 @@ def url(nothing_is_left):  # noqa: F811
     with LocalCluster(nodes=2, replicas=2, shards=16, history_bytes=256 * 1024) as cluster:
         yield f"{cluster.manager.replace('tcp', 'zkv')}/shop?timeout_s=30"
         close_all()
-
-
-@pytest.fixture(autouse=True)
-def kv(url):
-    client_at(url).flush("")
-    return client_at(url)
 
 
 @pytest.fixture
@@ -71,7 +65,8 @@ def test_result_is_pushed_and_not_read_again(app, monkeypatch):
         assert [*wait.next_states(0), *wait.next_states(0)] == []
         monkeypatch.setattr(app.backend.kv, "get", None)
         app.backend.mark_as_done(result.id, 5)
-        assert [(found, meta["result"]) for found, meta in wait.next_states(WAIT_S)] == [(key, 5)]
+        pushed = eventually(lambda: [*wait.next_states(WAIT_S)], "a state arrives")  # a call may return early
+        assert [(found, meta["result"]) for found, meta in pushed] == [(key, 5)]
 
 
 def test_on_message_receives_the_states_from_before_and_during_the_wait(app):

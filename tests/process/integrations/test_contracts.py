@@ -23,7 +23,7 @@ from zkv.integrations.django import SessionStore
 from zkv.integrations.kombu import Transport
 from zkv.integrations.starlette import rate_limit
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 HOUR = timedelta(hours=1)
 
@@ -33,12 +33,6 @@ def url():
     with LocalCluster(nodes=1, replicas=1, shards=4) as cluster:
         yield cluster.manager.replace("tcp://", "zkv://")
         close_all()
-
-
-@pytest.fixture(autouse=True)
-def kv(url):
-    client_at(url).flush("")
-    return client_at(url)
 
 
 def region_at(manager, key_mangler=None, **arguments):

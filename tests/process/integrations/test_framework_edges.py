@@ -21,11 +21,11 @@ from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after
 from tests.process.support import eventually
 from zkv import AsyncClient, Client, LocalCluster
 from zkv.integrations.cachelib import ZkvCache
-from zkv.integrations.clients import client_at, close_all
+from zkv.integrations.clients import close_all
 from zkv.integrations.django import SessionStore
 from zkv.integrations.starlette import SessionMiddleware, rate_limit, renew_session
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 
 @pytest.fixture(scope="module")
@@ -39,12 +39,6 @@ def cluster() -> Iterator[LocalCluster]:
 def url(cluster: LocalCluster) -> str:
     """A cluster URL whose first manager is not running."""
     return f"zkv://127.0.0.1:1,{cluster.manager.removeprefix('tcp://')}?secret={cluster.secret}&timeout_s=30"
-
-
-@pytest.fixture(autouse=True)
-def kv(url: str) -> Client:
-    client_at(url).flush("")
-    return client_at(url)
 
 
 @pytest.fixture

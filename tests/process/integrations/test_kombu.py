@@ -16,10 +16,10 @@ from kombu.asynchronous import Hub
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.support import WAIT_S, environment, eventually
 from zkv import LocalCluster, TimedOut, TooLarge, UsageError
-from zkv.integrations.clients import client_at, close_all
+from zkv.integrations.clients import close_all
 from zkv.integrations.kombu import EXCHANGES, QUEUES
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 NEWS, ORDERS = Exchange("news", "fanout"), Exchange("orders", "direct")
 QUICK = {"hide_s": 0.2}
@@ -30,12 +30,6 @@ def url(nothing_is_left):  # noqa: F811
     with LocalCluster(nodes=2, replicas=2, shards=16, secure=True) as cluster:
         yield f"{cluster.manager.replace('tcp', 'zkv')}?secret={cluster.secret}&timeout_s=30"
         close_all()
-
-
-@pytest.fixture(autouse=True)
-def kv(url):
-    client_at(url).flush("")
-    return client_at(url)
 
 
 @pytest.fixture
