@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -353,8 +354,11 @@ def test_wait_for_missing_key_times_out(shell: Shell) -> None:
 
 
 def test_ttl_touch_and_persist_control_expiry(shell: Shell, kv: Client) -> None:
+    started_s = time.monotonic()
     shell("put", "key1", "value1", "--ttl", "3600")
-    assert re.fullmatch(r"key1, 3(599\.\d{3}|600\.000) s\n", shell("ttl", "key1"))
+    shown = re.fullmatch(r"key1, (\d{4}\.\d{3}) s\n", shell("ttl", "key1"))
+    assert shown
+    assert 3599.5 - (time.monotonic() - started_s) <= float(shown[1]) <= 3600
     assert 3500 < shell.json("ttl", "key1")["ttl_s"] <= 3600
     assert re.fullmatch(r"OK, server[123]\n", shell("persist", "key1"))
     check_wording(shell("ttl", "key1"))

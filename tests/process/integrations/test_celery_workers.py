@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from collections import defaultdict
 
 import celery
 import pytest
@@ -84,15 +85,19 @@ def test_expired_task_is_recorded_as_revoked(shop):
 
 
 def test_monitor_receives_events(shop):
-    events = []
+    events = defaultdict(list)  # by task, because the last events of an earlier test may still arrive
+    handlers = {"*": lambda event: events[event.get("uuid")].append(event["type"])}
     with shop.app.connection() as connection:
-        receiver = shop.app.events.Receiver(connection, handlers={"*": lambda event: events.append(event["type"])})
+        receiver = shop.app.events.Receiver(connection, handlers=handlers)
         with receiver.consumer_context(wakeup=True) as (own_connection, _, _):
-            shop.tasks["echo"].delay()
-            while not {"task-succeeded", "worker-heartbeat"} <= set(events):
+            task = shop.tasks["echo"].delay()
+
+            def has_received_all():
                 own_connection.drain_events(timeout=WAIT_S)
-    of_tasks = [kind for kind in events if kind.startswith("task")]
-    assert of_tasks[-3:] == ["task-received", "task-started", "task-succeeded"]
+                return "task-succeeded" in events[task.id] and "worker-heartbeat" in events[None]
+
+            eventually(has_received_all, "the task's success and a heartbeat arrive")
+    assert events[task.id] == ["task-received", "task-started", "task-succeeded"]
 
 
 def test_other_applications_do_not_reach_the_worker(shop, cluster_url):

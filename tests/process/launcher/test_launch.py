@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -542,9 +542,10 @@ def test_children_do_not_inherit_run_directory_lock(launch: Launch) -> None:
     cluster = launch()
     cluster.command("kill", "server1", "--signal", "STOP")
     os.kill(cluster.process.pid, signal.SIGSTOP)
-    for pid in marked_processes():
-        links = [os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir()] if pid != cluster.process.pid else []
-        assert str(cluster.run_dir / "lock") not in links
+    for pid in marked_processes().keys() - {cluster.process.pid}:
+        for fd in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # the process has closed it since the listing
+                assert os.readlink(fd) != str(cluster.run_dir / "lock")
     with (cluster.run_dir / "lock").open() as lock, pytest.raises(BlockingIOError):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     os.kill(cluster.process.pid, signal.SIGCONT)

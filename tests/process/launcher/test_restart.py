@@ -205,8 +205,9 @@ def test_launcher_rewrites_its_files_after_run_directory_is_deleted(launch, tmp_
     (data / "map.json").write_text(json.dumps({"nodes": ["server1"], "shards": {"0-3": ["server1"]}}))
     launch("a", "start", f"--shard-map={data / 'map.json'}", "--secure", "--respawn")
     secret, manager = (data / "secret").read_bytes(), status(launch, "a")["manager"]
-    os.rename(tmp_path / "a", tmp_path / "gone")
-    shutil.rmtree(tmp_path / "gone")
+    moved = (tmp_path / "a").rename(tmp_path / "gone")
+    # The node may mark its moved directory as incomplete, which adds a file during the deletion.
+    eventually(lambda: shutil.rmtree(moved, ignore_errors=True) or not moved.exists(), "the directory is deleted")
     names = ("data/plan.json", "data/secret", "data/map.json", "data/lock", "cluster.json", "control.sock")
     eventually(lambda: all((tmp_path / "a" / name).exists() for name in names), "the files are back")
     assert (data / "secret").read_bytes() == secret

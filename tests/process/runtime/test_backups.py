@@ -54,6 +54,13 @@ def corrupt(node, key):
     file.write_bytes(file.read_bytes().replace(key, key.upper()))
 
 
+def delete_while_running(cluster, node):
+    """Delete a node's directory. The node is paused meanwhile, because it creates a file when it misses another."""
+    cluster.pause(node.name)
+    shutil.rmtree(node)
+    cluster.resume(node.name)
+
+
 def test_hot_copy_with_torn_manager_state_is_restored(copy) -> None:
     for file in copy.glob("manager/manager.sqlite*"):
         os.truncate(file, file.stat().st_size // 2)
@@ -99,7 +106,7 @@ def test_deleted_directory_is_rewritten_including_spilled_values(tmp_path) -> No
         with cluster.client(timeout_s=20) as kv:
             for key, value in values.items():
                 kv.put(key, value)
-            shutil.rmtree(node)
+            delete_while_running(cluster, node)
             kv.put("later", 1)
             assert kv.get("key0") == values["key0"]
         eventually(lambda: node_directory.has_segments(node) and not (node / "incomplete").exists(), "it is rewritten")
@@ -131,7 +138,7 @@ def test_node_that_stops_just_after_a_rewrite_resumes_without_a_warning(tmp_path
     with LocalCluster(1, shards=4, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput(DATA)
         pid, deadline = cluster.status()["nodes"][0]["pid"], time.monotonic() + 30
-        shutil.rmtree(node)
+        delete_while_running(cluster, node)
         while not node_directory.has_segments(node) or (node / "incomplete").exists():  # no pause: the window is short
             assert time.monotonic() < deadline
         os.kill(pid, signal.SIGTERM)

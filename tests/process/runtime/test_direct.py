@@ -73,8 +73,8 @@ class Counter:
         eventually(lambda: self.add(WORTHWHILE_FRAMES) or holds(), "the state of the direct connection")
 
     def go_direct(self):
-        self.add_until(lambda: self.direct.ready)
-        self.add(2)
+        """Make calls until a connection is still open after two. A reply that takes `DIRECT_REPEAT_MS` closes it."""
+        self.add_until(lambda: self.direct.ready and (self.add(2) or self.direct.ready))
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

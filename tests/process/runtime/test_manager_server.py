@@ -208,8 +208,8 @@ def test_manager_with_full_disk_reports_it_and_resumes_later() -> None:
 
         eventually(lambda: "manager.sqlite" in reason(), "the error names the state file")
         assert kv.get(f"key{key_on['server1']}") == key_on["server1"]
-        with AdminLink(cluster.manager, timeout_s=0.1) as link, pytest.raises(ManagerUnreachable) as caught:
-            link.status()
+        with AdminLink(cluster.manager, timeout_s=3) as link, pytest.raises(ManagerUnreachable) as caught:
+            link.status()  # the error names the file only if the manager's refusal arrives within the timeout
         assert "manager.sqlite" in str(caught.value)
         check_wording(re.sub(r"(manager\.sqlite): [^:]*", r"\1: <SQLite error>", str(caught.value)))
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard, hard))
