@@ -6,6 +6,7 @@ import json
 import re
 import socket
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -272,11 +273,14 @@ def test_run_directory_is_displayed_with_tilde(tmp_path: Path, monkeypatch: pyte
 # --- the loop -----------------------------------------------------------------------------------------------------
 
 
-def test_timers_fire_in_order_and_can_be_cancelled(loop: Loop) -> None:
+def test_timers_fire_in_order_and_can_be_cancelled(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
     called: list[str] = []
-    loop.call_later(0.002, lambda: called.append("second"))
-    loop.call_later(0.001, lambda: called.append("first"))
-    loop.call_later(0.0015, lambda: called.append("never")).cancel()
+    now_s = time.monotonic()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "monotonic", lambda: now_s)  # so that all delays count from the same moment
+        loop.call_later(0.002, lambda: called.append("second"))
+        loop.call_later(0.001, lambda: called.append("first"))
+        loop.call_later(0.0015, lambda: called.append("never")).cancel()
     while len(called) < 2:
         loop.run_once()
     assert called == ["first", "second"]

@@ -120,7 +120,9 @@ def test_find_manager_ignores_copied_record_of_ssh_cluster(tmp_path, monkeypatch
 def test_agent_adopts_recorded_process_only_in_its_own_directory(tmp_path):
     a, b = tmp_path / "a", tmp_path / "b"
     a.mkdir()
-    with subprocess.Popen([sys.executable, "-c", "input()", "zkv.cli.node"], stdin=subprocess.PIPE, cwd=a) as node:
+    command = [sys.executable, "-c", "print(flush=True); input()", "zkv.cli.node"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=a) as node:
+        assert node.stdout.readline()  # `Popen` can return while /proc still shows an empty command line
         record = {"name": "server1", "pid": node.pid, "start_time": start_time_of(node.pid)}
         (a / "processes.json").write_text(json.dumps([record]))
         shutil.copytree(a, b)

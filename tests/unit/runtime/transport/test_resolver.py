@@ -197,7 +197,8 @@ def test_node_refuses_ipv4_wildcard_if_it_would_announce_ipv6(monkeypatch):
         bind_address.choose_address(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
 
 
-def test_etcd_gateway_reconnects_to_cached_address_while_dns_stalls(dns):
+def test_etcd_gateway_reconnects_to_cached_address_while_dns_stalls(dns, monkeypatch):
+    monkeypatch.setattr(address_selection, "LOOKUP_S", WAIT_S)  # the first connection needs its lookup to finish
     dns.records["etcd"] = ["127.0.0.1"]
     with socket.create_server(("127.0.0.1", 0)) as server:
         connection = Gateway("etcd", server.getsockname()[1], None)._connection

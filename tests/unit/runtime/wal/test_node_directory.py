@@ -277,6 +277,8 @@ def test_copy_into_a_copy_of_an_earlier_wal_uses_the_later_wal(start, tmp_path) 
 def test_retired_segments_are_deleted_when_space_is_short(start, monkeypatch) -> None:
     node = start()
     node.write(200, keys=5)
+    # Compaction waits for a prefetch thread, and advances only in steps.
+    eventually(lambda: not node.step() and 1 not in dict(node.wal.segments), "the first segment is retired")
     assert (node.path / "00000001.wal").exists()
     monkeypatch.setattr(node.wal, "free_bytes", lambda: writer.SPARE_BYTES)
     eventually(lambda: not (node.path / "00000001.wal").exists(), "it is deleted")
