@@ -9,14 +9,16 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+import socket
 import tempfile
 from collections.abc import Iterator
 
 import pytest
 
 from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
-from tests.process.support import gone, marked_processes, own_listeners
+from tests.process.support import WAIT_S, gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
+from zkv.client.recipes import locks
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -65,6 +67,25 @@ def setup_client(cluster: LocalCluster) -> Iterator[Client]:
     """A blocking client for setup and cleanup."""
     with cluster.client(timeout_s=30.0) as client:
         yield client
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    """A port on which nothing listens and a cluster can start.
+
+    It stays bound during the test, so that the kernel does not assign it to another process between two clusters.
+    """
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
+
+
+@pytest.fixture
+def long_lock_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each request of a lock a long timeout, so that a short `acquire` does not fail on a slow reply."""
+    monkeypatch.setattr(locks, "MIN_STEP_S", WAIT_S)
+    monkeypatch.setattr(locks, "CLEANUP_S", WAIT_S)
 
 
 @pytest.fixture

@@ -317,7 +317,8 @@ def test_writes_take_effect_once_during_kills_and_pauses(front_end: FrontEnd) ->
 def test_errors_without_backup_report_outcome_shard_and_endpoint(front_end: FrontEnd) -> None:
     """With one replica, calls to a paused node time out, and calls to a dead node raise ShardUnavailable."""
     with (
-        LocalCluster(nodes=2, replicas=1, shards=16) as cluster,
+        # The paused node must not be declared dead before it is killed.
+        LocalCluster(nodes=2, replicas=1, shards=16, suspect_ms=300_000, dead_ms=600_000) as cluster,
         front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
     ):
         keys = [f"key{number}" for number in range(50)]
@@ -333,10 +334,7 @@ def test_errors_without_backup_report_outcome_shard_and_endpoint(front_end: Fron
 
 
 def _check_timeouts(kv: Client, lost: list[str], kept: list[str], endpoint: str) -> None:
-    writes: list[ScriptCall] = [
-        script_call("put", lost[0], 1),
-        script_call("incr", lost[0]),
-    ]  # only two writes, because the paused node is soon declared dead
+    writes: list[ScriptCall] = [script_call("put", lost[0], 1), script_call("incr", lost[0])]
     for what, unknown in [(script_call("get", lost[0], timeout_s=0.1), False), *((write, True) for write in writes)]:
         with pytest.raises(TimedOut) as raised:
             what(_ShortTimeout(kv))
@@ -346,7 +344,8 @@ def _check_timeouts(kv: Client, lost: list[str], kept: list[str], endpoint: str)
         assert error.tries >= 1
         back = pickle.loads(pickle.dumps(error))
         assert (str(back), vars(back)) == (str(error), vars(error))
-    results = kv.mput({lost[0]: 2, kept[0]: 2, lost[1]: 2}, return_exceptions=True, timeout_s=0.1)
+    # This timeout is longer, because the running node has to reply within it.
+    results = kv.mput({lost[0]: 2, kept[0]: 2, lost[1]: 2}, return_exceptions=True, timeout_s=2.0)
     assert [type(result) for result in results] == [TimedOut, PutResult, TimedOut]
     assert kv.get(kept[0]) == 2
 

@@ -1,6 +1,7 @@
 """Transactions, atomic batches and ranges on a real cluster."""
 
 import asyncio
+import itertools
 import json
 import math
 import random
@@ -133,8 +134,12 @@ def test_concurrent_async_transactions_each_take_effect_once(cluster, kv, keys):
 
 
 def test_transaction_that_always_conflicts_times_out_without_effect(kv):
+    home = kv.locate("result")  # this also connects, which the short timeout is not meant to include
+    # A transaction in one shard commits with a single request, whose outcome is unknown if the deadline interrupts it.
+    names = (name for name in map("key{}".format, itertools.count()) if kv.locate(name) != home)
+
     def chase(tx):
-        name = f"key{random.random()}"
+        name = next(names)
         tx.put("result", tx.get(name))
         kv.put(name, 1)
 

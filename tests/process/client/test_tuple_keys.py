@@ -111,6 +111,7 @@ def test_position_of_a_partition_is_refused_for_a_wider_watch(twin):
 
 def test_wait_sees_keys_of_all_types_in_one_shard(kv, twin):
     keys = [("a", 1), ("a", 2), (b"a", 1), b"a", "a"]
+    kv.exists(keys[0])  # connect first: the short timeout is not meant to include the handshake
     with pytest.raises(TimedOut, match=r"\('a', 1\)"):
         kv.wait(keys, timeout_s=0.05)
     with ThreadPoolExecutor() as pool:

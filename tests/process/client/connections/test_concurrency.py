@@ -42,6 +42,7 @@ from zkv import (
 )
 from zkv.runtime.client.shared_connections import open_connection
 from zkv.runtime.client.sync_connection import Connection
+from zkv.runtime.clock import now_s
 
 pytestmark = [
     pytest.mark.process,
@@ -150,17 +151,23 @@ def test_error_reaches_only_its_caller(kv: Client, front_end: FrontEnd) -> None:
 
 def test_concurrent_calls_keep_their_own_deadlines(front_end: FrontEnd, silent: str) -> None:
     """A call that times out leaves the others waiting, even if its thread was the connection's leader."""
-    order: list[float] = []
+    ended: list[float] = []
 
-    def user(timeout_s: float) -> Script[None]:
+    def short_call(timeout_s: float) -> Script[None]:
+        deadline_s = now_s() + timeout_s
         with pytest.raises(ManagerUnreachable, match=re.escape(silent)):
             yield script_call("get", "key", timeout_s=timeout_s)
-        order.append(timeout_s)
+        assert now_s() >= deadline_s
+        ended.append(timeout_s)
+        if len(ended) == 3:
+            yield script_call("close")
 
-    timeouts_s = [0.1, 0.7, 0.3, 0.5]
+    def long_call() -> Script[None]:
+        with pytest.raises(ClosedError):  # all short calls have ended, and this one is still waiting
+            yield script_call("get", "key", timeout_s=WAIT_S)
+
     with front_end.open(silent) as kv:
-        front_end.run(kv, [user(timeout_s) for timeout_s in timeouts_s])
-    assert order == sorted(timeouts_s)
+        front_end.run(kv, [short_call(0.1), long_call(), short_call(0.3), short_call(0.5)])
 
 
 # --- closing -------------------------------------------------------------------------------------------------------
@@ -367,6 +374,7 @@ def test_fork_during_concurrent_calls_works_in_parent_and_child(shared: Client, 
     assert shared.mget(["child", "grandchild"]) == [60, 1]
 
 
+@pytest.mark.usefixtures("long_lock_requests")
 def test_forked_or_copied_lock_is_a_different_owner(shared: Client) -> None:
     lock = shared.lock("job", ttl_s=WAIT_S)
 
@@ -558,19 +566,33 @@ def test_async_exception_in_one_thread_does_not_close_client(cluster: LocalClust
 
     with cluster.client(timeout_s=WAIT_S) as kv:
         over = threading.Event()
+        thrown, survived = 0, -1
 
         def work() -> None:
+            nonlocal survived
             while not over.is_set():
                 with suppress(Stop):
                     while not over.is_set():
+                        survived = thrown
                         kv.incr("theirs")
+
+        def call_until_worker_can_catch() -> None:
+            """Make calls until the worker is inside `suppress` again. An exception outside it would end the thread."""
+            deadline_s = now_s() + WAIT_S
+            while survived != thrown:
+                assert now_s() < deadline_s
+                with suppress(Unavailable):  # the exception broke the connection during this call
+                    kv.incr("ours")
 
         worker = threading.Thread(target=work)
         worker.start()
-        for _ in range(200):
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(worker.ident or 0), ctypes.py_object(Stop))
-            with suppress(Unavailable):  # the exception broke the connection during this call
-                kv.incr("ours")
-        over.set()
+        try:
+            call_until_worker_can_catch()
+            for _ in range(200):
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(worker.ident or 0), ctypes.py_object(Stop))
+                thrown += 1
+                call_until_worker_can_catch()
+        finally:
+            over.set()
         worker.join(WAIT_S)
         assert not worker.is_alive()

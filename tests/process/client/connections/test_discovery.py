@@ -107,7 +107,7 @@ def test_map_rejects_async_client(cluster: LocalCluster) -> None:
 
 def test_acquire_on_unresponsive_cluster_reports_request_timeout() -> None:
     with LocalCluster(nodes=1) as cluster, cluster.client(timeout_s=1.0) as kv:
-        kv.put("key", 1)
+        kv.put("key", 1, timeout_s=WAIT_S)
         cluster.pause("server1")
         with pytest.raises(TimedOut) as raised:
             kv.lock("leader").acquire(timeout_s=0)

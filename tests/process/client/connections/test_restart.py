@@ -23,13 +23,6 @@ from zkv.errors import NOT_LISTENING
 pytestmark = pytest.mark.process
 
 
-@pytest.fixture
-def port() -> int:
-    """A port that is currently free."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 def small_cluster(port: int, **options: Any) -> LocalCluster:
     """Return a small cluster, which starts quickly."""
     return LocalCluster(nodes=2, replicas=2, shards=16, port=port, **options)
@@ -113,7 +106,10 @@ def test_versions_and_tokens_of_previous_cluster_are_not_reused(port: int) -> No
 
 def test_write_in_flight_at_cluster_stop_has_unknown_outcome(port: int) -> None:
     """The write cannot commit while its backup is paused, and then the cluster stops."""
-    with small_cluster(port) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with (
+        small_cluster(port, suspect_ms=300_000, dead_ms=600_000) as cluster,  # the paused backup must stay in sync
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
         errors: list[ZkvError] = []
         primary = kv.put("key", 1).server
         cluster.pause(*(name for name in cluster.names if name != primary))
@@ -125,8 +121,8 @@ def test_write_in_flight_at_cluster_stop_has_unknown_outcome(port: int) -> None:
                 errors.append(error)
 
         writer = threading.Thread(target=put)
-        writer.start()
         sent = kv.stats()["operations"]
+        writer.start()
         eventually(lambda: kv.stats()["operations"] > sent, "it was sent")
         cluster.close()
         writer.join(WAIT_S)

@@ -103,15 +103,12 @@ WITH_CLUSTER = {
         held = [client.get("key") for client in [zkv.Client(MANAGER) for _ in range(50)]]
     """,
     "handlers of signals, one in the other": """
-        import signal
-        kv, seen, depth = zkv.Client(MANAGER), [], 0
+        import itertools, signal
+        kv, seen, calls = zkv.Client(MANAGER), [], itertools.count(1)
         def handle(*_):
-            global depth
-            depth += 1
-            if depth < 3:
+            if next(calls) % 3:  # exactly three in each round, so that no alarm is pending at exit
                 signal.setitimer(signal.ITIMER_REAL, 0.0002)
             seen.append(kv.incr("handler"))
-            depth -= 1
         signal.signal(signal.SIGALRM, handle)
         for number in range(1, 51):
             signal.setitimer(signal.ITIMER_REAL, 0.0005)

@@ -9,7 +9,7 @@ from tests.process.support import eventually
 from zkv import LockLost, TimedOut
 from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
 
 LOCK, STAMP = "zkv:lock:job", "zkv:held:job"
 

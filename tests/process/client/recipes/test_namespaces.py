@@ -7,7 +7,7 @@ import pytest
 from zkv import Client, TimedOut, UsageError
 from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
 
 
 @pytest.fixture

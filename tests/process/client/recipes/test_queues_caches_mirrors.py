@@ -147,7 +147,6 @@ def test_async_queue_and_cache_handle_cancellation_and_staleness() -> None:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_cache_and_mirror_survive_fork_crash_and_cluster_stop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caching, "CLAIM_MS", 300)
     with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         config, parent = kv.mirror("config:"), os.getpid()
         with pytest.raises(UsageError, match="name="):
@@ -159,6 +158,7 @@ def test_cache_and_mirror_survive_fork_crash_and_cluster_stop(monkeypatch: pytes
 
         if not (child := os.fork()):
             try:
+                monkeypatch.setattr(caching, "CLAIM_MS", 300)  # only here: the parent's claims must not expire
                 config.wait_for(kv.put("config:a", 1).version)
                 crash_in_child({"a": config["a"], "b": 2})
             finally:
@@ -210,9 +210,9 @@ def test_queue_stays_consistent_after_rejected_put_cancel_and_extend() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:queue 'jobs':RuntimeWarning")
-def test_queue_workers_survive_cluster_restart(tmp_path: Path) -> None:
-    with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as cluster, Client(cluster.manager) as kv:
-        jobs, port = kv.queue("jobs", hide_s=600), int(cluster.manager.rpartition(":")[2])
+def test_queue_workers_survive_cluster_restart(tmp_path: Path, port: int) -> None:
+    with LocalCluster(1, 1, shards=4, data_dir=tmp_path, port=port) as cluster, Client(cluster.manager) as kv:
+        jobs = kv.queue("jobs", hide_s=600)
         jobs.put(1)
         job = next(jobs).__enter__()
         cluster.close()

@@ -15,7 +15,7 @@ from tests.process.support import eventually
 from zkv import Client, LocalCluster, LockLost, TimedOut, UsageError
 from zkv.client.recipes.locks import Lock
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
 
 LONG_S = 60.0
 
