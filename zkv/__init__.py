@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from zkv.launcher.local_cluster import LocalCluster
     from zkv.runtime.client.admin_link import AdminRefused
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _moved.install()
 
