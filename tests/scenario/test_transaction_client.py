@@ -1,6 +1,8 @@
 """Tests of the production coordinator under faults (SAFETY 43, 46, 48)."""
 
-from contextlib import suppress
+import sys
+from contextlib import contextmanager, suppress
+from itertools import count
 
 import pytest
 
@@ -40,6 +42,28 @@ def outcome_of(runner, function, **how):
 def at_call(runner, number, action):
     """Return a hook that calls `action` at the runner's call with this number, counted from 1."""
     return lambda _: len(runner.sent) == number and action()
+
+
+@contextmanager
+def interrupted_at(point, is_armed):
+    """Raise an exception at the nth line that the transaction's code executes once it is armed, and swallow it."""
+    lines = 0
+
+    def trace(frame, event, _):
+        nonlocal lines
+        if not frame.f_globals.get("__name__", "").startswith("zkv.client.transactions"):
+            return None
+        if event == "line" and is_armed() and (lines := lines + 1) == point:
+            raise InterruptedError
+        return trace
+
+    former = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        with suppress(InterruptedError):
+            yield lambda: lines >= point
+    finally:
+        sys.settrace(former)
 
 
 def set_disk(bench, pid, *, has_failed):
@@ -201,6 +225,19 @@ def test_rule_48_exception_during_the_commit_does_not_abort():
     assert values(bench) == NEW
 
 
+def test_rule_48_client_sends_no_abort_once_it_has_sent_commit():
+    """Nodes of zkv 0.2 obey every ABORT, so the client must be right by itself. Every later line is tried."""
+    for point in count(1):
+        bench = cluster()
+        runner = Runner(bench)
+        with interrupted_at(point, is_armed=lambda runner=runner: COMMIT in runner.sent) as was_interrupted:
+            runner.transact(write_both)
+        if not was_interrupted():
+            break
+        assert ABORT not in runner.sent
+    assert point > 10
+
+
 def test_rule_48_prepare_without_a_reply_is_a_certain_failure():
     bench = cluster()
     runner = Runner(bench)
@@ -233,13 +270,12 @@ def test_rule_48_function_does_not_run_again_when_the_result_of_its_commit_is_lo
 
 
 def test_rule_48_outcome_of_an_earlier_attempt_does_not_affect_the_next():
-    """The nodes abort the first attempt. The DISCARD for it arrives when the second attempt has committed."""
+    """The nodes abort the first attempt. A DISCARD for it arrives when the second attempt has committed."""
     bench = cluster()
     runner, discards = Runner(bench), bench.drop("P", "Q", "RESOLVE")
-    runner.before = at_call(runner, 3, lambda: bench.advance(RESOLVED_MS))
+    runner.before = at_call(runner, 3, lambda: (bench.advance(RESOLVED_MS), bench.heal(discards)))
     runner.after = lambda op: op == COMMIT and len(runner.sent) > 3 and bench.replay(bench.lost[0])
     runner.transact(write_both)
-    bench.heal(discards)
     assert values(bench) == NEW
 
 

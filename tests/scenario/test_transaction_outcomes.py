@@ -17,7 +17,7 @@ from tests.scenario.transactions import (
     values,
 )
 from zkv.core.node.transactions.lock_queue import MAX_WAIT_MS
-from zkv.core.node.transactions.resolver import ABANDONED_MS, RETRY_MAX_MS
+from zkv.core.node.transactions.resolver import ABANDONED_MS, RETRY_MAX_MS, RETRY_MS
 
 LAYOUTS = {"apart": ("PB", "QC"), "one-node": ("PB", "PB"), "unreplicated": ("P", "P")}
 
@@ -190,6 +190,42 @@ def test_rule_46_committed_record_is_not_aborted_or_replaced():
     steps.lock("s", put(S))
     bench.advance(2 * RESOLVED_MS)
     assert values(bench) == NEW
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("shards", ["s", "t", "st", "ts"])
+@pytest.mark.parametrize("stop", [2, 3, 4])
+def test_rule_46_abort_at_any_moment_leaves_all_writes_or_none(stop, shards, layout):
+    bench = cluster(*LAYOUTS[layout])
+    steps = Steps(bench).run(stop)
+    for shard in shards:
+        assert steps.abort(shard).status == "OK"
+    if stop == 2 and steps.commit().status == "OK":
+        steps.run(start=3)
+    bench.advance(RESOLVED_MS)
+    assert values(bench) == (OLD if stop == 2 and "s" in shards else NEW)
+    assert not leftovers(live_nodes(bench))
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(("shards", "delay_ms"), [("st", 5), ("ts", 2 * RETRY_MS)])
+def test_aborted_participant_releases_its_locks_long_before_the_intent_is_old(shards, delay_ms, layout):
+    bench = cluster(*LAYOUTS[layout])
+    steps = Steps(bench).run(2)
+    for shard in shards:
+        steps.abort(shard)
+    bench.advance(delay_ms)
+    assert not any(node.state.storage.store.locks.by_shard for node in live_nodes(bench))
+
+
+def test_participant_that_only_locks_is_released_without_its_home():
+    bench = cluster()
+    steps = Steps(bench)
+    steps.lock("s", put(S))
+    steps.lock("t", put(T))
+    bench.drop(kind="RESOLVE")
+    steps.abort("t")
+    assert bench.put("Q", T, "other").status == "OK"
 
 
 def test_rule_46_finish_does_not_apply_a_record_that_is_not_committed():

@@ -364,7 +364,7 @@ COMMIT: Final = _add_step(26, "commit", result="the first version")
 FINISH: Final = _add_step(27, "finish", result="the first version")
 """Apply and delete an intent, or delete a committed record."""
 ABORT: Final = _add_step(28, "abort")
-"""Delete an intent, or a record that is not committed."""
+"""Delete a record that is not committed, or an intent that only locks. For a prepared intent, ask its home."""
 STEPS: Final = frozenset((ATOMIC, LOCK, PREPARE, COMMIT, FINISH, ABORT))
 
 BARRIER: Final = add(29, "barrier", shard_read=True, result="the shard's state", feature=features.TRANSACTIONS)

@@ -2,6 +2,9 @@
 
 This is two-phase commit as in Percolator (Peng and Dabek, 2010): the client coordinates, and the record at the home is
 the commit point. Whatever the client leaves undone, the nodes abort or finish, so ABORT and FINISH may fail harmlessly.
+
+An exception can arrive at any line, for example from a signal handler, and `Attempt.abort` is called afterwards.
+Invariant: before a step is sent, the attempt's state already assumes that it was executed. Only a reply revises that.
 """
 
 from __future__ import annotations
@@ -51,8 +54,9 @@ class Attempt:
         self._home: int | None = None
         self._version = 0
         """The version of the record, or 0 if it has not been created."""
-        self._holding: dict[int, None] = {}
-        """The shards that may have a record or intent which this attempt must still abort."""
+        self._holding: dict[int, int] = {}
+        """Shard -> LOCK or PREPARE, whichever may have left a record or intent there."""
+        self._may_have_committed = False
         self._home_share = _NO_SHARE
         self._renewed_ms = 0.0
         self._map = ShardMap.empty()
@@ -114,10 +118,16 @@ class Attempt:
         return finished
 
     def abort(self) -> Generator[Step, Any, None]:
-        """Release what this attempt holds, unless it may have committed."""
-        if self._holding:
-            shards, self._holding = list(self._holding), {}
-            yield from self._send(operations.ABORT, shards, None, CLEANUP_S)
+        """Release what this attempt holds, unless it may have committed (SAFETY 48)."""
+        if self._may_have_committed or not self._holding:
+            return
+        holding, self._holding = self._holding, {}
+        # A prepared participant asks the home, which has an answer once it has aborted.
+        asking = [shard for shard, op in holding.items() if op == operations.PREPARE and shard != self._home]
+        first = [shard for shard in holding if shard not in asking]
+        replies = yield from self._send(operations.ABORT, first, None, CLEANUP_S)
+        if asking and isinstance(replies[0], OpResult):
+            yield from self._send(operations.ABORT, asking, None, CLEANUP_S)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -129,21 +139,21 @@ class Attempt:
         values = None
         if op != operations.COMMIT:
             values = [packed(steps.Step(*share[:3], home, participants, self._version)) for share in shares.values()]
-        holding = self._holding
-        if decides:
-            self._holding = {}  # in case an exception, as from a signal handler, interrupts the wait (SAFETY 48)
+        held = self._holding
+        if op in (operations.LOCK, operations.PREPARE):
+            self._holding = held | dict.fromkeys(shares, op)
+        self._may_have_committed = decides
         replies = yield from self._send(op, list(shares), values, timeout_s)
-        self._holding = holding
         for shard, reply in zip(shares, replies, strict=True):
-            if op != operations.ATOMIC and (reply.outcome_unknown if isinstance(reply, ZkvError) else not reply.status):
-                self._holding[shard] = None
+            if isinstance(reply, OpResult) and reply.status:
+                self._may_have_committed = False
+                if shard not in held:
+                    self._holding.pop(shard, None)
         if any(isinstance(reply, OpResult) and reply.status == wire.CONFLICT for reply in replies):
             raise Conflict
         for share, reply in zip(shares.values(), replies, strict=True):
             if isinstance(reply, ZkvError):
                 reply.outcome_unknown &= decides
-                if reply.outcome_unknown:
-                    self._holding.clear()  # only the record knows the outcome (SAFETY 48)
                 raise reply
             if reply.status:
                 raise self._rejection(share, reply)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from zkv.client.transactions.commit import Attempt
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -18,6 +20,11 @@ from zkv.core.node.transactions.staging import Staging
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
+
+_FORGETS_SUCCESSFUL_COMMIT: Final = (
+    "self._may_have_committed &= not isinstance(reply, OpResult)\n"
+    "        if isinstance(reply, OpResult) and reply.status:"
+)
 
 
 @transaction_mutation
@@ -278,7 +285,19 @@ def rule_46_commit_ignores_version(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_committed_record_aborted(patch: Patch) -> None:
     """ABORT deletes a committed record."""
-    patch.edit(StepExecutor, "abort", " and own.intent.state != COMMITTED", "")
+    patch.edit(StepExecutor, "discard", " and own.intent.state != COMMITTED", "")
+
+
+def _discard_on_abort(patch: Patch) -> None:
+    """Let a participant discard a prepared intent when a client sends ABORT, as the nodes of zkv 0.2 do."""
+    patch.set(StepExecutor, "_abort", StepExecutor.discard)
+
+
+@transaction_mutation
+def rule_46_abort_discards_prepared_intent(patch: Patch) -> None:
+    """A participant obeys ABORT, and the client sends it after an exception that follows its COMMIT."""
+    _discard_on_abort(patch)
+    patch.edit(Attempt, "_send_checked", "if isinstance(reply, OpResult) and reply.status:", _FORGETS_SUCCESSFUL_COMMIT)
 
 
 @transaction_mutation
@@ -360,14 +379,16 @@ def rule_47_idle_nodes_do_not_resolve(patch: Patch) -> None:
 
 @transaction_mutation
 def rule_48_unknown_outcome_aborted(patch: Patch) -> None:
-    """The client aborts a transaction whose COMMIT has an unknown outcome."""
-    patch.edit(Attempt, "_send_checked", "self._holding.clear()", "pass")
+    """The client aborts a transaction whose COMMIT has an unknown outcome, on nodes that obey it."""
+    _discard_on_abort(patch)
+    patch.edit(Attempt, "_send_checked", "raise reply", "self._may_have_committed = False; raise reply")
 
 
 @transaction_mutation
 def rule_48_interrupted_commit_aborted(patch: Patch) -> None:
-    """The client aborts a transaction when an exception interrupts its COMMIT."""
-    patch.edit(Attempt, "_send_checked", "self._holding = {}", "pass")
+    """The client aborts a transaction when an exception interrupts its COMMIT, on nodes that obey it."""
+    _discard_on_abort(patch)
+    patch.edit(Attempt, "_send_checked", "self._may_have_committed = decides", "pass")
 
 
 @transaction_mutation

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from functools import cached_property
+from math import inf
 from typing import Any
 
 from zkv.core import operations
@@ -71,6 +72,10 @@ class OpenTransaction:
         self.packed = packed
         self.seen_ms: float | None = None
         """When the `Resolver` first saw this version."""
+        self.aborted_ms = inf
+        """When a client first asked to abort this prepared intent, which only the home can grant (SAFETY 46)."""
+        self.has_asked = False
+        """Whether the `Resolver` has passed that request on."""
         self.finished: set[int] = set()
         """The participants that have told the `Resolver` that they have finished."""
 

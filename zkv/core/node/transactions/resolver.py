@@ -6,6 +6,8 @@ When a record or intent has not changed for `ABANDONED_MS`, its primary acts:
 - The home tells the participants of a committed record to finish, and deletes it when all have confirmed that.
 - A participant asks the home for the outcome. It gets no answer while the record is open and younger than that.
 
+A participant also asks as soon as a client has sent ABORT for its prepared intent.
+
 Every message is idempotent and is repeated until its purpose is achieved. A node that cannot answer with a committed
 state yet therefore just stays silent.
 """
@@ -60,24 +62,27 @@ class Resolver:
         age_ms = ABANDONED_MS + ABANDONED_ROUND_TRIPS * self.state.settings.round_trip_ms
         abandoned = []
         for shard, transactions in self.state.storage.store.locks.by_shard.items():
-            for key, one in transactions.items():
-                if one.seen_ms is None:
-                    one.seen_ms = now_ms
-                if shard in self.primary.active and now_ms >= one.seen_ms + age_ms:
-                    abandoned.append((one.seen_ms, shard, key, one))
+            for key, own in transactions.items():
+                if own.seen_ms is None:
+                    own.seen_ms = now_ms
+                abandoned_ms = min(own.seen_ms + age_ms, own.aborted_ms)
+                if shard in self.primary.active and now_ms >= abandoned_ms:
+                    abandoned.append((abandoned_ms, shard, key, own))
                 elif shard in self.primary.active:
-                    due_ms = min(due_ms, one.seen_ms + age_ms)
+                    due_ms = min(due_ms, abandoned_ms)
         if not abandoned:
             self._retry_ms = -inf
             return due_ms
         self._on_activity()  # also between retries, or the leases could have lapsed again by each of them
-        overdue_ms = now_ms - age_ms - max(row[0] for row in abandoned)
+        overdue_ms = now_ms - max(row[0] for row in abandoned)
         interval_ms = min(max(RETRY_MS, overdue_ms / 10), RETRY_MAX_MS)
-        self._retry_ms = min(self._retry_ms, now_ms + interval_ms)
-        if now_ms >= self._retry_ms:
-            self._retry_ms = now_ms + interval_ms
-            for _, shard, key, one in abandoned:
-                self._resolve(shard, key, one)
+        is_due = now_ms >= self._retry_ms
+        self._retry_ms = now_ms + interval_ms if is_due else min(self._retry_ms, now_ms + interval_ms)
+        for _, shard, key, own in abandoned:
+            is_aborted = own.aborted_ms < inf
+            if is_due or (is_aborted and not own.has_asked):
+                own.has_asked = is_aborted
+                self._resolve(shard, key, own)
         return min(due_ms, self._retry_ms)
 
     def _resolve(self, shard: int, key: bytes, one: OpenTransaction) -> None:
@@ -88,7 +93,7 @@ class Resolver:
             self._send(home, Resolve(QUERY, transaction, home, shard))
         elif one.intent.state != COMMITTED:
             self.state.counters["transactions aborted by nodes"] += 1
-            self.steps.abort(RESOLVER, shard, key)
+            self.steps.discard(RESOLVER, shard, key)
         elif one.finished.issuperset(one.intent.participants):
             self.steps.finish(RESOLVER, shard, key)
         elif self._is_committed(shard, key):
@@ -116,7 +121,7 @@ class Resolver:
                 own.finished.add(participant)
         elif own is not None and verb == DISCARD:
             self.state.counters["intents discarded by nodes"] += 1
-            self.steps.abort(RESOLVER, shard, key)
+            self.steps.discard(RESOLVER, shard, key)
         elif own is not None:
             self.state.counters["intents applied by nodes"] += 1
             self.steps.finish(RESOLVER, shard, key)

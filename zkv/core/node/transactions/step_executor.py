@@ -93,7 +93,7 @@ class StepExecutor:
         if op == operations.FINISH:
             return self.finish(writer, shard, key)
         if op == operations.ABORT:
-            return self.abort(writer, shard, key)
+            return self._abort(writer, shard, key)
         assert request.values is not None
         step: Step = request.values[at]
         if self._handled_bytes > MAX_REPLY_BYTES:
@@ -208,7 +208,16 @@ class StepExecutor:
         self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version
 
-    def abort(self, writer: Writer, shard: int, key: bytes) -> None:
+    def _abort(self, writer: Writer, shard: int, key: bytes) -> None:
+        """Execute a client's ABORT. A prepared intent stays, and the `Resolver` asks its home at once (SAFETY 46)."""
+        own = self.state.storage.store.locks.find(shard, key)
+        if own is not None and own.intent.state == PREPARED and own.intent.home != shard:
+            own.aborted_ms = min(own.aborted_ms, self.state.now_ms)
+            self.state.timer.request()
+        else:
+            self.discard(writer, shard, key)
+
+    def discard(self, writer: Writer, shard: int, key: bytes) -> None:
         """Delete an intent, or a record that is not committed."""
         own = self.state.storage.store.locks.find(shard, key)
         if own is not None and own.intent.state != COMMITTED:
