@@ -153,6 +153,12 @@ class _Unencoded:
     def decode(self, value, default=None):
         return default if value is None else value
 
+    def encode_column(self, values):
+        return values
+
+    def decode_column(self, values, default):
+        return [self.decode(value, default) for value in values]
+
 
 class Runner:
     """Stands in for `Client`, and sends the plans of the production coordinator through a production client core."""

@@ -67,18 +67,20 @@ class Coordinator:
         return left_ms / 1000
 
     def run(self, body: Body) -> Generator[Step, Any, Committed]:
-        """Run `body` and commit its footprint, again after each conflict."""
+        """Run `body` and commit its footprint. After a conflict, run it again only if it has read something."""
         self._deadline_ms = self._clock() + self._limit_ms
         shard_map: ShardMap = yield FetchMap(self.left_s())
-        shards, used = len(shard_map.shards), Footprint()
+        shards, footprint = len(shard_map.shards), Footprint()
+        result, must_run = None, True
         while True:
             attempt = Attempt(self._rng.randbytes(ID_BYTES), self.manager, self.left_s, self._clock)
-            footprint = Footprint()
             try:
                 if self.conflicts >= OPTIMISTIC_ATTEMPTS:
-                    yield from attempt.lock(used.by_shard(shards, used.ops))
-                used = footprint
-                result = yield from self._run_body(body, footprint, attempt, shards)
+                    yield from attempt.lock(footprint.by_shard(shards, footprint.ops))
+                if must_run:
+                    footprint = Footprint()
+                    result = yield from self._run_body(body, footprint, attempt, shards)
+                    must_run = footprint.requests > 0
                 replies = yield from self._commit(footprint, footprint.ops, attempt, shards)
             except Conflict:
                 yield from attempt.abort()
@@ -105,6 +107,8 @@ class Coordinator:
         self, footprint: Footprint, ops: Sequence[Op], attempt: Attempt, shards: int
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Validate the reads of a footprint and execute `ops`. Raises `Conflict`."""
+        if footprint.is_stale:
+            raise Conflict
         if ops or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
             return (yield from attempt.commit(footprint.by_shard(shards, ops), writes=bool(ops) and footprint.writes))
         if footprint.requests > 1 and (yield self._read_versions(footprint)) != list(footprint.reads.values()):

@@ -37,14 +37,16 @@ class Footprint:
         self.ops: list[Op] = []
         self.requests = 0
         """The number of reads that the nodes have served separately. A single one needs no validation."""
+        self.is_stale = False
+        """Whether two reads of one key have seen different versions, so that no validation can cover both."""
         self._keys = self._bytes = 0
 
     def add_read(self, key: StoredKey, version: int) -> None:
-        """Record a read of a key. The version of its first read is the one to validate. Raises TooLarge."""
+        """Record a read of a key (SAFETY 43). Raises TooLarge."""
+        self.requests += 1
         if key not in self.reads:
             self._grow(1, _size(key))
-            self.reads[key] = version
-        self.requests += 1
+        self.is_stale |= self.reads.setdefault(key, version) != version
 
     def add_range(self, one: RangeRead, requests: int) -> None:
         """Record a range that was read in so many requests. Raises TooLarge."""

@@ -136,7 +136,13 @@ def rule_43_locks_outlive_their_shard(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_readers_not_validated(patch: Patch) -> None:
     """A transaction without writes does not read its keys again."""
-    patch.edit(Coordinator, "_commit", "raise Conflict", "pass")
+    patch.edit(Coordinator, "_commit", "!= list(footprint.reads.values())", "is None")
+
+
+@transaction_mutation
+def rule_43_later_reads_not_validated(patch: Patch) -> None:
+    """Of several reads of one key or collection, only the first is validated."""
+    patch.edit(Coordinator, "_commit", "if footprint.is_stale:", "if False:")
 
 
 @transaction_mutation
