@@ -81,6 +81,35 @@ zkv-launch start --port 0
 zkv-launch kill absent
 zkv-launch add --wait
 zkv-admin drain server3 --json
+zkv --version
+zkv absent
+zkv completion bash
+zkv --json put greeting hello
+zkv get greeting --json
+zkv get greeting --namespace shop --json
+zkv client get greeting --raw
+zkv incr visits --ttl 1000 --json
+zkv put --tuple "('events', 1)" first --json
+zkv get --tuple "('events', 1)" --json
+zkv get --tuple "('events', None)" --json
+zkv range events --json
+zkv range events --start 2 --json
+zkv keys --tuple "('events',)" --json
+zkv get fields --json
+zkv scan fields --json
+zkv export keys.jsonl --prefix fields --json
+zkv export --prefix greeting --json
+zkv export keys.csv
+zkv import keys.jsonl --dry-run --json
+zkv import keys.jsonl --json
+zkv import keys.jsonl --if-absent --json
+zkv import absent.jsonl --json
+zkv admin verify backup.zkv --json
+zkv admin verify keys.jsonl --json
+zkv admin verify absent
+zkv admin recover backup.zkv
+zkv launch upgrade --json
+zkv status
 """
 LONG_KEY = "k" * 100_000
 FAILING_CALLS = {
@@ -92,6 +121,24 @@ FAILING_CALLS = {
     "incr of a string": lambda kv: (kv.put("text", "a"), kv.incr("text")),
     "incr beyond 64 bits": lambda kv: (kv.put("highest", 2**64 - 1), kv.incr("highest")),
     "acquire of a held lock": lambda kv: kv.lock("held").acquire(0),
+}
+
+
+def put_if_absent_atomically(kv):
+    with kv.pipeline(atomic=True) as pipeline:
+        pipeline.put("discarded", 1)
+        pipeline.put("text", 1, if_absent=True)
+
+
+FAILING_CALLS_WITH_COLLECTIONS = {
+    "get of a hash": lambda kv: kv.get("fields"),
+    "append to a deque that is a hash": lambda kv: kv.deque("fields").append(1),
+    "put of a tuple key with None": lambda kv: kv.put(("events", None), 1),
+    "incr of a string in a transaction": lambda kv: kv.transact(lambda tx: tx.incr("text")),
+    "transaction with too many keys": lambda kv: kv.transact(lambda tx: tx.mget([str(n) for n in range(5000)])),
+    "waiting pop in a transaction": lambda kv: kv.transact(lambda tx: tx.deque("absent").pop(timeout_s=1)),
+    "use of a transaction that has ended": lambda kv: kv.transact(lambda tx: tx).get("key"),
+    "atomic pipeline with an unmet condition": put_if_absent_atomically,
 }
 
 
@@ -136,19 +183,34 @@ class Probe(ExitStack):
             yield f"{name}()", kv
             yield f"{name}.pipeline()", kv.pipeline()
             yield f"{name}.pipeline().get()", kv.pipeline().get("key")
-            for method in ("lock", "scan", "watch", "queue", "mirror"):
+            for method in ("lock", "scan", "watch", "queue", "mirror", "hash", "deque", "sorted_set"):
                 if hasattr(kv, method):
                     yield f"{name}.{method}()", getattr(kv, method)("name")
+            if hasattr(kv, "ephemeral"):
+                yield f"{name}.ephemeral()", kv.ephemeral("name", 1)
+                yield f"{name}.pipeline(atomic=True)", kv.pipeline(atomic=True)
+
+        def made_by_transaction(tx):
+            name, methods = type(tx).__name__, ("hash", "deque", "sorted_set", "queue")
+            return [(f"{name}()", tx), *((f"{name}.{method}()", getattr(tx, method)("name")) for method in methods)]
+
+        async def made_by_async_transaction(tx):
+            return made_by_transaction(tx)
 
         async def made_by_async_client():
             async with AsyncClient(self.cluster.manager) as kv:
-                return list(made_by("AsyncClient", kv))
+                found = list(made_by("AsyncClient", kv))
+                if hasattr(kv, "transact"):
+                    found += await kv.transact(made_by_async_transaction)
+                return found
 
         found = [("LocalCluster()", self.cluster), *made_by("Client", self.kv), *asyncio.run(made_by_async_client())]
         if hasattr(self.kv, "queue"):
             queue = self.kv.queue("name")
             queue.put(1)
             found += [("Client.queue().take()", queue.take()), ("Client.cached()()", self.kv.cached(1, name="f")(abs))]
+        if hasattr(self.kv, "transact"):
+            found += self.kv.transact(made_by_transaction)
         return found
 
     @contextmanager
@@ -186,7 +248,8 @@ class Probe(ExitStack):
         """Return the classes by which a program can catch the error of each failing call."""
         import zkv
 
-        for name, call in FAILING_CALLS.items():
+        calls = FAILING_CALLS | (FAILING_CALLS_WITH_COLLECTIONS if hasattr(self.kv, "transact") else {})
+        for name, call in calls.items():
             try:
                 call(self.kv)
             except zkv.ZkvError as error:
@@ -200,6 +263,9 @@ class Probe(ExitStack):
         fields_of(self.cluster.status(), "json LocalCluster.status() ", found)
         fields_of(self.cluster.wait_healthy(), "json LocalCluster.wait_healthy() ", found)
         fields_of(self.kv.stats(), "json Client.stats() ", found)
+        if hasattr(self.kv, "transact"):
+            self.kv.hash("fields")["name"] = "value"
+            fields_of(self.kv.queue("name").counts(), "json Client.queue().counts() ", found)
         found |= self.metrics()
         found |= self.exceptions()
         separate_stderr()
@@ -208,6 +274,8 @@ class Probe(ExitStack):
             for line in COMMANDS.strip().splitlines():
                 endpoint = f"tcp://127.0.0.1:{closed.getsockname()[1]}"
                 name, *arguments = shlex.split(line.format(closed=endpoint, long=LONG_KEY))
+                if name not in self.commands:
+                    continue
                 result = CliRunner().invoke(self.commands[name], arguments, catch_exceptions=False)
                 if "No such" in result.stderr and "Usage:" in result.stderr:
                     continue  # this version does not have the command or flag

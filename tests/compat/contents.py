@@ -90,3 +90,31 @@ EDITED_VALUES = {"overwritten": "second", "counter": 5, "appended": "onetwo", "p
 """The results of the writes in `write_fixtures.store_values`."""
 CACHED_ARGUMENTS = (7, "text", {"a": (1, 2.5)})
 CACHED_RESULT = {"answer": 49}
+
+
+# --- what e55a988b added ---------------------------------------------------------------------------------------------
+
+LONG_TEXT = "a" * 1024
+SUFFIXES = ("ü", "end")
+"""Appended to `LONG_TEXT`, which is long enough for the nodes to log only the suffixes."""
+NAMESPACE = "shop"
+TUPLE_VALUES = {
+    ("events",): "the partition alone",
+    ("events", b"\x00\xff"): "bytes",
+    ("events", "grüße\x00"): "str",
+    ("events", float("-inf")): "infinity",
+    ("events", -(2**63)): "lowest",
+    ("events", 0.5): "float",
+    ("events", 7): Point(1, 2.5),
+    ("events", 7, "nested"): None,
+    ("events", 2**64 - 1): "highest",
+    (b"\xff partition", 1): "other partition",
+}
+"""In the order of the keys within each partition."""
+HASH = {b"\xff": b"\x00", "count": 5, "list": [1, ("two",)], "name": "grüße ✓", -1: None, 2.5: Color.RED}
+DEQUE = ["left", 1, b"two", None, {"three": 3.0}]
+SORTED_SET = [("lowest", float("-inf")), (b"tie", 1), ("tie", 1), (7, 1), ("float", 2.5), ("large", 2**60 + 1)]
+LONG_DEQUE = list(range(4100))
+"""Longer than the 4,096 items of one request."""
+ACCOUNTS = {"prepared": ("prepared:a", "prepared:b"), "committed": ("committed:a", "committed:b")}
+"""The keys of the transactions that are open in a run directory. The two keys of each are in different shards."""

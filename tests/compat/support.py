@@ -4,6 +4,7 @@ import json
 import os
 import select
 import shutil
+import socket
 import subprocess
 import sys
 from base64 import b64encode
@@ -25,7 +26,19 @@ def copy_of(version, name, directory):
     copy = shutil.copytree(FIXTURES / version / name, directory / Path(name).name)
     for secret in copy.rglob("secret"):
         secret.chmod(0o600)
+    for plan in copy.rglob("plan.json"):  # as if the release had written it here
+        set_origin(plan, os.path.realpath(plan.parent), plan.parent.stat().st_ino, socket.gethostname())
     return copy
+
+
+def set_origin(file, path, inode, host):
+    """Replace the record of the data directory in which a JSON file was written, if the file has one."""
+    fields = json.loads(file.read_bytes())
+    if "origin" in fields:
+        fields["origin"] |= {"path": path, "inode": inode, "host": host}
+        if "run_dir" in fields:
+            fields["run_dir"] = os.path.dirname(path)
+        file.write_text(json.dumps(fields), encoding="utf-8")
 
 
 def read_json(version, name):

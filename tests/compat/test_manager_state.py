@@ -91,6 +91,14 @@ def test_sqlite_state_of_a_release_opens_exactly_and_again(version, name, tmp_pa
     assert list(files_in(directory)) == ["manager.sqlite"]
 
 
+def test_state_of_release_0_2_has_format_8_and_its_features(tmp_path):
+    for pages in pages_in(copy_of("e55a988b", "run/data/manager", tmp_path)), etcd_pages("e55a988b"):
+        assert msgpack.unpackb(zlib.decompress(pages["cluster"]))["format"] == 8
+        assert " ".join(sorted(StatePages(pages).stored.features)) == (
+            "append-suffix collections incr-options keep-ttl transactions wal-3"
+        )
+
+
 def test_manager_on_format_4_keeps_its_cluster(format4):
     with server("manager", "--state-dir", format4, ANY_PORT) as manager:
         check_manager(manager, read_json("6c4b3b7", "facts.json")["manager"])

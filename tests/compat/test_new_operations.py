@@ -1,4 +1,4 @@
-"""What this client's newer operations do on a cluster of the last release, and what its clients see of namespaces."""
+"""What this client's newer operations do on a cluster of release 0.1, and what its clients see of namespaces."""
 
 import json
 import subprocess
@@ -7,10 +7,11 @@ import sys
 import pytest
 
 from tests.compat import releases
-from tests.compat.test_upgrade import OLD, launch
+from tests.compat.test_upgrade import launch
 from tests.process.support import WAIT_S, environment
 from zkv import Client, LocalCluster, Unsupported
 
+OLD = "af4916d"
 pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(not releases.is_available(OLD), reason="needs git history and click 8.4"),

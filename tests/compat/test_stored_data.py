@@ -1,5 +1,6 @@
-"""Today's code opens the dumps, run directories and secrets that releases wrote, and finds exactly their contents."""
+"""Today's code opens the dumps, exports, run directories and secrets of the releases, with exactly their contents."""
 
+import json
 import re
 import time
 from contextlib import contextmanager
@@ -7,16 +8,28 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 
-from tests.compat import contents
+from tests.compat import contents, wal_contents
 from tests.compat.releases import RELEASES
 from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, copy_of, read_json, versions_with
-from zkv import Client, LocalCluster, SettingError, TimedOut
+from tests.process.support import eventually
+from zkv import Client, CollectionInfo, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
+from zkv.core.protocol.messages import SuffixesPart
 from zkv.launcher.remote.data_locations import DataLocations
 from zkv.launcher.spec import Remote
 from zkv.runtime.transport.secret import read_secrets
+from zkv.transfer.exporting import scan_records
+from zkv.transfer.jsonl import format_line
 
 pytestmark = pytest.mark.process
+COLLECTIONS = {
+    "hash": CollectionInfo("hash", len(contents.HASH)),
+    "deque": CollectionInfo("deque", len(contents.DEQUE)),
+    "sorted set": CollectionInfo("sorted set", len(contents.SORTED_SET)),
+    "long deque": CollectionInfo("deque", len(contents.LONG_DEQUE)),
+    "expiring hash": CollectionInfo("hash", 1),
+    "recreated": CollectionInfo("hash", 1),
+}
 
 
 def exactly(value):
@@ -26,10 +39,18 @@ def exactly(value):
     return type(value), repr(value), value
 
 
+def exact_values(mapping):
+    return {key: exactly(value) for key, value in mapping.items()}
+
+
 def check_values(kv, facts):
     expected = contents.BASIC_VALUES | contents.EDITED_VALUES | (contents.extended_values() if "jobs" in facts else {})
-    keys = {key for prefix in ("", b"") for key in kv.keys(prefix) if key[:4] != "zkv:"}
-    assert {key: exactly(kv.get(key)) for key in keys} == {key: exactly(value) for key, value in expected.items()}
+    if "retries" in facts:
+        expected |= {"long text": contents.LONG_TEXT + "".join(contents.SUFFIXES)} | COLLECTIONS
+    entries = [entry for prefix in ("", b"") for entry in kv.scan(prefix) if entry.key[:4] != "zkv:"]
+    assert exact_values({entry.key: entry.value for entry in entries}) == exact_values(expected)
+    plain = {key: value for key, value in expected.items() if key not in COLLECTIONS}
+    assert exact_values({key: kv.get(key) for key in plain}) == exact_values(plain)
     assert kv.ttl("persisted") == kv.ttl("str")
     assert time.time() + kv.ttl("expiring") == pytest.approx(facts["expires_at_s"], abs=WAIT_S)
 
@@ -46,9 +67,10 @@ def check_cache(kv):
     assert function(*contents.CACHED_ARGUMENTS) == contents.CACHED_RESULT
 
 
-def check_queue(kv, ids):
+def check_queue(kv, ids, keeps_claims):
     queue = kv.queue("jobs")
-    assert queue.counts() == {"ready": 4, "delayed": 1, "taken": 1, "dead": 1}
+    hidden = {"delayed": 1, "taken": 1} if keeps_claims else {"delayed": 2, "taken": 0}
+    assert queue.counts() == {"ready": 4, "dead": 1} | hidden
     jobs = [queue.take(WAIT_S) for _ in range(4)]
     assert [(job.id, job.value, job.tries) for job in jobs] == [
         (ids["urgent"], "urgent", 1),
@@ -60,15 +82,74 @@ def check_queue(kv, ids):
     (dead,) = queue.dead()
     assert (dead.id, dead.value, dead.tries) == (ids["dead"], "dead", 1)
     assert queue.revive(dead) == 1
-    assert queue.counts() == {"ready": 1, "delayed": 1, "taken": 1, "dead": 0}
+    assert queue.counts() == {"ready": 1, "dead": 0} | hidden
 
 
-def check_everything(kv, facts):
+def check_retries(kv, ids):
+    """Check jobs that no worker can take for years, and that only an export shows."""
+    queue = kv.queue("retries")
+    assert queue.counts() == {"ready": 0, "delayed": 1, "taken": 1, "dead": 0}
+    lines = map(format_line, scan_records(kv, queue.key, pytest.fail))
+    exported = [job for line in lines for job in json.loads(line)["items"]]
+    jobs = {job["id"]: (job["value"], job["tries"], job.get("last_try", False)) for job in exported}
+    assert jobs == {ids["released"]: ("released", 1, False), ids["last attempt"]: ("last attempt", 2, True)}
+    assert min(job["delay"] for job in exported) > kv.ttl("expiring") - WAIT_S
+
+
+def check_tuple_keys(kv):
+    partitions = dict.fromkeys(key[:1] for key in contents.TUPLE_VALUES)
+    found = {entry.key: entry.value for partition in partitions for entry in kv.range(partition)}
+    assert exactly(found) == exactly(contents.TUPLE_VALUES)
+    assert set(kv.keys(())) == {*contents.TUPLE_VALUES, ("expiring", 1)}
+    assert kv.get(("expiring", 1)) == "later"
+    assert kv.ttl(("expiring", 1)) == pytest.approx(kv.ttl("expiring"), abs=WAIT_S)
+
+
+def check_collections(kv):
+    assert exactly(kv.hash("hash").copy()) == exactly(contents.HASH)
+    assert exactly(list(kv.deque("deque"))) == exactly(contents.DEQUE)
+    assert exactly(kv.sorted_set("sorted set").range_by_rank()) == exactly(contents.SORTED_SET)
+    assert list(kv.deque("long deque")) == contents.LONG_DEQUE
+    assert (kv.hash("expiring hash").copy(), kv.hash("recreated").copy()) == ({"field": "later"}, {"new": 2})
+    assert kv.ttl("expiring hash") == pytest.approx(kv.ttl("expiring"), abs=WAIT_S)
+    assert kv.ttl("hash") == kv.ttl("str")
+
+    kv.deque("deque").append("last")
+    kv.deque("deque").appendleft("first")
+    assert list(kv.deque("deque")) == ["first", *contents.DEQUE, "last"]
+
+
+def check_namespace(shop):
+    assert (set(shop.keys()), shop.keys(())) == ({"str", "hash"}, [("events", 7)])
+    assert shop.mget(["str", ("events", 7)]) == ["in the namespace"] * 2
+    assert shop.hash("hash").copy() == {"field": "in the namespace"}
+
+
+def check_open_transactions(kv):
+    """Check the outcomes of the transactions that were open, and delete their keys, which must be unlocked by then."""
+    outcomes = {"prepared": ([100, 100], [], {}), "committed": ([90, 110], [-10], {"received": 10})}
+    for name, (source, target) in contents.ACCOUNTS.items():
+        sent, received = (source, "log"), (target, "log")
+        assert (kv.mget([source, target]), list(kv.deque(sent)), kv.hash(received).copy()) == outcomes[name]
+        kv.mdelete([source, target, sent, received])
+    eventually(lambda: not cli_json("admin", "status")[0]["transactions"]["open"], "no record or intent is left")
+
+
+def check_everything(kv, facts, *, is_copy=False, **options):
+    """`is_copy` says that the data was loaded or imported. `options` are those that another client needs."""
+    has_collections = "retries" in facts
+    keeps_claims = not (is_copy and has_collections)  # a taken job of a collection is copied as a delayed one
     check_values(kv, facts)
     check_lock(kv, facts)
     if "jobs" in facts:
         check_cache(kv)
-        check_queue(kv, facts["jobs"])
+        check_queue(kv, facts["jobs"], keeps_claims)
+    if has_collections:
+        check_retries(kv, facts["retries"])
+        check_tuple_keys(kv)
+        check_collections(kv)
+        with Client(kv.manager, WAIT_S, namespace=contents.NAMESPACE, **options) as shop:
+            check_namespace(shop)
 
 
 @contextmanager
@@ -84,14 +165,30 @@ def test_fixtures_exist_for_every_release():
     assert set(versions_with("dump.zkv")) == set(versions_with("interface.json")) >= set(RELEASES)
     assert "6c4b3b7" in versions_with("manager/manager.sqlite")
     for name in ("run/data/secret", "etcd.json", "places.json"):
-        assert "af4916d" in versions_with(name)
+        assert {"af4916d", "e55a988b"} <= set(versions_with(name))
+    assert "e55a988b" in versions_with("export.jsonl")
+
+
+def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
+    run_dir = FIXTURES / "e55a988b" / "run"
+    assert (run_dir.parent / "dump.zkv").read_bytes()[8] == 2  # the format number follows the signature
+    assert {path.read_text().split()[-1] for path in run_dir.glob("data/server*/format")} == {"3"}
+    assert SuffixesPart in map(type, wal_contents.records_in(run_dir))
+    assert wal_contents.open_transactions(run_dir) == wal_contents.OPEN_TRANSACTIONS
 
 
 @pytest.mark.parametrize("version", versions_with("dump.zkv"))
 def test_dump_of_a_release_loads_with_exact_contents(version):
     with LocalCluster(1, 1, shards=64) as cluster, cluster.client(codec=PickleCodec(), timeout_s=WAIT_S) as kv:
         cli("admin", "load", FIXTURES / version / "dump.zkv", "--manager", cluster.manager)
-        check_everything(kv, read_json(version, "facts.json"))
+        check_everything(kv, read_json(version, "facts.json"), is_copy=True)
+
+
+@pytest.mark.parametrize("version", versions_with("export.jsonl"))
+def test_export_of_a_release_imports_with_exact_contents(version):
+    with LocalCluster(1, 1, shards=64) as cluster, cluster.client(codec=PickleCodec(), timeout_s=WAIT_S) as kv:
+        cli("client", "import", FIXTURES / version / "export.jsonl", "--manager", cluster.manager)
+        check_everything(kv, read_json(version, "facts.json"), is_copy=True)
 
 
 @pytest.mark.parametrize("has_manager_state", [True, False])
@@ -108,7 +205,9 @@ def test_run_directory_of_a_release_starts_with_exact_contents(version, has_mana
         return status["cluster"], status["shards"], status["replicas"], status["resets"], nodes
 
     with launched(run_dir) as manager, Client(manager, secret=secret, codec=PickleCodec(), timeout_s=WAIT_S) as kv:
-        check_everything(kv, facts)
+        if "retries" in facts:
+            check_open_transactions(kv)
+        check_everything(kv, facts, secret=secret)
         assert kv.entry("overwritten").version == facts["version"]
         assert kv.put("overwritten", "third").version > facts["version"]
         assert identity(cli_json("admin", "status")[0]) == identity(facts["manager"]["status"][0])

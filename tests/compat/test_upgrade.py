@@ -1,4 +1,4 @@
-"""A running cluster of the last release is upgraded process by process, under load from clients of both releases."""
+"""A running cluster of a release is upgraded process by process, under load from clients of both releases."""
 
 import json
 import shutil
@@ -14,11 +14,12 @@ from tests.process.support import WAIT_S, command, environment, eventually, succ
 from zkv import Client, __version__
 from zkv.core import features
 
-OLD = releases.RELEASES[-1]
 pytestmark = [
     pytest.mark.process,
     pytest.mark.slow,
-    pytest.mark.skipif(not releases.is_available(OLD), reason="needs git history and click 8.4"),
+    pytest.mark.skipif(
+        not all(map(releases.is_available, releases.UPGRADABLE)), reason="needs git history and click 8.4"
+    ),
 ]
 
 
@@ -29,8 +30,8 @@ def launch(installation, *arguments):
     return done.stdout
 
 
-def start_load(stack, installation, manager, prefix):
-    program = [sys.executable, "-P", Path(__file__).with_name("upgrade_load.py"), manager, prefix]
+def start_load(stack, installation, manager, *arguments):
+    program = [sys.executable, "-P", Path(__file__).with_name("upgrade_load.py"), manager, *arguments]
     env = environment(PYTHONPATH=str(installation))
     load = stack.enter_context(
         subprocess.Popen(program, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -39,12 +40,16 @@ def start_load(stack, installation, manager, prefix):
     return load
 
 
-def assert_nothing_lost(manager, reports):
+def assert_nothing_lost(manager, reports, with_transactions):
     with Client(manager, timeout_s=WAIT_S) as kv:
         for prefix, report in reports.items():
             numbers = list(range(report["rounds"]))
             assert kv.mget([f"{prefix}:{number}" for number in numbers]) == numbers
             assert kv.get(f"{prefix}:count") == len(numbers)
+            if with_transactions:
+                assert kv.mget([f"{prefix}:debit", f"{prefix}:credit"]) == [-len(numbers), len(numbers)]
+                assert list(kv.deque(f"{prefix}:rounds")) == numbers
+                assert kv.queue(prefix).counts()["ready"] == len(numbers)
 
 
 @pytest.mark.parametrize(
@@ -52,8 +57,10 @@ def assert_nothing_lost(manager, reports):
     [["--rep=2"], ["--rep=3", "--durability=disk"], ["--rep=1", "--durability=none"]],
     ids=["two copies", "three copies, synced", "one copy in memory"],
 )
-def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, flags):
-    old, installed = releases.extract(OLD, tmp_path / "old"), releases.extract(OLD, tmp_path / "installed")
+@pytest.mark.parametrize(("release", "version"), releases.UPGRADABLE.items())
+def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, release, version, flags):
+    old, installed = releases.extract(release, tmp_path / "old"), releases.extract(release, tmp_path / "installed")
+    extra_load = [] if version == "0.1.0" else ["transactions"]
     run_dir = f"--run-dir={tmp_path / 'run'}"
 
     def manager():
@@ -63,8 +70,8 @@ def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, flags):
         launch(installed, "start", "--nodes=3", "--shards=64", "--port=0", "--detach", run_dir, *flags)
         stack.callback(launch, installed, "stop", "--yes", run_dir)
         loads = {
-            "old": start_load(stack, old, manager(), "old"),
-            "new": start_load(stack, releases.ROOT, manager(), "new"),
+            "old": start_load(stack, old, manager(), "old", *extra_load),
+            "new": start_load(stack, releases.ROOT, manager(), "new", *extra_load),
         }
 
         shutil.rmtree(installed / "zkv")  # as pip replaces a package
@@ -73,12 +80,15 @@ def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, flags):
 
         reports = {prefix: json.loads(load.communicate(timeout=WAIT_S)[0]) for prefix, load in loads.items()}
         print(reports)  # noqa: T201  # shown with pytest -s
-        assert [(one["version"], one["errors"]) for one in reports.values()] == [("0.1.0", []), (__version__, [])]
+        assert [(report["version"], report["errors"]) for report in reports.values()] == [
+            (version, []),
+            (__version__, []),
+        ]
         assert result["restarted"] == ["manager", "server1", "server2", "server3"]
         assert result["features"]["enabled"] == sorted(features.SUPPORTED)
         status = json.loads(succeed("admin", "status", "--json", f"--manager={manager()}"))
         assert {status["version"], *(node["version"] for node in status["nodes"])} == {__version__}
-        assert_nothing_lost(manager(), reports)
+        assert_nothing_lost(manager(), reports, bool(extra_load))
 
         if "--durability=none" not in flags:
             formats = list(tmp_path.glob("run/data/server*/format"))
@@ -87,4 +97,4 @@ def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, flags):
             )
             launch(installed, "stop", run_dir)
             launch(installed, "start", "--port=0", "--detach", run_dir)
-            assert_nothing_lost(manager(), reports)
+            assert_nothing_lost(manager(), reports, bool(extra_load))

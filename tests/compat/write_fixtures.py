@@ -10,6 +10,7 @@ to replace existing fixtures; with --interface it rewrites only the interface sn
 import argparse
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -17,9 +18,9 @@ import time
 from base64 import b64decode
 from pathlib import Path
 
-from tests.compat import contents, interface
+from tests.compat import contents, interface, write_data_types
 from tests.compat.releases import ROOT, extract
-from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, etcd_call, server, write_json
+from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, etcd_call, server, set_origin, write_json
 
 
 def store_values(kv):
@@ -73,7 +74,7 @@ def write_cluster(target, scratch):
     """Write a dump and the state of a cluster that has replaced a node: a run directory, or else the manager's file."""
     from zkv import Client, LocalCluster
 
-    is_durable = hasattr(Client, "queue")
+    is_durable, has_collections = hasattr(Client, "queue"), hasattr(Client, "transact")
     run_dir = scratch / "run"
     options = {"secure": True, "data_dir": run_dir / "data"} if is_durable else {}
     options |= {"shards": contents.SHARDS, "zones": ["a", "b", "c"], "weights": [1, 1, 2], "tombstone_ms": 70_000}
@@ -84,15 +85,25 @@ def write_cluster(target, scratch):
             os.environ["ZKV_SECRET_FILE"] = str(run_dir / "data" / "secret")
         with cluster.client(**({"codec": PickleCodec()} if is_durable else {})) as kv:
             facts = store_values(kv)
+            if has_collections:  # before the move, so that the WALs have both written and backfilled collections
+                write_data_types.store_collections(kv)
             cluster.add()
             cluster.drain("server1")
             cluster.wait_healthy()
             if is_durable:
                 facts["jobs"] = store_recipes(kv)
+            if has_collections:
+                write_data_types.store_suffixes(kv)
+                facts["retries"] = write_data_types.store_retries(kv)
+                with cluster.client(namespace=contents.NAMESPACE) as shop:
+                    write_data_types.store_namespace(shop)
             facts["version"] = kv.entry("overwritten").version
             kv.put("expired", "soon", ttl_s=2)
         cli("admin", "dump", target / "dump.zkv", "--manager", cluster.manager)
         facts["manager"] = manager_view(cluster.manager)
+        if has_collections:
+            cli("client", "export", target / "export.jsonl", "--manager", cluster.manager)
+            write_data_types.leave_transactions_open(cluster)
         if not is_durable:  # this launcher deletes the state when it stops
             cluster.kill("manager", signal="TERM")
             deadline_s = time.monotonic() + WAIT_S
@@ -107,6 +118,11 @@ def write_cluster(target, scratch):
         shutil.copy(run_dir / "lock", target / "run")
         for lock in target.glob("run/data/server*/lock"):
             lock.unlink()  # it holds an inode number and the machine's boot id
+    if has_collections:
+        from tests.compat import wal_contents
+
+        found = wal_contents.open_transactions(target / "run")
+        assert found == wal_contents.OPEN_TRANSACTIONS, f"the nodes have resolved a transaction, so try again: {found}"
     write_json(target / "facts.json", facts)
 
 
@@ -134,10 +150,21 @@ def write_etcd(target):
 
 def write_places(target):
     from zkv.local.plan import Remote
-    from zkv.remote.places import Places
+
+    try:
+        from zkv.launcher.remote.data_locations import DataLocations as Places
+    except ModuleNotFoundError:
+        from zkv.remote.places import Places
 
     remote = Remote("ssh:/etc/zkv/hosts", "/opt/zkv/bin/python", "", "/srv/zkv", ["-i", "key"])
     Places(remote, "0a1b2c3d", {"server1": "host1", "server2": "host2"}, ["/srv/zkv/99887766"]).write(target)
+
+
+def check_anonymous(target, scratch):
+    """Fail if a file names this machine or one of its directories."""
+    for path in filter(Path.is_file, target.rglob("*")):
+        for name in (scratch, ROOT, sys.prefix, f'"{socket.gethostname()}"'):
+            assert os.fsencode(name) not in path.read_bytes(), f"{path.relative_to(target)} contains {name}"
 
 
 def write_all(target):
@@ -146,6 +173,9 @@ def write_all(target):
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)
+        for name in ("places.json", "run/data/plan.json"):
+            set_origin(target / name, "/srv/zkv/data", 1, "host1")
+    check_anonymous(target, scratch)
 
 
 def main():
