@@ -352,7 +352,7 @@ class AsyncClient(
         if connection is None or not self._is_usable(connection):
             self._discover_cluster()
             connection = self._connection = self._connect()
-            self._stats_baseline = connection.core.counts
+            self._start_stats(connection.core)
         return connection
 
     async def _run(self, plan: Any) -> Any:
@@ -399,7 +399,7 @@ class AsyncClient(
         if any(one.connection is not connection for one in plan.pending):
             raise Unavailable("connection closed with calls pending")
         await connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
-        return connection.core.map
+        return connection.map
 
     async def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
         """Run each step that a procedure yields, and send the result or throw the exception back into the procedure."""

@@ -132,8 +132,8 @@ class ClientBase:
         """The `LocalCluster` that created this client, if any. This reference keeps the cluster alive."""
         self._lock_releases: set[Any] = set()
         """Futures of the lock releases in progress. `AsyncClient.close` waits for them."""
-        self._stats_baseline: Counter[str] = Counter()
-        """The counters of the shared connection at the time when this client started to use it."""
+        self._stats_baselines: dict[int, Counter[str]] = {}
+        """Client id of a shared connection -> its counters at the time when this client started to use it."""
 
     def _adopt_namespace(self, namespace: str | None, source: str) -> None:
         """Use the namespace named by `source`, if any. Raise SettingError if the client already has a different one."""
@@ -183,9 +183,15 @@ class ClientBase:
         self._user.leave()
         self._local_cluster = None
 
+    def _start_stats(self, core: ClientCore) -> None:
+        """Count from now on, unless another thread has already begun to use this connection."""
+        self._stats_baselines.setdefault(core.client, core.counts)
+
     def _collect_stats(self, core: ClientCore) -> dict[str, int]:
         """Return the result of `stats`."""
-        return {name: core.counts[name] - self._stats_baseline[name] for name in STAT_NAMES}
+        counts = core.counts
+        baseline = self._stats_baselines.get(core.client, counts)
+        return {name: counts[name] - baseline[name] for name in STAT_NAMES}
 
     @contextmanager
     def _reporting(self, call: Call) -> Iterator[None]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import repeat, zip_longest
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.namespaces import partition_shard, strip_namespace, user_key
@@ -100,7 +100,7 @@ class ScanOperations:
             found: list[Key] = []
             scan = Scan(wire.SCAN_KEYS, checked, timeout_s)
             while not scan.done:
-                for page in (yield from scan.steps(self.manager, self.namespace)):
+                for page in (yield from scan.steps(self)):
                     found += page.user_keys
             return found
 
@@ -169,7 +169,7 @@ class ScanOperations:
                 mode = wire.SCAN_KEYS  # old nodes would count namespaced keys; the client can filter pages
         scan = Scan(mode, prefix, timeout_s, stored=stored)
         while not scan.done:
-            total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self.manager, self.namespace)))
+            total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self)))
         return total
 
     def _flush_steps(
@@ -183,7 +183,7 @@ class ScanOperations:
         deleted = 0
         scan = Scan(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
         while not scan.done:
-            keys = [key for page in (yield from scan.steps(self.manager, self.namespace)) for key in page.keys]
+            keys = [key for page in (yield from scan.steps(self)) for key in page.keys]
             if keys:
                 deleted += yield Many(operations.DELETE, keys, self._count_deleted, timeout_s=timeout_s, stored=stored)
                 if progress is not None:
@@ -205,7 +205,7 @@ class ScanOperations:
     @operation
     def _next_pages(self, scan: Scan) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages of a scan."""
-        return scan.steps(self.manager, self.namespace)
+        return scan.steps(self)
 
     def _entries(self, page: ShardPage) -> list[Entry]:
         values = listed_values(self._codec, page.values)
@@ -216,6 +216,13 @@ class ScanOperations:
         if call.failures:
             raise call_error(call, self.manager)
         return sum(status == wire.OK for status in call.columns()[2])
+
+
+class ScanningClient(Protocol):
+    """What a scan needs of a client."""
+
+    manager: str
+    namespace: str | None
 
 
 class Scan:
@@ -245,9 +252,10 @@ class Scan:
         """Whether all shards have been scanned completely."""
         return self.position is not None and not self.position and not self._later
 
-    def steps(self, manager: str, namespace: str | None) -> Generator[Step, Any, list[ShardPage]]:
+    def steps(self, client: ScanningClient) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages. A failure leaves the position unchanged, so the scan can be resumed."""
         shard_map: ShardMap = yield FetchMap(self.timeout_s)
+        manager, namespace = client.manager, client.namespace  # only now, because connecting may set them
         if self._cluster not in (0, shard_map.cluster):
             raise Unavailable("the cluster was replaced by another one during the scan: discard the results and retry")
         self._cluster = shard_map.cluster

@@ -365,8 +365,9 @@ class Client(
             (connection.is_unusable or not connection.map.version) and not self._is_usable(connection)
         ):
             self._discover_cluster()
-            connection = self._connection = self._connect()
-            self._stats_baseline = connection.core.counts
+            connection = self._connect()
+            self._start_stats(connection.core)
+            self._connection = connection  # last, because other threads then use it at once
         aside = 0
         # A signal handler or a finalizer may have interrupted this thread during a step. It then needs another
         # connection.
@@ -428,7 +429,7 @@ class Client(
         if any(one.connection is not connection for one in plan.pending):
             raise Unavailable("connection closed with calls pending")
         connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
-        return connection.core.map
+        return connection.map
 
     def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
         """Run each step that a procedure yields, and send the result or throw the exception back into the procedure."""

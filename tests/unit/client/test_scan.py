@@ -5,6 +5,7 @@ Keys S and S2 are in shard 0, and T is in shard 1, as in `tests.unit.core.client
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +16,8 @@ from zkv.client.scan import Scan, ScanOperations
 from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.errors import TimedOut
+
+CLIENT = SimpleNamespace(manager="tcp://m:1", namespace=None)
 
 
 class ScanHarness:
@@ -44,7 +47,7 @@ class ScanHarness:
 
     def step(self, values_by_node: dict[int, list[Any]]) -> list[Any]:
         """Run one step and return the keys that it finds."""
-        pages = self.front_end.run(self.scan.steps("tcp://m:1", None), lambda: self.reply(values_by_node))
+        pages = self.front_end.run(self.scan.steps(CLIENT), lambda: self.reply(values_by_node))
         return [key for page in pages for key in page.keys]
 
 
@@ -79,7 +82,7 @@ def test_omitted_shard_is_requested_again_and_then_paged() -> None:
 def test_scan_resumes_after_timeout() -> None:
     scanner = ScanHarness(t=(A, B))
     with pytest.raises(TimedOut):
-        scanner.front_end.run(scanner.scan.steps("tcp://m:1", None), lambda: scanner.harness.wait(6000))
+        scanner.front_end.run(scanner.scan.steps(CLIENT), lambda: scanner.harness.wait(6000))
     assert len(scanner.harness.requests()) == 1
     assert scanner.step({A: [scan_reply(S, T)]}) == [S, T]
     assert scanner.scan.done

@@ -59,7 +59,7 @@ class FeedWatch(WatchOperations):
         scan = Scan(wire.SCAN_ENTRIES, self._prefix)
         rows: list[tuple[Any, int, Any]] = []
         while not scan.done:
-            for page in (yield from scan.steps(self._client.manager, self._client.namespace)):
+            for page in (yield from scan.steps(self._client)):
                 rows += zip(page.keys, page.versions, page.values, strict=True)
         return rows
 

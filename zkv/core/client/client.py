@@ -129,7 +129,8 @@ class ClientCore:
     @property
     def counts(self) -> Counter[str]:
         """Counters of requests, operations, retries and hedged reads."""
-        return self.state.counts + Counter(requests=self.fast_path.completed, operations=self.fast_path.completed)
+        counts = self.state.counts.copy()  # in one operation, because another thread may be adding a counter
+        return counts + Counter(requests=self.fast_path.completed, operations=self.fast_path.completed)
 
     @property
     def pending_peers(self) -> PendingPeers:

@@ -102,7 +102,7 @@ class BaseConnection:
         self._subscribe = subscribe
         """Whether to subscribe to the manager's map broadcasts. Otherwise the core only pulls the map."""
         self._listening_to = ""
-        self.map = self.core.map
+        self._linked_map = self.core.map
         """The shard map from which the sockets were opened."""
         self.is_batching = False
         """Whether the last step finished many calls. Their callers usually start the next calls together, so the first
@@ -156,6 +156,15 @@ class BaseConnection:
     def remove_user_soon(self, user: ConnectionUser) -> None:
         """Like `remove_user`, but safe to call from a finalizer or a signal handler."""
         self.remove_user(user)
+
+    @property
+    def map(self) -> ShardMap:
+        """The newest shard map.
+
+        A thread may see that its call is done while another is still in the step that finished it. Whatever a result
+        needs must therefore come from the core, which sets it before it finishes a call.
+        """
+        return self.core.state.map
 
     @property
     def fresh_map(self) -> ShardMap | None:
@@ -233,8 +242,8 @@ class BaseConnection:
                 if error.errno in EXHAUSTED_ERRNOS:
                     raise  # other errors are harmless: without a subscription, the core pulls the map
             self._listening_to = core.map_endpoint
-        if core.map is not self.map:
-            self.map = core.map
+        if core.map is not self._linked_map:
+            self._linked_map = core.map
             self.links.keep_only(core.map.living)
         for address, frame in out:
             assert isinstance(address, int)

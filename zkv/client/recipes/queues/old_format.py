@@ -103,7 +103,7 @@ class OldJobs:
             scan.unscanned = self.keys.old_shards(shards)
         found: list[OldJob] = []
         while True:
-            for page in (yield from scan.steps(self.client.manager, self.client.namespace)):
+            for page in (yield from scan.steps(self.client)):
                 found += filter(None, map(_parse, map(str, page.keys), page.versions, page.values))
             if scan.done or is_quick:
                 return sorted(found, key=lambda job: job.key), scan.done
