@@ -283,6 +283,7 @@ def campaign(records: Records) -> Values:
     return {field: counted(line[field], noun) for field, noun in nouns.items()} | {
         "duration": duration(line["seconds"]),
         "bank": _bank_paragraph(line["bank"]) if "bank" in line else "",
+        "warehouse": _warehouse_paragraph(line["warehouse"]) if "warehouse" in line else "",
     }
 
 
@@ -293,6 +294,23 @@ def _bank_paragraph(bank: dict[str, Any]) -> str:
         f"Its clients were killed {counted(bank['clients_killed'], 'time')} and paused "
         f"{counted(bank['clients_paused'], 'time')}. The checks found {counted(bank['wrong_totals'], 'wrong total')},\n"
         f"{counted(bank['cycles'], 'dependency cycle')} and {counted(bank['locks_left'], 'lock')} left behind."
+    )
+
+
+def _warehouse_paragraph(warehouse: dict[str, Any]) -> str:
+    operations = sum(counts["alone"] + counts["in_transactions"] for counts in warehouse["types"].values())
+    wrong, undecided = warehouse["item_violations"] + warehouse["job_violations"], warehouse["undecided"]
+    return (
+        f"\n\nOther clients ran {counted(operations, 'operation')} on ranges, collections and a work queue, alone\n"
+        f"and in {counted(warehouse['transactions'], 'transaction')}, and completed "
+        f"{counted(warehouse['jobs']['completed'], 'job')}. They were killed "
+        f"{counted(warehouse['clients_killed'], 'time')}, and an exception from a\ntimer signal interrupted "
+        f"{counted(warehouse['timer_exceptions'], 'transaction')}. The checks found {counted(wrong, 'wrong result')}."
+        + (
+            f"\nThey could not decide the order of the calls in {counted(undecided, 'group')} of keys."
+            if undecided
+            else ""
+        )
     )
 
 

@@ -1,7 +1,8 @@
 """Run a chaos test and check every guarantee under combined faults.
 
 This runs `zkv-bench campaign` and records its results. Real processes are killed, paused and partitioned under load,
-and everything that the clients observed is checked. This includes a bank whose clients are killed during transactions.
+and everything that the clients observed is checked. This includes transactions, ranges, collections and a work queue,
+whose clients are killed and interrupted.
 
 \b
     python experiments/soak/campaign.py                 ten minutes

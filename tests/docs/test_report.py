@@ -43,6 +43,16 @@ def test_bank_appears_only_if_the_chaos_test_recorded_one() -> None:
     assert all(str(count) in report_values.campaign([line | {"bank": bank}])["bank"] for count in bank.values())
 
 
+def test_warehouse_appears_only_if_the_chaos_test_recorded_one() -> None:
+    line = {name: value for name, value in report.results("campaign")[-1].items() if name != "warehouse"}
+    warehouse = {"transactions": 101, "clients_killed": 102, "timer_exceptions": 103, "undecided": 104}
+    warehouse |= {"item_violations": 100, "job_violations": 5, "jobs": {"completed": 106}}
+    warehouse |= {"types": {"hash": {"alone": 100, "in_transactions": 7}}}
+    assert report_values.campaign([line])["warehouse"] == ""
+    paragraph = report_values.campaign([line | {"warehouse": warehouse}])["warehouse"]
+    assert all(str(count) in paragraph for count in range(101, 108))
+
+
 def test_every_computed_value_is_used() -> None:
     template = report.text()
     assert [name for name in report.values() if f"${{{name}}}" not in template] == []

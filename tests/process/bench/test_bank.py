@@ -5,13 +5,14 @@ import time
 import pytest
 
 from tests.process.support import eventually
-from zkv.bench.chaos import bank as bank_module
 from zkv.bench.chaos.bank import Bank
 from zkv.bench.chaos.bank_check import check_bank
 from zkv.bench.chaos.check import ClusterRecords
+from zkv.bench.chaos.crews import crew
+from zkv.bench.chaos.crews.member import MemberJob
 from zkv.bench.chaos.processes import WorkerPool
 from zkv.bench.chaos.recorder import Recorder
-from zkv.bench.chaos.teller import ACCOUNTS, LIST, TOTAL, Ended, Started, TellerJob, describe_wrong_balances
+from zkv.bench.chaos.teller import ACCOUNTS, LIST, TOTAL, Ended, Started, describe_wrong_balances
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.serializability import NOT_DONE, OK
 
@@ -25,11 +26,11 @@ def checked(directory):
 
 
 def test_bank_survives_killed_clients_and_notices_created_money(local_cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr(bank_module, "INTERVALS_S", (0.3,))
-    monkeypatch.setattr(bank_module, "PAUSES_S", (0.1,))
+    monkeypatch.setattr(crew, "INTERVALS_S", (0.3,))
+    monkeypatch.setattr(crew, "PAUSES_S", (0.1,))
     cluster, records = local_cluster(2, 2, shards=8), tmp_path / "bank"
     with AdminLink(cluster.manager) as link:
-        job = TellerJob("teller", cluster.manager, records, time.monotonic_ns(), 1, 1.0, {}, 50.0, link.map().cluster)
+        job = MemberJob("teller", cluster.manager, records, time.monotonic_ns(), 1, 1.0, {}, 50.0, link.map().cluster)
     with WorkerPool() as pool:
         bank = Bank(pool, job)
         bank.open()
@@ -38,10 +39,10 @@ def test_bank_survives_killed_clients_and_notices_created_money(local_cluster, t
         def has_done_everything():
             bank.step()
             figures, _ = checked(records)
-            kinds = (figures[name] for name in ("transfers", "audits", "list_transactions"))
+            kinds = (figures[name] for name in ("transfers", "audits", "list_transactions", "timer_exceptions"))
             return bank.counts["killed"] and bank.counts["paused"] and min(kinds) >= 3
 
-        eventually(has_done_everything, "tellers were killed and paused, and have committed each kind of transaction")
+        eventually(has_done_everything, "tellers were killed, paused and interrupted, and have committed each kind")
         assert bank.close() == []
     assert bank.check_final_state() == []
     assert checked(records)[1] == []

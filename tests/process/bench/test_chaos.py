@@ -47,12 +47,14 @@ def test_ctrl_c_stops_chaos_test_and_writes_report_and_history(tmp_path: Path) -
     )
     with process:
         assert process.stdout is not None
-        while " 5 of 300 s" not in (line := process.stdout.readline()):
+        while " 20 of 300 s" not in (line := process.stdout.readline()):
             assert line
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
         output, errors = process.communicate(timeout=10 * WAIT_S)
     assert (process.returncode, errors) == (0, ""), output
     assert re.search(r"^ +0  \w", output, re.MULTILINE)  # the report, with its counts of violations
+    for name in ("range", "hash", "deque", "sorted set", "queue"):  # each was used alone and in transactions
+        assert re.search(rf"^{name} +[1-9][\d,]* +[1-9]", output, re.MULTILINE), output
     check_history([json.loads(line) for line in file.read_text().splitlines()])
 
 
@@ -73,6 +75,7 @@ def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
     assert (process.returncode, errors.count("\n")) == (3, 1), errors
     figures = json.loads(output)
     assert figures["history_error"] in errors
+    assert list(figures["warehouse"]["types"]) == ["range", "hash", "deque", "sorted_set", "queue"]
     assert list(Path(figures["records"]).iterdir())
 
 

@@ -4,7 +4,9 @@
 - `nemesis`: injects the faults.
 - `processes`: runs each worker in a process of its own.
 - `load`, `bulk`, `scans_and_locks`, `watch`, `dump`: the workers.
-- `bank`, `teller`, `bank_check`: run transactions in clients that are killed and paused, and check them.
+- `crews`: runs clients that are killed, paused and interrupted during their transactions.
+- `bank`, `teller`, `bank_check`: the crew that runs transactions on plain keys, and its checks.
+- `datatypes`: the crew that uses ranges, collections and a work queue, and its checks.
 - `recorder`: writes every operation to files.
 - `check`: finds violations in those files.
 - `outages`: measures how long each kind of fault made clients wait.

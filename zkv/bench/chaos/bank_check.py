@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from zkv import serializability
 from zkv.bench.chaos.check import ClusterRecords, groups_of, read_global_records
+from zkv.bench.chaos.crews.member import TIMER_EXPIRED
 from zkv.bench.chaos.recorder import read_records
 from zkv.bench.chaos.teller import AUDIT, LIST, PLAIN, TRANSFER, Ended, Started
 from zkv.serializability import OK, UNKNOWN, Append, Read, Transaction
@@ -57,6 +58,7 @@ def check_bank(site: ClusterRecords, show: Callable[[int, int], object]) -> tupl
         "conflicts": conflicts,
         "unknown": unknown,
         "interrupted": interrupted,
+        "timer_exceptions": errors.pop(TIMER_EXPIRED, 0),
         "errors": dict(errors),
     }
     return figures, violations

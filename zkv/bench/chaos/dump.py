@@ -18,6 +18,9 @@ from zkv.bench.chaos.processes import TIMEOUT_S, Worker
 from zkv.bench.chaos.recorder import group_of, history_value, text_of
 from zkv.bench.chaos.teller import ACCOUNTS, describe_wrong_balances
 from zkv.client import Client
+from zkv.client.namespaces import user_key
+from zkv.client.results import Key
+from zkv.client.translate import listed_values
 from zkv.core.protocol import wire
 from zkv.dump.atomic_file import SUFFIX, AtomicFile
 from zkv.dump.dumping import dump
@@ -35,8 +38,10 @@ FILLER_BYTES: Final = 200_000
 OTHER_LIMIT_BYTES: Final = 24 * 2**20
 """Memory limit of each node of the second cluster."""
 
-DumpEntries = dict[str | bytes, tuple[int, Any, int]]
-"""Key -> (version, value, expiry)."""
+DumpEntries = dict[Key, tuple[int, Any, int]]
+"""Key -> (version, value, expiry). The value of a collection is its kind and length."""
+ALL_PREFIXES: Final = ("", b"", ())
+"""Together they match all keys."""
 
 
 class Dumper(Worker):
@@ -127,10 +132,11 @@ class Dumper(Worker):
                 if not isinstance(content, Entries) or contents.attempts[content.shard] != content.attempt:
                     continue
                 versions, expiries = wire.unpack_u64(content.versions), wire.unpack_u64(content.expiries)
-                for key, version, value, expiry in zip(content.keys, versions, content.values, expiries, strict=True):
+                keys, values = map(user_key, content.keys), listed_values(TYPED, content.values)
+                for key, version, value, expiry in zip(keys, versions, values, expiries, strict=True):
                     if key in held:
                         self.recorder.violation("wrong-dump", f"a dump has {key!r} twice")
-                    held[key] = version, TYPED.decode(value), expiry
+                    held[key] = version, value, expiry
         return contents.head.cluster, held
 
     def _record_dump(self, held: DumpEntries, began_ms: float, ended_ms: float) -> None:
@@ -147,9 +153,8 @@ class Dumper(Worker):
 
     def _load(self, other: Client, file: Path, held: DumpEntries, *, by_command: bool) -> None:
         began_ms = self.recorder.now_ms()
-        # Delete all str keys, and then all bytes keys.
-        other.flush()
-        other.flush(b"")
+        for prefix in ALL_PREFIXES:
+            other.flush(prefix)
         with AdminLink(self.job.other_manager, timeout_s=10) as link:
             cluster_ms = ClusterTime(link.cluster_ms()).now_ms
         if by_command:
@@ -165,7 +170,7 @@ class Dumper(Worker):
                 load(other, stream, contents, cluster_ms)
         # Each entry is put with the TTL that remains when it is sent, and may arrive some time later.
         tolerance_ms = TTL_TOLERANCE_MS + self.recorder.now_ms() - began_ms
-        found = {entry.key: entry.value for prefix in ("", b"") for entry in other.scan(prefix)}
+        found = {entry.key: entry.value for prefix in ALL_PREFIXES for entry in other.scan(prefix)}
         now_ms = cluster_ms()
         for key, (_, value, expiry) in held.items():
             if key in found:

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from zkv.client import AsyncClient, Client
+from zkv.client.translate import listed_values
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.fast_path import SingleOp, single_call
@@ -306,9 +307,9 @@ class Recorder:
             keys, versions, values, _, _, _ = page
             if not keys:
                 continue
-            for key, version, value in zip(keys, wire.unpack_u64(versions), values, strict=True):
+            for key, version, value in zip(keys, wire.unpack_u64(versions), listed_values(TYPED, values), strict=True):
                 self.counts["entries scanned"] += 1
-                self.read(text_of(key), start_ms, end_ms, version, TYPED.decode(value))
+                self.read(text_of(key), start_ms, end_ms, version, value)
 
     def _remember(self, key: str, version: int) -> None:
         if len(self.known) > KNOWN_LIMIT:

@@ -4,7 +4,8 @@ Blocking, threaded and asynchronous clients use a cluster of 5 nodes with 3 repl
 single, multi-key and bulk calls, conditional writes, counters, appends, TTLs, pipelines, all read modes, locks, waits,
 scans, counts, flushes, watches and dumps. Each dump is loaded into a second cluster and compared. Meanwhile `nemesis`
 injects faults into the nodes, the manager and the manager's state. A third, small cluster is an evicting cache whose
-nodes are killed. The main cluster also holds a bank, whose clients run transactions and are killed and paused.
+nodes are killed. The main cluster also holds a bank, and a warehouse of ranges, collections and a work queue. Their
+clients run transactions, and are killed, paused and interrupted.
 
 Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
 
@@ -13,6 +14,7 @@ Every operation is recorded with its start and end times, and the history is che
 - Watches deliver every event once and in order, also when they are resumed.
 - Entries expire on time, and no two clients hold a lock at once.
 - Transactions are strictly serializable, keep the total of the accounts, and leave no key locked.
+- Ranges and collections behave like a sequential model, and each job is completed exactly once.
 """
 
 from __future__ import annotations
@@ -28,6 +30,9 @@ from zkv.bench.chaos.bank import Bank
 from zkv.bench.chaos.bank_check import BANK_BREACHES, check_bank
 from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.check import BREACHES, OTHER, ClusterRecords, breach_of, check, totals
+from zkv.bench.chaos.crews.member import MemberJob
+from zkv.bench.chaos.datatypes.summary import check_warehouse
+from zkv.bench.chaos.datatypes.warehouse import Warehouse
 from zkv.bench.chaos.dump import OTHER_LIMIT_BYTES, Dumper
 from zkv.bench.chaos.history_export import write_history
 from zkv.bench.chaos.load import AsyncLoader, Loader, ThreadsLoader
@@ -36,7 +41,6 @@ from zkv.bench.chaos.outages import Fault, outages
 from zkv.bench.chaos.processes import TIMEOUT_S, Job, Report, WorkerPool
 from zkv.bench.chaos.recorder import Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
-from zkv.bench.chaos.teller import TellerJob
 from zkv.bench.chaos.watch import WatchWorker
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
@@ -54,7 +58,8 @@ CACHE_LIMIT: Final = "512KiB"
 KINDS: Final = {"plain": 60, "raw": 16, "ttl": 40, "count": 10, "log": 40}
 CACHE_KINDS: Final = {"plain": 300, "ttl": 100}
 TELLER_SHARE: Final = 0.1
-"""The rate of each teller, as a fraction of the rate of calls."""
+CLERK_SHARE: Final = 0.15
+"""The rates of each teller and each clerk, as fractions of the rate of calls."""
 REPORTED_WAITS: Final = 5
 """How many of the slowest calls the report lists."""
 
@@ -73,7 +78,9 @@ class ChaosTest:
             "cache": ClusterRecords(directory / "cache", CACHE_SHARDS, evicts=True),
         }
         self.bank_records = ClusterRecords(directory / "bank", SHARDS, evicts=False)
+        self.warehouse_records = ClusterRecords(directory / "warehouse", SHARDS, evicts=False)
         self.teller_faults: Counter[str] = Counter()
+        self.clerk_faults: Counter[str] = Counter()
         self.began_ns = 0
         self.counts: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
@@ -98,8 +105,11 @@ class ChaosTest:
             main, other, cache = self._clusters(stack)
             self.began_ns = time.monotonic_ns()
             processes = stack.enter_context(WorkerPool())
-            bank = Bank(processes, self._teller_job(main))
-            bank.open()
+            bank = Bank(processes, self._member_job("teller", main, self.bank_records, TELLER_SHARE))
+            warehouse = Warehouse(processes, self._member_job("clerk", main, self.warehouse_records, CLERK_SHARE))
+            crews = bank, warehouse
+            for crew in crews:
+                crew.open()
             busy, watching = self._start(processes, main, other, cache)
             processes.wait_ready()
             nemeses = [
@@ -110,11 +120,13 @@ class ChaosTest:
             while (now_s := time.monotonic()) < began_s + self.seconds and not processes.exited() and not ended():
                 for nemesis in nemeses:
                     nemesis.step()
-                bank.step()
+                for crew in crews:
+                    crew.step()
                 show(int(now_s - began_s) // step_s * step_s, int(self.seconds))
                 time.sleep(TICK_S)  # the interval between steps of the nemeses
             self.seconds = round(now_s - began_s, 1)
-            bank.resume_tellers()
+            for crew in crews:
+                crew.resume_members()
             for nemesis in nemeses:
                 try:
                     nemesis.heal()
@@ -128,10 +140,12 @@ class ChaosTest:
             self.cache_kills = len(nemeses[1].faults)
             for report in processes.stop(busy):
                 self._merge_report(report)
-            self.run_violations += bank.close()
-            self.run_violations += bank.check_final_state()
-            self.teller_faults = bank.counts
-            self.fault_log += bank.log
+            for crew in crews:
+                self.run_violations += crew.close()
+                self.fault_log += crew.log
+            self.run_violations += bank.check_final_state()  # first, because it waits for all open transactions
+            self.run_violations += warehouse.record_final_state()
+            self.teller_faults, self.clerk_faults = bank.counts, warehouse.counts
             for name, cluster in (("main", main), ("cache", cache)):
                 for report in processes.stop([watching[name]], self._read_everything(name, cluster)):
                     self._merge_report(report)
@@ -147,10 +161,10 @@ class ChaosTest:
             started("cache", 3, 2, shards=CACHE_SHARDS, memory_limit=CACHE_LIMIT, eviction="lru"),
         ]
 
-    def _teller_job(self, main: LocalCluster) -> TellerJob:
-        directory, per_s = self.bank_records.directory, TELLER_SHARE * self.per_s
-        return TellerJob(
-            "teller", main.manager, directory, self.began_ns, self.seed, self.generation_s, {}, per_s, _id_of(main)
+    def _member_job(self, name: str, main: LocalCluster, site: ClusterRecords, share: float) -> MemberJob:
+        directory, per_s = site.directory, share * self.per_s
+        return MemberJob(
+            name, main.manager, directory, self.began_ns, self.seed, self.generation_s, {}, per_s, _id_of(main)
         )
 
     def _start(
@@ -259,6 +273,10 @@ class ChaosTest:
         violations += bank_violations
         bank |= {"clients_killed": self.teller_faults["killed"], "clients_paused": self.teller_faults["paused"]}
         bank |= {name: sum(one.kind in kinds for one in violations) for name, kinds in BANK_BREACHES.items()}
+        with bar("checking ranges, collections and jobs", "groups of keys") as show:
+            warehouse, warehouse_violations = check_warehouse(self.warehouse_records, show)
+        violations += warehouse_violations
+        warehouse |= {"clients_killed": self.clerk_faults["killed"], "clients_paused": self.clerk_faults["paused"]}
         breaches = Counter(map(breach_of, violations))
         return {
             "seed": self.seed,
@@ -272,6 +290,7 @@ class ChaosTest:
             "outages": outages(self.faults, self.slots),
             "checked": checked,
             "bank": bank,
+            "warehouse": warehouse,
             "calls": _counts(self.counts, "call: "),
             "events": _counts(self.counts, "event: "),
             "counts": _counts(self.counts),

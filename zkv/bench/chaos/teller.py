@@ -8,16 +8,11 @@ of only one generation, so the history of each generation can be checked by itse
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
-from zkv.bench.chaos.load import SHORT_TIMEOUTS_S, RateLimiter
-from zkv.bench.chaos.processes import TIMEOUT_S, Job, Worker
+from zkv.bench.chaos.crews.member import CrewMember, Refused
 from zkv.client import Client
-from zkv.client.plans import FetchMap
-from zkv.errors import ZkvError
-from zkv.serializability import NOT_DONE, OK, UNKNOWN
+from zkv.serializability import OK
 
 ACCOUNTS: Final = tuple(f"account-{number}" for number in range(24))
 OPENING_BALANCE: Final = 100
@@ -57,18 +52,6 @@ class Ended(NamedTuple):
     """What each step of the plan read before it appended. Empty if the call failed or read nothing."""
 
 
-class InsufficientFunds(Exception):
-    """A transfer was refused by its own function."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TellerJob(Job):
-    """The parameters of a teller."""
-
-    commits: Connection | None = None
-    """The teller answers a message on this pipe when it is next about to commit."""
-
-
 def describe_wrong_balances(balances: Sequence[Any]) -> str:
     """Describe why the balances of all accounts cannot be a state of the bank, or return ""."""
     if all(type(balance) is int and balance >= 0 for balance in balances) and sum(balances) == TOTAL:
@@ -76,31 +59,13 @@ def describe_wrong_balances(balances: Sequence[Any]) -> str:
     return f"the balances must not be negative and must add up to {TOTAL}, but they are {list(balances)}"
 
 
-class Teller(Worker):
-    """A blocking client that runs one transaction at a time."""
+class Teller(CrewMember):
+    """A client of the bank."""
 
-    job: TellerJob
-    _runs = 0
-
-    def run(self) -> None:
-        """Work until `stopped` is set."""
-        pace = RateLimiter(self.job.per_s)
+    def make_call(self, kv: Client) -> None:
+        """Make a random call."""
         calls = (self.transfer, self.audit, self._change_lists, self._use_plain_operation, self._read_recent_lists)
-        while not self.stopped.is_set():
-            with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv:
-                if not self._reaches_own_cluster(kv):
-                    self.stopped.wait(0.5)
-                    continue
-                while not self.stopped.wait(pace.delay_s()):
-                    self.rng.choices(calls, weights=(8, 2, 7, 2, 1))[0](kv)
-
-    def _reaches_own_cluster(self, kv: Client) -> bool:
-        """Connect, and return False if that fails or the manager has the state of another cluster at the moment."""
-        try:
-            return bool(kv._run(FetchMap(TIMEOUT_S)).cluster == self.job.cluster)
-        except ZkvError as error:
-            self.record_error("connect", error)
-            return False
+        self.rng.choices(calls, weights=(8, 2, 7, 2, 1))[0](kv)
 
     def transfer(self, kv: Client) -> None:
         """Move a random amount from one account to one or two others."""
@@ -115,10 +80,10 @@ class Teller(Worker):
                 else:
                     tx.put(target, tx.get(target, 0) + amount)
             if balance < 0:
-                raise InsufficientFunds  # only now, so that there are writes to discard
+                raise Refused  # only now, so that there are writes to discard
             tx.put(source, balance)
 
-        self._record(TRANSFER, lambda: self._transact(kv, move))
+        self._record(TRANSFER, lambda: self.transact(kv, move))
 
     def audit(self, kv: Client) -> bool:
         """Read all accounts in one transaction and check their total. Return whether they could be read."""
@@ -127,7 +92,7 @@ class Teller(Worker):
             if self.rng.random() < 0.5:
                 balances = kv.mget(ACCOUNTS, atomic=True)
             else:
-                balances = kv.transact(self._counted(lambda tx: tx.mget(ACCOUNTS)))
+                balances = self.transact(kv, lambda tx: tx.mget(ACCOUNTS), may_hurry=False)
             if wrong := describe_wrong_balances(balances):
                 self.recorder.violation("wrong-total", f"in an audit, {wrong}")
 
@@ -138,7 +103,7 @@ class Teller(Worker):
         keys = _lists_of(generation)
 
         def read() -> list[str]:
-            return [words or "" for words in kv.transact(self._counted(lambda tx: tx.mget(keys)))]
+            return [words or "" for words in self.transact(kv, lambda tx: tx.mget(keys), may_hurry=False)]
 
         return self._record(LIST, read, [(key, None) for key in keys], generation)
 
@@ -158,7 +123,7 @@ class Teller(Worker):
                     tx.put(key, f"{reads[-1]} {word}", ttl_s=LIST_TTL_S)
             return reads
 
-        self._record(LIST, lambda: self._transact(kv, change), plan, generation)
+        self._record(LIST, lambda: self.transact(kv, change), plan, generation)
 
     def _use_plain_operation(self, kv: Client) -> None:
         generation = self.generation()
@@ -173,36 +138,13 @@ class Teller(Worker):
             read = self.rng.choice((None, "any"))
             self._record(PLAIN, lambda: [kv.get(key, "", read=read)], [(key, None)], generation)
 
-    def _transact(self, kv: Client, function: Callable[[Any], Any]) -> Any:
-        timeout_s = self.rng.choice(SHORT_TIMEOUTS_S) if self.rng.random() < 0.1 else TIMEOUT_S
-        return kv.transact(self._counted(function), timeout_s=timeout_s)
-
-    def _counted(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap the function of a transaction, to count its runs and to announce the commit that follows."""
-
-        def run(tx: Any) -> Any:
-            self._runs += 1
-            result = function(tx)
-            if (commits := self.job.commits) is not None and commits.poll():
-                commits.send(commits.recv())
-            return result
-
-        return run
-
     def _record(self, kind: str, call: Callable[[], Any], plan: Plan = (), generation: int | None = None) -> bool:
         """Make a call that returns the reads of `plan` or None, and record it. Return whether it succeeded."""
         group = f"transactions-{self.generation() if generation is None else generation:04d}"
         self.recorder.write_now(group, Started(self.job.name, kind, self.recorder.now_ms(), plan))
-        self._runs, outcome, failure, reads = 0, OK, "", None
-        try:
-            reads = call()
-        except InsufficientFunds:
-            outcome = NOT_DONE
-        except ZkvError as error:
-            self.record_error(kind, error)
-            outcome, failure = UNKNOWN if error.outcome_unknown else NOT_DONE, type(error).__name__
+        outcome, failure, reads = self.outcome_of(kind, call)
         end_ms = self.recorder.now_ms()
-        self.recorder.write_now(group, Ended(self.job.name, end_ms, outcome, self._runs, failure, reads or ()))
+        self.recorder.write_now(group, Ended(self.job.name, end_ms, outcome, self.runs, failure, reads or ()))
         return outcome == OK
 
 

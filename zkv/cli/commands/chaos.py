@@ -67,7 +67,8 @@ def campaign(minutes: float, seed: int | None, per_s: float, history: Path | Non
     """Run a chaos test: kill, pause and partition processes under load, and check all guarantees.
 
     The report counts operations, faults, acknowledged writes that were lost or applied twice, and stale reads. It also
-    shows how long clients had to wait, and the results of a bank whose clients are killed during their transactions.
+    shows how long clients had to wait, and the results of transactions, ranges, collections and a work queue
+    whose clients are killed and interrupted.
     """
     figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))
@@ -141,6 +142,8 @@ def format_report(figures: Mapping[str, Any]) -> str:
         "",
         *_bank_lines(figures["bank"]),
         "",
+        *_warehouse_lines(figures["warehouse"]),
+        "",
         _outage_table(figures["outages"]),
         "",
         "Client wait per fault: the longest small call during the fault or the following second. Only faults that",
@@ -159,7 +162,7 @@ def _bank_lines(bank: Mapping[str, Any]) -> list[str]:
     return [
         f"{bank['transactions']:,} transactions committed: {bank['transfers']:,} transfers, {bank['audits']:,} audits, "
         f"{bank['list_transactions']:,} on lists",
-        f"{bank['clients_killed']:,} of their clients killed, {bank['clients_paused']:,} paused",
+        _client_faults(bank),
         "",
         f"{bank['wrong_totals']:>8,}  wrong totals",
         f"{bank['cycles']:>8,}  dependency cycles or partly applied transactions",
@@ -169,10 +172,47 @@ def _bank_lines(bank: Mapping[str, Any]) -> list[str]:
     ]
 
 
+def _warehouse_lines(warehouse: Mapping[str, Any]) -> list[str]:
+    rows: list[tuple[str, ...]] = [("operations checked", "alone", "in transactions", "found it empty")]
+    for name, counts in warehouse["types"].items():
+        rows.append(
+            (name.replace("_", " "), *(f"{counts[field]:,}" for field in ("alone", "in_transactions", "empty")))
+        )
+    jobs = warehouse["jobs"]
+    lines = [
+        f"{warehouse['transactions']:,} transactions committed on ranges, collections and the work queue",
+        _client_faults(warehouse),
+        f"{jobs['completed']:,} jobs completed, {jobs['completed_in_transactions']:,} of them in transactions; "
+        f"{jobs['redeliveries']:,} repeated deliveries, {jobs['dead_letters']:,} dead letters",
+        "",
+        _table(rows),
+        "",
+        f"{warehouse['item_violations']:>8,}  wrong results of ranges and collections",
+        f"{warehouse['job_violations']:>8,}  wrong results of the work queue",
+        f"{warehouse['unknown']:>8,}  calls with an unknown outcome",
+    ]
+    if warehouse["undecided"]:
+        lines.append(
+            f"{warehouse['undecided']:>8,}  groups of keys with too many unknown outcomes to check their order"
+        )
+    return lines
+
+
+def _client_faults(crew: Mapping[str, Any]) -> str:
+    return (
+        f"{crew['clients_killed']:,} of their clients killed, {crew['clients_paused']:,} paused, "
+        f"{crew['timer_exceptions']:,} interrupted by a timer signal"
+    )
+
+
 def _outage_table(outages: Mapping[str, Mapping[str, Any]]) -> str:
     rows: list[tuple[str, ...]] = [("fault", "times", "counted", "p50 ms", "p95 ms", "max ms")]
     for kind, one in sorted(outages.items(), key=lambda item: item[1]["faults"]):
         figures = (one[name] for name in ("faults", "counted", "p50_ms", "p95_ms", "max_ms"))
         rows.append((kind, *("-" if figure is None else f"{figure:,}" for figure in figures)))
+    return _table(rows)
+
+
+def _table(rows: list[tuple[str, ...]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join((name.ljust(widths[0]), *map(str.rjust, cells, widths[1:]))) for name, *cells in rows)

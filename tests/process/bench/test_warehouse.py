@@ -1,0 +1,52 @@
+"""The warehouse of the chaos test: a short run with killed, paused and interrupted clients."""
+
+import time
+
+import pytest
+
+from tests.process.support import eventually
+from zkv.bench.chaos.check import ClusterRecords
+from zkv.bench.chaos.crews import crew
+from zkv.bench.chaos.crews.member import MemberJob
+from zkv.bench.chaos.datatypes.summary import check_warehouse
+from zkv.bench.chaos.datatypes.warehouse import Warehouse
+from zkv.bench.chaos.processes import WorkerPool
+from zkv.bench.chaos.recorder import value_of
+from zkv.runtime.client.admin_link import AdminLink
+
+pytestmark = pytest.mark.process
+
+
+def checked(directory):
+    """Return the figures of the records in a directory, and their violations."""
+    return check_warehouse(ClusterRecords(directory, 0, evicts=False), lambda done, total: None)
+
+
+def test_warehouse_uses_every_type_and_notices_an_item_that_no_clerk_added(local_cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(crew, "INTERVALS_S", (1.0,))
+    monkeypatch.setattr(crew, "PAUSES_S", (0.1,))
+    cluster, records = local_cluster(2, 2, shards=8), tmp_path / "warehouse"
+    with AdminLink(cluster.manager) as link:
+        job = MemberJob("clerk", cluster.manager, records, time.monotonic_ns(), 1, 2.0, {}, 50.0, link.map().cluster)
+    with WorkerPool() as pool:
+        warehouse = Warehouse(pool, job)
+        warehouse.open()
+        pool.wait_ready()
+
+        def has_done_everything():
+            warehouse.step()
+            figures, _ = checked(records)
+            counts = [count for counts in figures["types"].values() for count in counts.values()]
+            faults = warehouse.counts["killed"], warehouse.counts["paused"], figures["timer_exceptions"]
+            return all((*counts, *faults, figures["jobs"]["completed_in_transactions"]))
+
+        eventually(has_done_everything, "clerks were killed, paused and interrupted, and have used every type")
+        assert warehouse.close() == []
+    assert warehouse.record_final_state() == []
+    figures, violations = checked(records)
+    assert (violations, figures["undecided"]) == ([], 0)
+
+    with cluster.client() as kv:
+        kv.deque("warehouse-0000-deque").append(value_of("stray"))
+    assert warehouse.record_final_state() == []
+    assert [violation.kind for violation in checked(records)[1]] == ["phantom-read"]

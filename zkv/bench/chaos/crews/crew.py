@@ -1,0 +1,126 @@
+"""Run several clients of a chaos test, and kill and pause them.
+
+A signal is sent a few milliseconds after a member has announced a commit, so that it usually arrives between two steps
+of the commit protocol.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import random
+import signal
+import time
+from collections import Counter
+from dataclasses import replace
+from multiprocessing.connection import Connection
+from typing import ClassVar, Final
+
+from zkv.bench.chaos.crews.member import CrewMember, MemberJob
+from zkv.bench.chaos.nemesis import PAUSES_S
+from zkv.bench.chaos.processes import WorkerPool
+from zkv.violations import Violation
+
+MEMBERS: Final = 3
+INTERVALS_S: Final = (1.0, 2.0, 3.0)
+ANNOUNCEMENT_S: Final = 0.3
+"""How long a signal is held back for a member that does not commit."""
+COMMIT_S: Final = 0.004
+"""The longest delay between an announced commit and the signal."""
+
+
+class Crew:
+    """Runs its members in `pool`. Call `open`, then `step` frequently, and then `close`."""
+
+    name: ClassVar[str]
+    member_type: ClassVar[type[CrewMember]]
+
+    def __init__(self, pool: WorkerPool, job: MemberJob) -> None:
+        """`job` has the parameters of each member, and the prefix of their names."""
+        self.pool = pool
+        self.job = job
+        self.rng = random.Random(f"{job.seed} {self.name}")
+        self.counts: Counter[str] = Counter()
+        """The number of members that were "started", "killed" and "paused"."""
+        self.log: list[tuple[float, str]] = []
+        """(time in seconds of the monotonic clock, description) of each fault."""
+        self._commits: dict[str, Connection] = {}
+        """Name of a member -> our end of its `MemberJob.commits`."""
+        self._resume_s: dict[str, float] = {}
+        """Name of a paused member -> when to resume it."""
+        self._next_s = 0.0
+
+    def open(self) -> None:
+        """Start the members."""
+        for _ in range(MEMBERS):
+            self._start_member()
+
+    def step(self) -> None:
+        """Resume the members whose pause is over, and pause or replace one if that is due."""
+        self.resume_members(time.monotonic())
+        if time.monotonic() >= self._next_s and (running := self._running()):
+            victim = self.rng.choice(running)
+            if self.rng.random() < 0.5:
+                self._kill(victim)
+                self._start_member()
+            else:
+                self._await_commit(victim)
+                self.pool.send_signal(victim, signal.SIGSTOP)
+                self._record_fault("paused", victim)
+                self._resume_s[victim] = time.monotonic() + self.rng.choice(PAUSES_S)
+            self._next_s = time.monotonic() + self.rng.choice(INTERVALS_S)
+
+    def resume_members(self, now_s: float = float("inf")) -> None:
+        """Resume the paused members that are due at `now_s`, by default all."""
+        for name in [name for name, due_s in self._resume_s.items() if due_s <= now_s]:
+            self.pool.send_signal(name, signal.SIGCONT)
+            del self._resume_s[name]
+
+    def close(self) -> list[Violation]:
+        """Stop the members, and return their crashes.
+
+        The last member is killed when no other is left, so that only the nodes can finish its transaction.
+        """
+        self.resume_members()
+        last = self._running()[:1]
+        reports = self.pool.stop([name for name in self._commits if name not in last])
+        for name in last:
+            self._kill(name)
+        reports += self.pool.stop([name for name in last if name in self._commits])  # it failed before the kill
+        for end in self._commits.values():
+            end.close()
+        return [
+            Violation("crash", f"worker {report.name} failed: {report.failure}") for report in reports if report.failure
+        ]
+
+    def _start_member(self) -> None:
+        self.counts["started"] += 1
+        name = f"{self.job.name}-{self.counts['started']}"
+        self._commits[name], theirs = multiprocessing.Pipe()
+        with theirs:
+            self.pool.start(self.member_type, replace(self.job, name=name, commits=theirs))
+
+    def _running(self) -> list[str]:
+        """Return the members that work. One that has failed is left alone, so that its report is not lost."""
+        idle = {*self._resume_s, *self.pool.exited()}
+        return [name for name in self._commits if name not in idle and self.pool.is_ready(name)]
+
+    def _await_commit(self, name: str) -> None:
+        end, request = self._commits[name], time.monotonic()
+        try:
+            end.send(request)
+            while end.poll(ANNOUNCEMENT_S) and end.recv() != request:
+                pass  # the answer to an earlier request
+        except (OSError, EOFError):
+            return  # the member has just failed
+        time.sleep(self.rng.uniform(0, COMMIT_S))
+
+    def _kill(self, name: str) -> None:
+        self._await_commit(name)
+        if name not in self.pool.exited():
+            self.pool.kill(name)
+            self._commits.pop(name).close()
+            self._record_fault("killed", name)
+
+    def _record_fault(self, what: str, name: str) -> None:
+        self.counts[what] += 1
+        self.log.append((time.monotonic(), f"{self.name}: {what} {name}"))
