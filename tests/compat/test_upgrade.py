@@ -58,8 +58,9 @@ def assert_nothing_lost(manager, reports, with_transactions):
     ids=["two copies", "three copies, synced", "one copy in memory"],
 )
 @pytest.mark.parametrize(("release", "version"), releases.UPGRADABLE.items())
-def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, release, version, flags):
-    old, installed = releases.extract(release, tmp_path / "old"), releases.extract(release, tmp_path / "installed")
+def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, tmp_path_factory, release, version, flags):
+    # Not in tmp_path, where the check for leftovers would take the package `state` for a manager's directory.
+    old, installed = (releases.extract(release, tmp_path_factory.mktemp(name)) for name in ("old", "installed"))
     extra_load = [] if version == "0.1.0" else ["transactions"]
     run_dir = f"--run-dir={tmp_path / 'run'}"
 
