@@ -14,9 +14,11 @@ from zkv.client.results import StoredKey
 from zkv.client.translate import call_error, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.shardmap import ShardMap, shard_of
+from zkv.core.units import exact_size
 from zkv.errors import LockLost, TimedOut, TooLarge, WrongType, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.values.codes import short
@@ -26,17 +28,27 @@ def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
     """Return the result in the reply to a COLLECTION or an EVALUATE, or raise its error."""
     if type(reply.value) is not list:  # a failure is [index, details]
         return wire.unpack(reply.value.data if type(reply.value) is ExtType else reply.value)
-    name, details = short(user_key(key)), reply.value[1]
-    if reply.status == wire.WRONG_TYPE:
-        raise WrongType(f"{name} holds a value or another kind of collection, or `incr` found no number")
-    if reply.status == wire.TOO_LARGE:
-        limits = (
-            "the limits of a transaction" if details is None else "--key-limit-bytes, --value-limit-bytes or 64 bits"
-        )
-        raise TooLarge(f"the name of {name}, an item or a sum is too large: it exceeds {limits}")
-    raise rejection_of(reply.status, details, reply.source, key, shard_map) or LockLost(
+    raise call_failure(reply, key, shard_map) or LockLost(
         "a job of this transaction is no longer held: it was completed, released, or taken by another worker"
     )
+
+
+def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvError | None:
+    """Return the error for a call that was rejected for its type, its size or lack of memory, or else None."""
+    name, details = short(user_key(key)), reply.value[1]
+    if reply.status == wire.WRONG_TYPE:
+        return WrongType(f"{name} holds a value or another kind of collection, or `incr` found no number")
+    if reply.status == wire.TOO_LARGE and details is None:
+        return TooLarge(
+            f"the transaction changes too many items of collections, or copies more than "
+            f"{exact_size(TRANSACTION_BYTES)}, in the shard of {name}: split it into several"
+        )
+    if reply.status == wire.TOO_LARGE:
+        return TooLarge(
+            f"the name of {name}, an item or a sum is too large: it exceeds --key-limit-bytes ({details[0]:,}), "
+            f"--value-limit-bytes ({exact_size(details[1])}) or 64 bits"
+        )
+    return rejection_of(reply.status, details, reply.source, key, shard_map)
 
 
 def has_item(poll: Call) -> bool:

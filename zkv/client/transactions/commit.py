@@ -13,6 +13,7 @@ import os
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Final
 
+from zkv.client.collections.calls import call_failure
 from zkv.client.namespaces import user_key
 from zkv.client.plans import Many, One, Step
 from zkv.client.transactions.footprint import Share
@@ -20,12 +21,11 @@ from zkv.client.translate import rejection_of, replies_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import internal_key
-from zkv.core.limits import TRANSACTION_BYTES
+from zkv.core.namespaces import prefix_of, split
 from zkv.core.protocol import steps, wire
 from zkv.core.protocol.messages import packed
 from zkv.core.shardmap import ShardMap
-from zkv.core.units import exact_size
-from zkv.errors import ClosedError, ConditionFailed, LockLost, TooLarge, ZkvError
+from zkv.errors import ClosedError, ConditionFailed, LockLost, ZkvError
 from zkv.values.codes import short
 
 CLEANUP_S: Final = 1.0
@@ -189,14 +189,14 @@ class Attempt:
     def _rejection(self, share: Share, reply: OpResult) -> ZkvError:
         """Return the error for a step in which an operation has failed."""
         index, details = reply.value
-        key = user_key(share.ops[index].key) if share.ops else ""  # a failed disk refuses any step
-        if reply.status == wire.TOO_LARGE and details is None:
-            return TooLarge(
-                f"the transaction changes too many items of collections, or copies more than "
-                f"{exact_size(TRANSACTION_BYTES)}, in the shard of {short(key)}: split it into several"
+        op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
+        if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
+            return call_failure(reply, op.key, self._map) or LockLost(
+                "the transaction has not committed, because another worker has taken or completed its job"
             )
-        if reply.status == wire.UNMET and share.ops[index].op == operations.COLLECTION:
-            return LockLost("the transaction has not committed, because another worker has taken or completed its job")
+        if reply.status == wire.TOO_LARGE and (namespace := split(op.key)[0]) is not None:
+            details = [*details, len(prefix_of(namespace))]
+        key = user_key(op.key)
         return rejection_of(reply.status, details, reply.source, key, self._map) or ConditionFailed(
             f"the condition on {short(key)} does not hold, so none of the operations was executed"
         )
