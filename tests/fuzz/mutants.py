@@ -334,7 +334,8 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
     ):
         key, value = one[0].partition(".")[0], wire.pack(one)
         evaluated = wire.pack([(operations.COLLECTION, value, 0)])
-        for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated)):
+        drafted = wire.pack([b"id", 0, [(operations.COLLECTION, value, 0)] * 2])
+        for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated), (operations.DRAFT, drafted)):
             calls.append(Call(op, [key], [sent], now_ms, now_ms + 5000.0))
     for call in calls:
         client.core.submit(call)

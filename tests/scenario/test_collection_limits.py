@@ -17,12 +17,13 @@ from zkv.core.shardmap import shard_of
 
 HEADER = Header(HASH, 1, 1, 0).packed()
 PAGE = "hash.page", b"", False
+HALVED = "hash.delete", [b"f%d" % number for number in range(0, MAX_ITEMS, 2)]
 TRIMMED = "deque.push", [1] * MAX_ITEMS, False, 0
 
 
 @pytest.mark.parametrize(
     "calls",
-    [[PAGE] * 100, [("hash.delete", [b"?"] * MAX_ITEMS)] * 100, [("hash.pop", None)] * 2000],
+    [[PAGE] * 100, [("hash.delete", [b"?"] * MAX_ITEMS)] * 100, [HALVED, *[PAGE] * 100]],
     ids=["pages", "missing fields", "searches among staged members"],
 )
 def test_evaluation_with_too_much_work_is_refused(calls):

@@ -26,8 +26,10 @@ TRANSACTIONS: Final = "transactions"
 """Nodes store tuple keys, and execute RANGE and the steps of transactions."""
 COLLECTIONS: Final = "collections"
 """Nodes store collections, and execute the operations on them."""
+DRAFTS: Final = "drafts"
+"""Nodes execute the operation DRAFT."""
 
-SUPPORTED: Final = frozenset((APPEND_SUFFIX, COLLECTIONS, KEEP_TTL, INCR_OPTIONS, TRANSACTIONS, WAL_3))
+SUPPORTED: Final = frozenset((APPEND_SUFFIX, COLLECTIONS, DRAFTS, KEEP_TTL, INCR_OPTIONS, TRANSACTIONS, WAL_3))
 """The features of this release."""
 UNANNOUNCED_VERSION: Final = "0.1.0"
 """The only release that speaks protocol 9 and does not announce its version."""

@@ -89,6 +89,9 @@ OPEN_TRANSACTION_BYTES: Final = 128 * MIB
 """Size of the records and intents on one node. The memory limit does not restrict their keys, because a transaction
 must be able to delete entries from a full node.
 """
+DRAFTS: Final = 1024
+DRAFT_BYTES: Final = 64 * MIB
+"""Number and size of the uncommitted changes of collections that a node keeps between the calls of transactions."""
 
 
 class Limit(NamedTuple):
@@ -152,5 +155,7 @@ TABLE: Final = (
     Limit("Keys and written values of a transaction", TRANSACTION_BYTES, "bytes", "TooLarge"),
     Limit("Open transactions in one shard", OPEN_TRANSACTIONS, "", "BUSY, with a retry delay"),
     Limit("Open transactions on one node", OPEN_TRANSACTION_BYTES, "bytes", "BUSY, with a retry delay"),
+    Limit("Drafts of transactions on one node", DRAFTS, "", "the oldest is dropped, and its client sends it again"),
+    Limit("Size of these drafts", DRAFT_BYTES, "bytes", "the oldest is dropped, and its client sends it again"),
     Limit("File descriptors reserved for other uses", RESERVED_DESCRIPTORS, "", "the newest connection is closed"),
 )

@@ -393,7 +393,9 @@ RENEW: Final = add(
     34, "renew", _renew, effect="touch", value=True, ttl=True, result="`RENEWED`", feature=features.COLLECTIONS
 )
 """TOUCH on condition that the entry has the given value. Watches do not report it."""
-PACKED: Final = STEPS | {COLLECTION, EVALUATE}
+DRAFT: Final = add(35, "draft", reads="metadata", value=True, result="the last result", feature=features.DRAFTS)
+"""EVALUATE whose primary keeps the operations before the last, so that a transaction need not send them again."""
+PACKED: Final = STEPS | {COLLECTION, EVALUATE, DRAFT}
 """Operations whose values hold further operations."""
 LONG_POLLS: Final = frozenset((WATCH, AWAIT))
 

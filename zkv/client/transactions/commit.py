@@ -46,7 +46,7 @@ class Attempt:
         self, transaction: bytes, manager: str, left_s: Callable[[], float], clock: Callable[[], float]
     ) -> None:
         """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds."""
-        self._transaction = transaction
+        self.transaction = transaction
         self._pid = os.getpid()
         self._manager = manager
         self._left_s = left_s
@@ -165,7 +165,7 @@ class Attempt:
         """Send a step to each of `shards` in parallel, and return the reply or the error of each."""
         if os.getpid() != self._pid:  # a step of the child could commit twice, or abort half of the parent's writes
             raise ClosedError("the process has forked inside a transaction, which only the parent can commit")
-        keys = [internal_key(shard, self._transaction) for shard in shards]
+        keys = [internal_key(shard, self.transaction) for shard in shards]
         plan: Step
         if len(keys) == 1 and op != operations.LOCK:
             operand = self._version if op == operations.COMMIT else None

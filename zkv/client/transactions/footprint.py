@@ -45,7 +45,7 @@ class Footprint:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""
         self.requests += 1
         if key not in self.reads:
-            self._grow(1, _size(key))
+            self._grow(1, size_on_wire(key))
         self.is_stale |= self.reads.setdefault(key, version) != version
 
     def add_range(self, one: RangeRead, requests: int) -> None:
@@ -58,13 +58,13 @@ class Footprint:
 
     def add_op(self, one: Op) -> int:
         """Append an operation and return its index. Raises TooLarge."""
-        self._grow(1, _size(one.key) + _size(one.value))
+        self._grow(1, size_on_wire(one.key) + size_on_wire(one.value))
         self.ops.append(one)
         return len(self.ops) - 1
 
     def replace_op(self, place: int, one: Op) -> None:
         """Replace an operation with another on the same key. Raises TooLarge."""
-        self._grow(0, _size(one.value) - _size(self.ops[place].value))
+        self._grow(0, size_on_wire(one.value) - size_on_wire(self.ops[place].value))
         self.ops[place] = one
 
     def check_room(self, keys: int) -> None:
@@ -104,7 +104,7 @@ class Footprint:
         return dict(sorted(shares.items()))
 
 
-def _size(item: Any) -> int:
+def size_on_wire(item: Any) -> int:
     """Return the size of a key or an encoded value on the wire, without its header."""
     if isinstance(item, str):
         return len(item) if item.isascii() else len(item.encode())

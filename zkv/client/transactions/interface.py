@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import inspect
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms
-from zkv.client.collections.calls import result_of
 from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Step, bind_operations, operation
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
+from zkv.client.transactions.collection_writes import CollectionWrites
 from zkv.client.transactions.commit import Attempt, Conflict
 from zkv.client.transactions.coordinator import Committed, Coordinator
 from zkv.client.transactions.footprint import Footprint
@@ -33,6 +35,8 @@ from zkv.values import Encoding
 from zkv.values.codes import short
 
 if TYPE_CHECKING:
+    from asyncio import Lock
+
     from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
 
 
@@ -49,8 +53,9 @@ class TransactionOperations:
         """Stored key -> its encoded value as the function must see it, or None if it is missing."""
         self._written: dict[StoredKey, int] = {}
         """Stored key -> the index of its write in the footprint."""
-        self._calls: dict[StoredKey, tuple[StoredKey, list[Op]]] = {}
-        """Stored key of a collection that this attempt changes -> its checked key, and all its writes in order."""
+        self._calls: dict[StoredKey, CollectionWrites] = {}
+        """Stored key of a collection that this attempt changes -> all its writes."""
+        self._write_counts: Counter[StoredKey] = Counter()
         self._is_open = True
         self._thread = threading.get_ident()
         self._failure: ZkvError | None = None
@@ -113,8 +118,9 @@ class TransactionOperations:
         partition: Any = self._stored(interval.partition)
         low, high = partition + interval.low, partition + interval.high
         yield from self._renew()
-        own: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
-        yield from self._evaluate_headers(own)
+        written: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
+        yield from self._evaluate_headers(written)
+        own = {key: RangeRow(key, self._seen[key], 0, "") for key in written}
         wanted = min(count + len(own), TRANSACTION_KEYS + 1)
         rows, examined, requests = yield from read_range(interval, wanted, self._coordinator.left_s(), reverse=reverse)
         ascending = rows[::-1] if reverse else rows
@@ -123,7 +129,7 @@ class TransactionOperations:
         self._footprint.add_range(
             RangeRead(partition + examined.low, partition + examined.high, len(rows), digest), requests
         )
-        merged = {row.key: row for row in rows} | {key: RangeRow(key, self._seen[key], 0, "") for key in own}
+        merged = {row.key: row for row in rows} | own
         present = [merged[key] for key in sorted(merged, reverse=bool(reverse)) if merged[key].value is not None]
         return [row.decoded(self._codec) for row in present[:count]]
 
@@ -162,19 +168,23 @@ class TransactionOperations:
     def _delete(self, key: Key) -> None:
         self._write(Op(operations.DELETE, self._stored(checked_key(key))))
 
-    def _write(self, one: Op) -> None:
+    def _write(self, op: Op, calls: CollectionWrites | None = None) -> None:
+        """Buffer a write. For a call on a collection, `calls` has the earlier writes to its key."""
         self._check_open()
-        if one.key in self._calls:
-            self._written[one.key] = self._footprint.add_op(one)
-            self._calls[one.key][1].append(one)
-        elif one.key in self._written:
-            self._footprint.replace_op(self._written[one.key], one)
+        if calls is None:
+            calls = self._calls.get(op.key)
+        if calls is None and op.key in self._written:
+            self._footprint.replace_op(self._written[op.key], op)
         else:
-            self._written[one.key] = self._footprint.add_op(one)
-        if one.op == operations.COLLECTION:
-            self._seen.pop(one.key, None)  # only the primary knows the new header
+            self._written[op.key] = self._footprint.add_op(op)
+        if calls is not None:
+            self._calls[op.key] = calls
+            calls.append(op)
+        self._write_counts[op.key] += 1
+        if op.op == operations.COLLECTION:
+            self._seen.pop(op.key, None)  # only the primary knows the new header
         else:
-            self._seen[one.key] = one.value
+            self._seen[op.key] = op.value
 
     def _call_collection(
         self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False
@@ -185,39 +195,44 @@ class TransactionOperations:
         If the result is not needed, the call is only buffered, so that it conflicts with nothing.
         """
         self._check_open()
-        one = Op(operations.COLLECTION, self._stored(key), wire.pack(call))
-        result = None if is_blind else (yield from self._evaluate(key, one))
-        if VERBS[call[0]].effect != READS:
-            self._calls.setdefault(one.key, (key, self._writes_to(one.key)))
-            self._write(one)
+        op, writes = Op(operations.COLLECTION, self._stored(key), wire.pack(call)), VERBS[call[0]].effect != READS
+        if not (writes or op.key in self._calls):
+            return (yield from self._evaluate(key, op))
+        with (yield from self._take_turn(op.key)):
+            while True:
+                before = self._write_counts[op.key]
+                result = None if is_blind else (yield from self._evaluate(key, op))
+                if before == self._write_counts[op.key]:  # otherwise another task has put or deleted the key
+                    break
+            if writes:
+                self._write(op, self._writes_to(key))
         return result
 
-    def _writes_to(self, stored: StoredKey) -> list[Op]:
-        if stored in self._calls:
-            return self._calls[stored][1]
-        return [self._footprint.ops[self._written[stored]]] if stored in self._written else []
+    def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
+        """Wait until no other task is in a call on this collection. The turn ends with the returned context."""
+        yield from ()
+        return nullcontext()
 
-    def _evaluate(self, key: StoredKey, one: Op) -> Generator[Step, Any, Any]:
+    def _writes_to(self, key: StoredKey) -> CollectionWrites:
+        if (stored := self._stored(key)) in self._calls:
+            return self._calls[stored]
+        writes = CollectionWrites(key, self._footprint, self._attempt, self._coordinator.left_s)
+        if stored in self._written:
+            writes.append(self._footprint.ops[self._written[stored]])
+        return writes
+
+    def _evaluate(self, key: StoredKey, op: Op) -> Generator[Step, Any, Any]:
         """Return the result that an operation has after the buffered writes to its key, and record the read."""
-
-        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
-            self._footprint.add_read(one.key, reply.version)
-            return result_of(reply, key, shard_map)
-
-        while True:
-            yield from self._renew()
-            earlier = list(self._writes_to(one.key))
-            # The condition of PUT_KEEPING_TTL is left to the commit.
-            rows = wire.pack([(_as_put(op.op), op.value, op.ttl_ms) for op in (*earlier, one)])
-            result = yield One(operations.EVALUATE, key, finish, value=rows, timeout_s=self._coordinator.left_s())
-            if earlier == self._writes_to(one.key):  # otherwise another task of this transaction has been faster
-                return result
+        yield from self._renew()
+        return (yield from self._writes_to(key).evaluate(op))
 
     def _evaluate_headers(self, stored: Sequence[StoredKey]) -> Generator[Step, Any, None]:
-        """Find the values of those keys that buffered calls have changed."""
-        for name in stored:
-            if name in self._calls and name not in self._seen:
-                self._seen[name] = yield from self._evaluate(self._calls[name][0], Op(operations.GET, name))
+        """Find the values of those keys that buffered calls have changed, again if another task changes them."""
+        while unknown := [name for name in dict.fromkeys(stored) if name in self._calls and name not in self._seen]:
+            for name in unknown:
+                with (yield from self._take_turn(name)):
+                    header = yield from self._evaluate(self._calls[name].key, Op(operations.GET, name))
+                    self._seen.setdefault(name, header)
 
     def _on_partial_failure(self, error: ZkvError) -> None:
         self._failure = self._failure or error
@@ -232,18 +247,18 @@ class TransactionOperations:
         """Return the encoded values of checked keys, and fetch those that this attempt has not read or written."""
         self._check_open()
         stored = list(map(self._stored, keys))
-        if self._calls:
-            yield from self._evaluate_headers(stored)
-        lacking = {name: key for name, key in zip(stored, keys, strict=True) if name not in self._seen}
-        if lacking:
-            self._footprint.check_room(len(lacking))
+        unknown = ((name, key) for name, key in zip(stored, keys, strict=True) if name not in self._seen)
+        if lacking := {name: key for name, key in unknown if name not in self._calls}:
+            self._footprint.check_room(sum(name not in self._footprint.reads for name in lacking))
             yield from self._renew()
             found = yield self._read_plan(list(lacking.values()))
             self._check_open()
             for name, (version, value) in zip(lacking, found, strict=True):
-                if name not in self._seen:  # another task of this transaction may have been faster
+                if name not in self._seen and name not in self._calls:  # another task may have been faster
                     self._footprint.add_read(name, 0 if value is None else version)
                     self._seen[name] = value
+        if self._calls:
+            yield from self._evaluate_headers(stored)
         return [self._seen[name] for name in stored]
 
     def _read_plan(self, keys: Sequence[StoredKey]) -> Step:
@@ -274,10 +289,6 @@ class TransactionOperations:
             raise UsageError("this transaction has ended: use `tx` only within the function that received it")
         if threading.get_ident() != self._thread:
             raise UsageError("a transaction cannot be used by another thread: use tx.mget to read keys in parallel")
-
-
-def _as_put(op: int) -> int:
-    return operations.PUT if op == operations.PUT_KEEPING_TTL else op
 
 
 def _version_and_value(reply: OpResult, _: ShardMap) -> list[tuple[int, Any]]:
@@ -340,6 +351,10 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
     1
     """
 
+    def __init__(self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+        super().__init__(client, coordinator, footprint, attempt)
+        self._turns: dict[StoredKey, Lock] = {}
+
     def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> Awaitable[None]:
         """Store `value` under `key` when the transaction commits. This does not wait, so `await` is optional."""
         self._put(key, value, ttl_s)
@@ -349,6 +364,15 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         """Delete `key`, if it exists, when the transaction commits. This does not wait, so `await` is optional."""
         self._delete(key)
         return _Done()
+
+    def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
+        import asyncio
+
+        lock = self._turns.get(stored) or self._turns.setdefault(stored, asyncio.Lock())
+        yield Invoke(lock.acquire)
+        turn = ExitStack()
+        turn.callback(lock.release)
+        return turn
 
     def queue(self, name: str) -> AsyncTransactionQueue:
         """Return the work queue called `name`, to put and complete jobs when the transaction commits."""

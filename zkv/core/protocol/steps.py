@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import xxhash
 
 from zkv.core import operations
-from zkv.core.keys import is_internal, is_tuple, partition_prefix
+from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition_prefix
 from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import Codec, Number, Numbers, Octets, array_of, as_array, number_up_to
@@ -76,6 +76,18 @@ class StepResult(NamedTuple):
     """(status, version, result) of each operation. The version -n stands for that of the step's nth write."""
 
 
+class DraftCall(NamedTuple):
+    """The value of a DRAFT."""
+
+    transaction: bytes
+    start: int
+    """The number of the transaction's writes to the key that precede `ops`, which the primary must already have."""
+    ops: Sequence[Op]
+    """Further writes, and then the operation whose result is wanted."""
+    size: int
+    """The size of the value, which is not sent."""
+
+
 # The states of an `Intent`
 LOCKED: Final = 0
 """The client is still running its function. The locks keep writers away, but no outcome depends on them."""
@@ -125,13 +137,22 @@ def read_step(packed: Any, shard: int, shards: int) -> Step:
     return step._replace(ops=list(map(_checked, ops)))
 
 
-def read_collection_ops(op: int | bytes, key: Any, packed: Any) -> list[Op]:
-    """Return the operations in the value of a COLLECTION or an EVALUATE. Raises one of `wire.UNPARSABLE`."""
+def read_collection_ops(op: int | bytes, key: Any, packed: Any) -> list[Op] | DraftCall:
+    """Return the operations in the value of a COLLECTION, EVALUATE or DRAFT. Raises one of `wire.UNPARSABLE`."""
     if op == operations.COLLECTION:
         return [Op(operations.COLLECTION, key, read_call(packed))]
-    rows = wire.unpack_foreign(packed) if type(packed) is bytes and len(packed) <= STEP_BYTES else None
-    if type(rows) is not list or not 0 < len(rows) <= TRANSACTION_KEYS + 1:
-        raise Malformed(f"invalid EVALUATE: expected 1 to {TRANSACTION_KEYS + 1} operations in {STEP_BYTES} bytes")
+    value = wire.unpack_foreign(packed) if type(packed) is bytes and len(packed) <= STEP_BYTES else None
+    if op == operations.EVALUATE:
+        return _read_rows(key, value, 0)
+    transaction, start, rows = value if type(value) is list and len(value) == 3 else (None, None, None)
+    if type(transaction) is not bytes or len(transaction) > TRANSACTION_ID_BYTES or type(start) is not int or start < 0:
+        raise Malformed(f"invalid DRAFT: expected a transaction id, an index and operations in {STEP_BYTES} bytes")
+    return DraftCall(transaction, start, _read_rows(key, rows, start), len(packed))
+
+
+def _read_rows(key: Any, rows: Any, start: int) -> list[Op]:
+    if type(rows) is not list or not 0 < len(rows) <= TRANSACTION_KEYS + 1 - start:
+        raise Malformed(f"invalid evaluation: expected 1 to {TRANSACTION_KEYS + 1} operations in {STEP_BYTES} bytes")
     return [_checked(CODECS[Op].decode([inner, key, value, 0, ttl_ms])) for inner, value, ttl_ms in rows]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from zkv.client.transactions.interface import TransactionOperations
 from zkv.core.node.collections import queues
+from zkv.core.node.collections.drafts import Drafts
 from zkv.core.node.collections.executor import CollectionExecutor
 from zkv.core.node.collections.garbage import GarbageCollector
 from zkv.core.node.collections.registry import Registry
@@ -42,7 +43,19 @@ def rule_50_call_acknowledged_early(patch: Patch) -> None:
 @transaction_mutation
 def rule_50_concurrent_calls_not_ordered(patch: Patch) -> None:
     """A call of a transaction does not see one that was buffered during its evaluation."""
-    patch.edit(TransactionOperations, "_evaluate", "earlier == self._writes_to(one.key)", "True")
+    patch.edit(TransactionOperations, "_call_collection", "before == self._write_counts[op.key]", "True")
+
+
+@transaction_mutation
+def rule_50_draft_outlives_its_header(patch: Patch) -> None:
+    """A draft is used although its collection has changed."""
+    patch.edit(Drafts, "take", " if draft.base == base else None", "")
+
+
+@transaction_mutation
+def rule_50_draft_keeps_the_last_call(patch: Patch) -> None:
+    """A draft keeps the call whose result was wanted, so that the call is staged twice."""
+    patch.edit(CollectionExecutor, "_continue_draft", "undo()  #", "pass  #")
 
 
 @transaction_mutation

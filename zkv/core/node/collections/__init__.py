@@ -2,6 +2,8 @@
 
 - `executor`: executes the calls that are not part of a transaction.
 - `collection`: one collection while calls are evaluated on it, with its staged changes.
+- `member_order`: searches its members in order.
+- `drafts`: keeps the staged changes of open transactions between their calls.
 - `hashes`, `deques`, `sorted_sets`, `queues`: the members of each kind, and a function for each verb.
 - `registry`: the index of all members, and the collections that may have left garbage.
 - `garbage`: deletes the members of collections that no longer exist.

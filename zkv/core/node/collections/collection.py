@@ -6,11 +6,10 @@ Members are named here by their *suffix*: their key without the prefix that the 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from heapq import merge
-from itertools import islice
 from typing import Any, Final
 
 from zkv.core.keys import member_prefix
+from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.serving.validation import is_too_large
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, size_of_stored, spilled_length, unpack_entry
@@ -19,8 +18,7 @@ from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, Header
 
 ITEM_WORK_BYTES: Final = 64
 """Handling one item counts as copying this many bytes."""
-STAGED_WORK_BYTES: Final = 16
-"""The same for passing over a staged member in a search."""
+_UNSTAGED: Final = object()
 
 
 class CallFailed(Exception):
@@ -37,17 +35,18 @@ class Collection:
         self.kind, self.generation, self.length, self.cursor = header
         self.state = state
         self.prefix = member_prefix(shard, header.generation)
-        self._shard = shard
         self._table = state.storage.store.tables[shard]
-        self._index = state.storage.store.collections.members
+        self._order = MemberOrder(state.storage.store.collections.members, shard, self.prefix)
+        self._unordered: list[bytes] = []
+        """The suffixes that have changed since the last search. Most calls never search, so `_order` lags behind."""
         self._staged: dict[bytes, Any] = {}
         """Suffix -> its new value, or None if it is deleted."""
-        self.changed: dict[bytes, Any] = {}
-        """The part of `_staged` that the current call has written. The caller takes it away."""
+        self._replaced: dict[bytes, Any] = {}
+        """Each suffix that the current call has written -> what `_staged` had before."""
+        self._before = self.length, self.cursor
         self.copied_bytes = 0
         """The size of the values that the current call has read."""
-        self.work_bytes = 0
-        """An estimate of its other work, as the number of bytes that could be copied in that time."""
+        self._work_bytes = 0
         self.is_cleared = False
         """Whether a call has discarded the whole generation."""
 
@@ -62,6 +61,33 @@ class Collection:
         if not (cluster_ms := self.state.cluster_ms):
             raise CallFailed(wire.NOT_READY)
         return cluster_ms
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def begin_call(self, items: int) -> None:
+        """Start a call whose arguments have so many items."""
+        self._replaced, self._before = {}, (self.length, self.cursor)
+        self.copied_bytes, self._work_bytes, self._order.visited = 0, ITEM_WORK_BYTES * items, 0
+
+    @property
+    def changed(self) -> dict[bytes, Any]:
+        """The members that the current call has written, with None for those that it has deleted."""
+        return {suffix: self._staged[suffix] for suffix in self._replaced}
+
+    @property
+    def work_bytes(self) -> int:
+        """An estimate of the current call's work besides `copied_bytes`, as the bytes that could be copied instead."""
+        return self._work_bytes + ITEM_WORK_BYTES * self._order.visited
+
+    def undo_call(self) -> None:
+        """Take back what the current call has staged."""
+        for suffix, value in self._replaced.items():
+            if value is _UNSTAGED:
+                del self._staged[suffix]
+            else:
+                self._staged[suffix] = value
+        self._unordered += self._replaced
+        self._replaced, (self.length, self.cursor), self.is_cleared = {}, self._before, False
 
     # --- single members -----------------------------------------------------------------------------------------------
 
@@ -85,7 +111,7 @@ class Collection:
             if (size := size + size_of_stored(entry) + spilled_length(entry)) >= PAGE_BYTES:
                 break
         self.copied_bytes += size
-        self.work_bytes += ITEM_WORK_BYTES * len(suffixes)
+        self._work_bytes += ITEM_WORK_BYTES * len(suffixes)
         loaded = self.state.storage.overflow.load_values(entries, keep=True)
         if loaded is None:
             raise CallFailed(wire.BUSY)
@@ -93,8 +119,10 @@ class Collection:
 
     def put(self, suffix: bytes, value: Any) -> None:
         """Stage a value that the node has computed."""
-        self._staged[suffix] = self.changed[suffix] = value
-        self.work_bytes += ITEM_WORK_BYTES + len(suffix)
+        self._replaced.setdefault(suffix, self._staged.get(suffix, _UNSTAGED))
+        self._staged[suffix] = value
+        self._unordered.append(suffix)
+        self._work_bytes += ITEM_WORK_BYTES + len(suffix)
 
     def delete(self, suffix: bytes) -> None:
         """Stage the deletion of a member that exists."""
@@ -107,38 +135,20 @@ class Collection:
 
     # --- members in order ---------------------------------------------------------------------------------------------
 
-    def _differences(self, low: bytes, high: bytes) -> tuple[list[bytes], set[bytes]]:
-        """Return the suffixes between two bounds that are staged as new, in order, and those staged as deleted."""
-        added, deleted = [], set()
-        self.work_bytes += STAGED_WORK_BYTES * len(self._staged)
-        for suffix, value in self._staged.items():
-            if low <= suffix < high and self._is_stored(suffix) == (value is None):
-                deleted.add(suffix) if value is None else added.append(suffix)
-        return sorted(added), deleted
+    def _ordered(self) -> MemberOrder:
+        for suffix in self._unordered:
+            self._order.update(suffix, is_stored=self._is_stored(suffix), exists=suffix in self)
+        self._unordered = []
+        return self._order
 
     def select(self, low: bytes, high: bytes, limit: int = MAX_ITEMS, *, reverse: bool = False) -> list[bytes]:
         """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
-        added, deleted = self._differences(low, high)
-        prefix, start = self.prefix, len(self.prefix)
-        keys = self._index.select(self._shard, prefix + low, prefix + high, limit + len(deleted), reverse=reverse)
-        self.work_bytes += ITEM_WORK_BYTES * len(keys)
-        stored = [suffix for key in keys if (suffix := key[start:]) not in deleted]
-        if not added:
-            return stored[:limit]
-        return list(islice(merge(stored, reversed(added) if reverse else added, reverse=reverse), limit))
+        return self._ordered().select(low, high, limit, reverse=reverse)
 
     def count(self, low: bytes, high: bytes) -> int:
         """Return the number of members from `low` up to but excluding `high`."""
-        added, deleted = self._differences(low, high)
-        first, end = (self._index.position(self._shard, self.prefix + bound) for bound in (low, high))
-        return max(0, end - first) + len(added) - len(deleted)
+        return self._ordered().count(low, high)
 
-    def nth(self, low: bytes, high: bytes, rank: int) -> bytes:
-        """Return the suffix that has `rank` members before it from `low` on. There must be one below `high`."""
-        added, _ = self._differences(low, high)
-        skipped = rank - len(added)  # so many stored members certainly precede it, or are deleted
-        start = low
-        if skipped > 0:
-            key = self._index.at(self._shard, self._index.position(self._shard, self.prefix + low) + skipped)
-            start = key[len(self.prefix) :]
-        return self.select(start, high, rank - self.count(low, start) + 1)[-1]
+    def nth(self, low: bytes, rank: int) -> bytes:
+        """Return the suffix that has `rank` members before it from `low` on. It must exist."""
+        return self._ordered().nth(low, rank)

@@ -107,7 +107,7 @@ def dead(queue: Collection, skipped: int, most: int) -> list[Delivery]:
     low, high = _due(LAST, queue.now_ms)
     if skipped >= queue.count(low, high):
         return []
-    places = queue.select(queue.nth(low, high, skipped), high, min(most, AT_ONCE))
+    places = queue.select(queue.nth(low, skipped), high, min(most, AT_ONCE))
     return [(name, job.claim, job.tries, value) for name, job, value in _deliver(queue, places)]
 
 

@@ -47,7 +47,7 @@ def page(
     total = scores.length if (low, high) == (_ORDER, _ORDER + END) else scores.count(low, high)
     ranks = range(total)[start:stop]
     if ranks and ranks.start:
-        first = scores.nth(low, high, total - 1 - ranks.start if reverse else ranks.start)
+        first = scores.nth(low, total - 1 - ranks.start if reverse else ranks.start)
         low, high = (low, first + b"\0") if reverse else (first, high)
     found = leading_page(scores.select(low, high, min(len(ranks), MAX_ITEMS), reverse=reverse))
     return [suffix[len(_ORDER) :] for suffix in found], len(ranks) - len(found)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.limits import MIB
 from zkv.core.node.collections import deques, hashes, queues, sorted_sets
-from zkv.core.node.collections.collection import ITEM_WORK_BYTES, CallFailed, Collection
+from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.validation import is_too_large, limit_details
 from zkv.core.node.storage.entries import ABSENT, SPILLED, Entry, unpack_entry
@@ -78,6 +78,8 @@ class Staging:
         """The staged entry of each written key. Its version is -n if it is the nth row."""
         self._collections: dict[int, Collection] = {}
         """By generation."""
+        self._called: Collection | None = None
+        """The collection of the current operation."""
         self._evaluated = 0
 
     def evaluate(self, one: Op) -> tuple[int, int, Any]:
@@ -96,6 +98,22 @@ class Staging:
             raise Failed(wire.TOO_LARGE, [self._evaluated, None])
         self._evaluated += 1
         return outcome.status, entry[0], outcome.result
+
+    def undo_point(self, key: Key) -> Callable[[], None]:
+        """Return a function that takes back the next operation, which is on `key`, even if that has failed."""
+        rows, entry, totals = len(self.rows), self._entries.get(key), (self.copied_bytes, self.work_bytes)
+        evaluated, self._called = self._evaluated, None
+
+        def undo() -> None:
+            del self.rows[rows:]
+            self._entries.pop(key, None)
+            if entry is not None:
+                self._entries[key] = entry
+            if self._called is not None:
+                self._called.undo_call()
+            self._evaluated, (self.copied_bytes, self.work_bytes) = evaluated, totals
+
+        return undo
 
     def _operate(self, one: Op, entry: Entry) -> Outcome:
         op, key, value, operand, ttl_ms = one
@@ -126,8 +144,8 @@ class Staging:
         else:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
         self._collections[collection.generation] = collection
-        collection.copied_bytes = 0
-        collection.work_bytes = ITEM_WORK_BYTES * sum(len(one) for one in arguments if type(one) is list)
+        self._called = collection
+        collection.begin_call(sum(len(items) for items in arguments if type(items) is list))
         try:
             result = _FUNCTIONS[name](collection, *arguments)
         except CallFailed as failure:
@@ -135,7 +153,7 @@ class Staging:
         finally:
             self.copied_bytes += collection.copied_bytes
             self.work_bytes += collection.work_bytes
-        changed, collection.changed = collection.changed, {}
+        changed = collection.changed
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
         if not changed or (header is None and not collection.length):

@@ -1,0 +1,90 @@
+"""Find the result that a call on a collection has after the writes that an attempt has buffered for that key.
+
+Only the primary can evaluate a call. While there are few writes, each request contains them all (EVALUATE). Beyond
+that, the primary keeps them as a *draft*, and each request contains only the new ones (DRAFT).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any, Final
+
+from zkv.client.collections.calls import result_of
+from zkv.client.plans import One, Step
+from zkv.client.results import StoredKey
+from zkv.client.transactions.commit import Attempt, Conflict
+from zkv.client.transactions.footprint import Footprint, size_on_wire
+from zkv.core import operations
+from zkv.core.client.calls import OpResult
+from zkv.core.protocol import wire
+from zkv.core.protocol.steps import Op
+from zkv.core.shardmap import ShardMap
+from zkv.errors import Unsupported
+
+WRITE_BYTES: Final = 64
+"""Evaluating a write counts as sending this many more bytes."""
+DRAFT_FROM_BYTES: Final = 1024
+"""Writes of this size are worth a draft."""
+STALE_RESENDS: Final = 2
+"""How often an attempt that can no longer commit sends a lost draft again, before it ends its function."""
+
+
+class CollectionWrites:
+    """The writes of one attempt to one key, in order."""
+
+    def __init__(self, key: StoredKey, footprint: Footprint, attempt: Attempt, left_s: Callable[[], float]) -> None:
+        """`key` is the checked key, without the namespace."""
+        self.key = key
+        self._footprint, self._attempt, self._left_s = footprint, attempt, left_s
+        self._rows: list[tuple[int, Any, int]] = []
+        self._bytes = 0
+        self._drafted = 0
+        """The number of writes that the primary's draft has."""
+        self._stale_resends = 0
+        self._has_drafts = True
+        """False once the cluster has turned out to lack the feature."""
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def append(self, write: Op) -> None:
+        """Add a write that the footprint has accepted."""
+        self._rows.append(_row(write))
+        self._bytes += WRITE_BYTES + size_on_wire(write.value)
+
+    def evaluate(self, op: Op) -> Generator[Step, Any, Any]:
+        """Return the result that `op` has after the writes, and record the read. Raises the error of `op`."""
+        while self._has_drafts and self._bytes >= DRAFT_FROM_BYTES:
+            start, end = self._drafted, len(self._rows)
+            try:
+                reply, shard_map = yield self._plan(
+                    operations.DRAFT, op, (self._attempt.transaction, start, [*self._rows[start:], _row(op)])
+                )
+            except Unsupported:  # nothing was sent
+                self._has_drafts = False
+                break
+            if reply.value is not None:
+                self._drafted = end
+                return result_of(reply, self.key, shard_map)
+            self._on_lost_draft()
+        reply, shard_map = yield self._plan(operations.EVALUATE, op, [*self._rows, _row(op)])
+        return result_of(reply, self.key, shard_map)
+
+    def _on_lost_draft(self) -> None:
+        """Start a new draft. If others keep changing the collection, that would be necessary for every call."""
+        self._drafted = 0
+        self._stale_resends += self._footprint.is_stale
+        if self._stale_resends > STALE_RESENDS:
+            raise Conflict("another client keeps changing a collection, so the transaction will run its function again")
+
+    def _plan(self, code: int, op: Op, value: Any) -> One[tuple[OpResult, ShardMap]]:
+        def finish(reply: OpResult, shard_map: ShardMap) -> tuple[OpResult, ShardMap]:
+            self._footprint.add_read(op.key, reply.version)
+            return reply, shard_map
+
+        return One(code, self.key, finish, value=wire.pack(value), timeout_s=self._left_s())
+
+
+def _row(op: Op) -> tuple[int, Any, int]:
+    """Return an operation as it is evaluated. The condition of PUT_KEEPING_TTL is left to the commit."""
+    return operations.PUT if op.op == operations.PUT_KEEPING_TTL else op.op, op.value, op.ttl_ms

@@ -1,0 +1,88 @@
+"""Search the members of one generation in order, as staged changes have left them.
+
+Each search takes logarithmic time in the stored and in the staged members, so the cost of a transaction's calls on one
+collection grows with their number and not with its square.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from heapq import merge
+from itertools import islice
+
+from zkv.core.node.storage.ordered_index import OrderedIndex
+
+
+class MemberOrder:
+    """The suffixes of the stored members, without those staged as deleted, and with those staged as new.
+
+    A stored member that is not deleted is *kept*. Positions also count the members of other generations that come
+    earlier in the shard's index, so only their differences have a meaning.
+    """
+
+    def __init__(self, index: OrderedIndex, shard: int, prefix: bytes) -> None:
+        self._index, self._shard, self._prefix = index, shard, prefix
+        self._added: list[bytes] = []
+        self._deleted: list[bytes] = []
+        """Both lists are sorted."""
+        self.visited = 0
+        """The number of keys that searches have looked at."""
+
+    def update(self, suffix: bytes, *, is_stored: bool, exists: bool) -> None:
+        """Record whether a member exists after the staged changes."""
+        suffixes = self._deleted if is_stored else self._added
+        at = bisect_left(suffixes, suffix)
+        is_listed = suffixes[at : at + 1] == [suffix]
+        suffixes[at : at + is_listed] = [] if is_stored == exists else [suffix]
+
+    def count(self, low: bytes, high: bytes) -> int:
+        """Return the number of members from `low` up to but excluding `high`."""
+        return max(0, self._position(high) - self._position(low))
+
+    def nth(self, low: bytes, rank: int) -> bytes:
+        """Return the suffix that has `rank` members before it from `low` on. It must exist."""
+        position, added = self._position(low) + rank, self._added
+        before = bisect_left(added, position, key=self._position)
+        if before < len(added) and self._position(added[before]) == position:
+            return added[before]
+        return self._kept_at(position - before)
+
+    def select(self, low: bytes, high: bytes, limit: int, *, reverse: bool) -> list[bytes]:
+        """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
+        kept = (self._select_kept if self._deleted else self._select_stored)(low, high, limit, reverse)
+        first, end = bisect_left(self._added, low), bisect_left(self._added, high)
+        if first >= end:
+            return kept
+        added = self._added[max(first, end - limit) : end] if reverse else self._added[first : min(end, first + limit)]
+        self.visited += len(added)
+        return list(islice(merge(kept, reversed(added) if reverse else added, reverse=reverse), limit))
+
+    def _select_stored(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
+        prefix, start = self._prefix, len(self._prefix)
+        keys = self._index.select(self._shard, prefix + low, prefix + high, limit, reverse=reverse)
+        self.visited += len(keys)
+        return [key[start:] for key in keys]
+
+    def _select_kept(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
+        """Select stored members in runs, each of which begins with a kept one. This jumps over deleted members."""
+        first, end = self._kept_below(low), self._kept_below(high)
+        kept: list[bytes] = []
+        while (lacking := min(limit, end - first) - len(kept)) > 0:
+            start = self._kept_at(end - 1 - len(kept) if reverse else first + len(kept))
+            run = self._select_stored(*((low, start + b"\0") if reverse else (start, high)), lacking, reverse)
+            lowest, highest = sorted((run[0], run[-1]))
+            deleted = set(self._deleted[bisect_left(self._deleted, lowest) : bisect_right(self._deleted, highest)])
+            kept += [suffix for suffix in run if suffix not in deleted]
+        return kept
+
+    def _position(self, suffix: bytes) -> int:
+        return self._kept_below(suffix) + bisect_left(self._added, suffix)
+
+    def _kept_below(self, suffix: bytes) -> int:
+        self.visited += 1
+        return self._index.position(self._shard, self._prefix + suffix) - bisect_left(self._deleted, suffix)
+
+    def _kept_at(self, position: int) -> bytes:
+        """Return the kept member that has `position` kept members below it."""
+        skipped = bisect_right(self._deleted, position, key=self._kept_below)
+        return self._index.at(self._shard, position + skipped)[len(self._prefix) :]
