@@ -13,7 +13,8 @@ from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import SHARDS
 from zkv.client.plans import FetchMap, Invoke, Pause
 from zkv.client.transactions.coordinator import Coordinator
-from zkv.client.transactions.interface import Transaction, run_function
+from zkv.client.transactions.function import run_function
+from zkv.client.transactions.interface import Transaction
 from zkv.client.translate import call_of, outcome_of
 from zkv.core import features, operations
 from zkv.core.keys import END, internal_key, is_internal, mark_key, pack_tuple, partition_prefix

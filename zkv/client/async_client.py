@@ -28,7 +28,8 @@ from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scan import Scan, ScanOperations
 from zkv.client.transactions.coordinator import Coordinator
-from zkv.client.transactions.interface import AsyncTransaction, checked_function, run_function
+from zkv.client.transactions.function import check_call, run_function
+from zkv.client.transactions.interface import AsyncTransaction
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import AsyncWatch
 from zkv.core.durations import Duration, seconds
@@ -159,9 +160,9 @@ class AsyncClient(
         >>> asyncio.run(main())
         [2, 1]
         """
-        checked_function(function)
+        check_call(self, function)
         coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
-        steps = run_function(self, AsyncTransaction, lambda tx: function(tx, *args, **kwargs), coordinator)
+        steps = run_function(self, AsyncTransaction, function, coordinator, args, kwargs)
         result: T = await self._run(steps)
         return result
 

@@ -29,7 +29,7 @@ from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scan import Scan, ScanOperations
 from zkv.client.transactions.coordinator import Coordinator
-from zkv.client.transactions.interface import checked_function, run_blocking
+from zkv.client.transactions.function import check_call, run_blocking
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch
 from zkv.core.client.calls import Call, OpResult
@@ -164,9 +164,9 @@ class Client(
         >>> kv.transact(transfer, "account:1", "account:2", 10)
         10
         """
-        checked_function(function)
+        check_call(self, function)
         coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
-        result: T = run_blocking(self, lambda tx: function(tx, *args, **kwargs), coordinator)
+        result: T = run_blocking(self, function, coordinator, args, kwargs)
         return result
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Iterator[Entry]:

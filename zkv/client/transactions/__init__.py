@@ -1,11 +1,18 @@
 """The client's part in transactions (SAFETY 42 to 48). `zkv.core.node.transactions` is the nodes' part.
 
-    interface     `Transaction` and `AsyncTransaction`, which the function of `transact` receives
-    collection_writes
-                  the results of calls on a collection that the attempt has changed
-    footprint     what one attempt has read and wants to write, and its division into steps
-    coordinator   runs attempts until one commits, and takes locks first after several conflicts
-    commit        the steps of one attempt: two-phase commit with the home's record as the commit point
+    function           runs the application's function for each attempt
+    interface          `Transaction` and `AsyncTransaction`, which that function receives
+    collection_writes  the results of calls on a collection that the attempt has changed
+    footprint          what one attempt has read and wants to write, and its division into steps
+    coordinator        runs attempts until one commits, and takes locks first after several conflicts
+    commit             the steps of one attempt: two-phase commit with the home's record as the commit point
 
-All four do no I/O. They are procedures (`zkv.client.plans`), which both clients and the simulator run.
+These keep a function that is written wrongly from committing a part of its writes:
+
+    completeness       calls that have failed halfway
+    async_calls        calls that were not awaited
+    deferred_results   generators and coroutines that were returned instead of run
+    iterators          arguments that an earlier run has used up
+
+None does I/O. They are procedures (`zkv.client.plans`), which both clients and the simulator run.
 """

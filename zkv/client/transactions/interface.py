@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Awaitable, Generator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms
 from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
-from zkv.client.namespaces import stored_key
+from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Step, bind_operations, operation
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.transactions.collection_writes import CollectionWrites
 from zkv.client.transactions.commit import Attempt, Conflict
-from zkv.client.transactions.coordinator import Committed, Coordinator
+from zkv.client.transactions.completeness import Completeness
+from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.translate import call_error
 from zkv.core import operations
@@ -35,8 +35,6 @@ from zkv.values import Encoding
 from zkv.values.codes import short
 
 if TYPE_CHECKING:
-    from asyncio import Lock
-
     from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
 
 
@@ -58,8 +56,9 @@ class TransactionOperations:
         self._write_counts: Counter[StoredKey] = Counter()
         self._is_open = True
         self._thread = threading.get_ident()
-        self._failure: ZkvError | None = None
-        """The error of an operation of which only a part is buffered. It fails the attempt even if it was caught."""
+        self._has_returned = False
+        """Whether the function has returned. Calls that it has left behind may then still read."""
+        self._completeness = Completeness()
 
     def __repr__(self) -> str:
         state = f"{len(self._footprint.reads)} reads, {len(self._written)} writes" if self._is_open else "ended"
@@ -145,13 +144,14 @@ class TransactionOperations:
             operations.INT_MIN <= by <= operations.INT_MAX if type(by) is int else isfinite(by)
         ):
             raise UsageError(f"by must be a 64-bit int or a finite float, not {short(by)}")
+        stored = self._stored(checked)
+        self._check_writable(stored)
         (value,) = yield from self._read([checked])
         outcome = operations.EVALUATIONS[operations.INCR](0, value, 0, operations.Arguments(by, 0, 0, 0, 0))
         if outcome.status == wire.WRONG_TYPE:
             raise WrongType(f"cannot increment {short(key)}: its value is not a 64-bit int or a float")
         if outcome.status:
             raise TooLarge(f"cannot increment {short(key)}: the sum does not fit into 64 bits or a finite float")
-        stored = self._stored(checked)
         if stored not in self._written:
             self._write(Op(operations.PUT_KEEPING_TTL, stored, outcome.value, self._footprint.reads[stored]))
         elif (earlier := self._footprint.ops[self._written[stored]]).op in (operations.DELETE, operations.COLLECTION):
@@ -170,13 +170,19 @@ class TransactionOperations:
 
     def _write(self, op: Op, calls: CollectionWrites | None = None) -> None:
         """Buffer a write. For a call on a collection, `calls` has the earlier writes to its key."""
-        self._check_open()
+        self._check_writable(op.key)
         if calls is None:
             calls = self._calls.get(op.key)
-        if calls is None and op.key in self._written:
-            self._footprint.replace_op(self._written[op.key], op)
-        else:
-            self._written[op.key] = self._footprint.add_op(op)
+        is_first = self._completeness.on_write()
+        try:
+            if calls is None and op.key in self._written:
+                self._footprint.replace_op(self._written[op.key], op)
+            else:
+                self._written[op.key] = self._footprint.add_op(op)
+        except TooLarge:
+            if is_first:
+                self._completeness.on_first_write_rejected()
+            raise
         if calls is not None:
             self._calls[op.key] = calls
             calls.append(op)
@@ -194,8 +200,9 @@ class TransactionOperations:
         The primary evaluates it after the buffered writes to that key, and evaluates all of them again at the commit.
         If the result is not needed, the call is only buffered, so that it conflicts with nothing.
         """
-        self._check_open()
         op, writes = Op(operations.COLLECTION, self._stored(key), wire.pack(call)), VERBS[call[0]].effect != READS
+        if writes:
+            self._check_writable(op.key)
         if not (writes or op.key in self._calls):
             return (yield from self._evaluate(key, op))
         with (yield from self._take_turn(op.key)):
@@ -235,13 +242,18 @@ class TransactionOperations:
                     self._seen.setdefault(name, header)
 
     def _on_partial_failure(self, error: ZkvError) -> None:
-        self._failure = self._failure or error
+        """Do nothing, because `Completeness` notices this for every call."""
 
     def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
         raise UsageError("a transaction cannot wait for an item: omit timeout_s")
 
     def _run(self, plan: Any) -> Any:
-        return self._client._run(plan)
+        return self._client._run(self._completeness.tracked(plan))
+
+    def _finish(self) -> Generator[Step, Any, None]:
+        """Raise an error unless the function, which has returned, has buffered all of its writes."""
+        yield from ()
+        self._completeness.check()
 
     def _read(self, keys: Sequence[StoredKey]) -> Generator[Step, Any, list[Any]]:
         """Return the encoded values of checked keys, and fetch those that this attempt has not read or written."""
@@ -283,6 +295,16 @@ class TransactionOperations:
 
     def _stored(self, key: StoredKey) -> StoredKey:
         return stored_key(self._client.namespace, key)
+
+    def _check_writable(self, stored: StoredKey) -> None:
+        if self._is_open and (self._has_returned or threading.get_ident() != self._thread):
+            mistake = (
+                "was not awaited before the function returned: await every call on `tx`, and every task that uses it"
+                if self._has_returned
+                else "came from another thread: a transaction cannot be used by another thread"
+            )
+            raise self._completeness.refuse_write(f"a write to {short(user_key(stored))} {mistake}")
+        self._check_open()
 
     def _check_open(self) -> None:
         if not self._is_open:
@@ -352,8 +374,10 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
     """
 
     def __init__(self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+        from zkv.client.transactions.async_calls import AsyncCalls  # it imports asyncio
+
         super().__init__(client, coordinator, footprint, attempt)
-        self._turns: dict[StoredKey, Lock] = {}
+        self._async_calls = AsyncCalls(super()._run)
 
     def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> Awaitable[None]:
         """Store `value` under `key` when the transaction commits. This does not wait, so `await` is optional."""
@@ -366,13 +390,15 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         return _Done()
 
     def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
-        import asyncio
+        return self._async_calls.take_turn(stored)
 
-        lock = self._turns.get(stored) or self._turns.setdefault(stored, asyncio.Lock())
-        yield Invoke(lock.acquire)
-        turn = ExitStack()
-        turn.callback(lock.release)
-        return turn
+    def _run(self, plan: Any) -> Any:
+        return self._async_calls.create(plan)
+
+    def _finish(self) -> Generator[Step, Any, None]:
+        self._has_returned = True
+        yield Invoke(self._async_calls.settle)
+        yield from super()._finish()
 
     def queue(self, name: str) -> AsyncTransactionQueue:
         """Return the work queue called `name`, to put and complete jobs when the transaction commits."""
@@ -381,58 +407,8 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         return AsyncTransactionQueue(self, name)
 
 
-for _face in (Transaction, AsyncTransaction):
-    bind_operations(_face, TransactionOperations._run)
-
-
-def run_function(
-    client: Any, face: type[TransactionOperations], function: Callable[[Any], Any], coordinator: Coordinator
-) -> Generator[Step, Any, Any]:
-    """Call `function` with a new `face` for each attempt, and return the result of the attempt that commits."""
-
-    def body(footprint: Footprint, attempt: Attempt) -> Generator[Step, Any, Any]:
-        tx = face(client, coordinator, footprint, attempt)
-        try:
-            result = yield Invoke(lambda: function(tx))
-        finally:
-            tx._is_open = False
-        if tx._failure is not None:
-            raise tx._failure
-        return result
-
-    committed: Committed = yield from coordinator.run(body)
-    return committed.result
-
-
-class _Stopped(Exception):
-    """Carries a StopIteration of the application through the generators that run a transaction."""
-
-
-def run_blocking(client: Any, function: Callable[[Transaction], Any], coordinator: Coordinator) -> Any:
-    """Run a transaction of a blocking client, and return its result."""
-
-    def call(tx: Transaction) -> Any:
-        try:
-            result = function(tx)
-        except StopIteration as stop:
-            raise _Stopped(stop) from None
-        if inspect.iscoroutine(result):
-            result.close()
-            raise UsageError("the function of the transaction returned a coroutine: use AsyncClient.transact instead")
-        return result
-
-    try:
-        return client._run(run_function(client, Transaction, call, coordinator))
-    except _Stopped as stopped:
-        raise stopped.args[0] from None
-
-
-def checked_function(function: Any) -> None:
-    """Raise UsageError unless `function` can be the function of a transaction."""
-    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise UsageError(
-            f"function must be a callable that takes the transaction and does not yield, not {short(function)}"
-        )
+for _front_end in (Transaction, AsyncTransaction):
+    bind_operations(_front_end, lambda tx, plan: tx._run(plan))
 
 
 def read_atomically(client: Any, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:

@@ -1,0 +1,388 @@
+"""A function that is written wrongly commits all of its writes or none, and one that is right is left alone."""
+
+import asyncio
+import csv
+import io
+import itertools
+import sqlite3
+from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial, wraps
+from unittest.mock import MagicMock
+
+import pytest
+
+from tests.process.support import WAIT_S
+from zkv import AsyncClient, TooLarge, UsageError
+from zkv.core.limits import TRANSACTION_BYTES
+from zkv.core.settings import ClusterSettings
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client(timeout_s=WAIT_S) as client:
+        client.flush()
+        yield client
+
+
+def transact_async(cluster, function, *args):
+    async def main():
+        async with AsyncClient(cluster.manager, WAIT_S) as client:
+            return await client.transact(function, *args)
+
+    return asyncio.run(main())
+
+
+# --- calls that are not awaited ---------------------------------------------------------------------------------------
+
+
+async def read_then_write(tx):
+    await tx.get("a")
+    await tx.get("b")
+    await tx.put("late", 1)
+
+
+def in_task(make):
+    return lambda tx: asyncio.create_task(make(tx)).add_done_callback(lambda task: task.exception())
+
+
+FORGOTTEN = {
+    "incr": lambda tx: tx.incr("total"),
+    "queue": lambda tx: tx.queue("jobs").put(1),
+    "hash": lambda tx: tx.hash("hash").put("field", 1),
+    "pop": lambda tx: tx.deque("deque").popleft(),
+    "task": in_task(lambda tx: tx.incr("total")),
+    "task that reads first": in_task(read_then_write),
+}
+
+
+@pytest.mark.parametrize("name", FORGOTTEN)
+def test_write_that_is_not_awaited_fails_the_transaction(cluster, kv, name):
+    created = []
+
+    async def function(tx):
+        tx.put("order", 1)
+        created.append(FORGOTTEN[name](tx))
+
+    with pytest.raises(UsageError, match="not awaited") as raised:
+        transact_async(cluster, function)
+    close_all(created)
+    assert (kv.count(), raised.value.outcome_unknown) == (0, False)
+
+
+def close_all(coroutines):
+    for coroutine in filter(None, coroutines):
+        coroutine.close()
+
+
+def test_task_that_outlives_a_failed_gather_fails_the_transaction(cluster, kv):
+    async def fail():
+        raise LookupError
+
+    async def function(tx):
+        tx.put("order", 1)
+        with suppress(LookupError):
+            await asyncio.gather(read_then_write(tx), fail())
+
+    with pytest.raises(UsageError, match="not awaited"):
+        transact_async(cluster, function)
+    assert kv.count() == 0
+
+
+async def cancel_in_flight(tx):
+    task = asyncio.create_task(tx.incr("total"))
+    await asyncio.sleep(0)
+    task.cancel()
+
+
+HARMLESS = {
+    "read": lambda tx: tx.get("a"),
+    "read of a collection": lambda tx: tx.hash("hash").get("a"),
+    "read in a task": in_task(lambda tx: tx.get("a")),
+    "closed": lambda tx: tx.incr("total").close(),
+    "cancelled": lambda tx: asyncio.create_task(tx.incr("total")).cancel() and None,
+}
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_read_or_withdrawn_write_that_is_not_awaited_is_harmless(cluster, kv, name):
+    created = []
+
+    async def function(tx):
+        tx.put("order", 1)
+        await cancel_in_flight(tx)
+        created.append(HARMLESS[name](tx))
+
+    transact_async(cluster, function)
+    close_all(created)
+    assert kv.keys() == ["order"]
+
+
+def test_concurrent_calls_on_one_collection_send_one_request_each(cluster):
+    async def main():
+        async with AsyncClient(cluster.manager, WAIT_S) as client:
+            sums = await client.transact(lambda tx: asyncio.gather(*(tx.hash("h").incr("n") for _ in range(100))))
+            return sums, client.stats()["operations"] - client.stats()["retries"]
+
+    sums, operations = asyncio.run(main())
+    assert sums == list(range(1, 101))
+    assert operations < 300
+
+
+def test_write_from_another_thread_fails_the_transaction_although_its_error_is_ignored(kv):
+    def function(tx):
+        tx.put("order", 1)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(tx.put, "total", 1)
+
+    with pytest.raises(UsageError, match="another thread"):
+        kv.transact(function)
+    assert kv.count() == 0
+
+
+# --- calls that fail halfway ------------------------------------------------------------------------------------------
+
+FILES = [bytes(TRANSACTION_BYTES // 10)] * 12
+ADD_MANY = {
+    "put_many": lambda tx, values: tx.queue("files").put_many(values),
+    "extend": lambda tx, values: tx.deque("files").extend(values),
+    "update": lambda tx, values: tx.hash("files").update(enumerate(values)),
+}
+
+
+def add_or_reject(tx, add, values):
+    try:
+        add(tx, values)
+    except TooLarge:
+        tx.put("rejected", True)
+
+
+@pytest.mark.parametrize("name", ADD_MANY)
+def test_caught_error_of_a_call_that_has_buffered_a_part_fails_the_transaction(kv, name):
+    with pytest.raises(TooLarge) as raised:
+        kv.transact(add_or_reject, ADD_MANY[name], FILES)
+    assert "halfway" in raised.value.__notes__[0]
+    assert kv.count() == 0
+
+
+@pytest.mark.parametrize("name", ADD_MANY)
+def test_caught_error_of_a_call_that_has_buffered_nothing_is_harmless(kv, name):
+    kv.transact(add_or_reject, ADD_MANY[name], [bytes(TRANSACTION_BYTES)])
+    assert kv.keys() == ["rejected"]
+
+
+def test_caught_interruption_between_the_parts_of_a_call_fails_the_transaction(kv, monkeypatch):
+    def function(tx):
+        add_op, added = tx._footprint.add_op, []
+
+        def add_once(op):
+            if added:
+                raise InterruptedError
+            added.append(op)
+            return add_op(op)
+
+        monkeypatch.setattr(tx._footprint, "add_op", add_once)
+        with suppress(InterruptedError):
+            tx.deque("rows").extend(range(5000))
+
+    with pytest.raises(UsageError, match="halfway"):
+        kv.transact(function)
+    assert kv.count() == 0
+
+
+# --- generators and coroutines that are returned ----------------------------------------------------------------------
+
+
+def write_lazily(tx):
+    tx.put("total", 1)
+    yield
+
+
+async def write_lazily_async(tx):
+    await tx.put("total", 1)
+    yield
+
+
+def passing_on(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        yield from function(*args, **kwargs)
+
+    return wrapper
+
+
+DEFERRED = {
+    "generator": write_lazily,
+    "wrapped generator": lambda tx: passing_on(write_lazily)(tx=tx),
+    "asynchronous generator": write_lazily_async,
+    "generator expression": lambda tx: (tx.put(key, 1) for key in "ab"),
+    "generator of a collection": lambda tx: (lambda items: (items.append(key) for key in "ab"))(tx.deque("d")),
+    "map": lambda tx: map(partial(tx.put, value=1), "ab"),
+    "coroutines in a list": lambda tx: [read_then_write(tx)],
+}
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
+@pytest.mark.parametrize("name", DEFERRED)
+def test_result_that_would_use_the_transaction_later_is_refused(cluster, kv, name, is_async):
+    def function(tx):
+        tx.put("audit", 1)
+        return DEFERRED[name](tx)
+
+    with pytest.raises(UsageError, match="returned"):
+        transact_async(cluster, function) if is_async else kv.transact(function)
+    assert kv.count() == 0
+
+
+def test_generator_over_values_that_were_read_is_an_ordinary_result(kv):
+    kv.mput({"a": 1, "b": 2})
+    assert list(kv.transact(lambda tx: (2 * value for value in tx.mget(["a", "b"])))) == [2, 4]
+    assert list(kv.transact(lambda tx: map(str, tx.mget(["a", "b"])))) == ["1", "2"]
+
+
+# --- iterators --------------------------------------------------------------------------------------------------------
+
+
+def with_conflict(kv, function):
+    """Return a function that another client's write makes run twice."""
+    runs = itertools.count()
+
+    def conflicting(tx, *args, **kwargs):
+        tx.get("hot")
+        if not next(runs):
+            kv.incr("hot")
+        tx.put("result", function(*args, **kwargs))
+
+    return conflicting
+
+
+def all_or_nothing(rows):
+    with suppress(UsageError):
+        return list(rows)
+
+
+USED_UP = {
+    "map": (lambda: map(str.upper, "ab"), list),
+    "generator": (lambda: (letter for letter in "ab"), list),
+    "csv": (lambda: csv.DictReader(["name", "ada"]), list),
+    "lines": (lambda: io.StringIO("a\nb\n"), list),
+    "read": (lambda: io.BytesIO(b"ab"), lambda file: file.read()),
+    "next": (lambda: iter("a"), next),
+    "caught": (lambda: iter("ab"), all_or_nothing),
+}
+
+
+@pytest.mark.parametrize("name", USED_UP)
+def test_iterator_that_an_earlier_run_has_used_up_is_refused(kv, name):
+    make, use = USED_UP[name]
+    with pytest.raises(UsageError, match="'rows' is an iterator"):
+        kv.transact(with_conflict(kv, lambda rows: use(rows)), rows=make())
+    assert not kv.exists("result")
+    assert kv.transact(lambda tx, rows: use(rows), make()) == use(make()), "one run is right"
+
+
+def test_asynchronous_iterator_that_an_earlier_run_has_used_up_is_refused(cluster, kv):
+    async def letters():
+        yield "a"
+
+    async def function(tx, rows):
+        if await tx.get("hot") is None:
+            kv.incr("hot")
+        tx.put("result", [row async for row in rows])
+
+    with pytest.raises(UsageError, match="argument 1"):
+        transact_async(cluster, function, letters())
+    assert not kv.exists("result")
+
+
+class Restarting:
+    def __iter__(self):
+        self.left = ["a", "b"]
+        return self
+
+    def __next__(self):
+        if not self.left:
+            raise StopIteration
+        return self.left.pop(0)
+
+
+STILL_RIGHT = {
+    "empty": (lambda: iter(()), list, []),
+    "unused": (lambda: (letter for letter in "ab"), lambda rows: isinstance(rows, Generator), True),
+    "ids": (itertools.count, next, 1),
+    "rewound": (lambda: io.StringIO("a\n"), lambda file: [file.seek(0), *file], [0, "a\n"]),
+    "restarting": (Restarting, list, ["a", "b"]),
+    "log": (io.StringIO, lambda file: print("line", file=file), None),
+    "mock": (MagicMock, lambda mock: [type(mock).__name__, *mock], ["MagicMock"]),
+}
+
+
+@pytest.mark.parametrize("name", STILL_RIGHT)
+def test_iterator_that_gives_a_later_run_what_it_needs_is_accepted(kv, name):
+    make, use, expected = STILL_RIGHT[name]
+    kv.transact(with_conflict(kv, use), make())
+    assert kv.get("result", "missing") == expected
+
+
+def test_database_cursor_that_each_run_executes_is_accepted(kv):
+    def query(cursor):
+        cursor.execute("select 1")
+        return list(cursor)
+
+    with closing(sqlite3.connect(":memory:")) as database:
+        kv.transact(with_conflict(kv, query), database.cursor())
+    assert kv.get("result") == [(1,)]
+
+
+def test_items_that_a_later_run_skips_cause_a_warning(kv):
+    with pytest.warns(RuntimeWarning, match="skipped"):
+        kv.transact(with_conflict(kv, next), iter("abc"))
+    assert kv.get("result") == "b"
+
+
+# --- nesting ----------------------------------------------------------------------------------------------------------
+
+
+def test_nested_transaction_commits_by_itself_with_a_warning(kv):
+    with pytest.warns(RuntimeWarning, match="inside a transaction") as caught:
+        kv.transact(lambda _: kv.transact(lambda tx: tx.put("inner", 1)))
+    assert (caught[0].filename, kv.get("inner")) == (__file__, 1)
+
+
+def test_only_a_nested_transaction_of_the_same_client_warns(cluster, kv):
+    async def main():
+        async with AsyncClient(cluster.manager, WAIT_S) as client:
+            await asyncio.gather(*(client.transact(lambda tx: tx.incr("concurrent")) for _ in range(3)))
+            await client.transact(lambda _: kv.transact(lambda tx: tx.incr("other client")))
+            with pytest.warns(RuntimeWarning, match="inside a transaction"):
+                await client.transact(lambda _: client.transact(lambda tx: tx.incr("nested")))
+
+    asyncio.run(main())
+    assert kv.mget(["concurrent", "other client", "nested"]) == [3, 1, 1]
+
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+
+LONG = "x" * (ClusterSettings().key_limit_bytes + 1)
+BEYOND_LIMITS = {
+    "key": lambda owner: owner.put(LONG, 1),
+    "key with its namespace": lambda owner: owner.put(LONG[2:], 1),
+    "tuple key": lambda owner: owner.put(("a", LONG), 1),
+    "field": lambda owner: owner.hash("h").put(LONG, 1),
+    "field that is read": lambda owner: owner.hash("h").incr(LONG),
+    "member": lambda owner: owner.sorted_set("s").add(LONG),
+    "name": lambda owner: owner.deque(LONG).append(1),
+}
+
+
+@pytest.mark.parametrize("name", BEYOND_LIMITS)
+def test_error_inside_a_transaction_names_the_same_limit_as_outside(cluster, name):
+    with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
+        with pytest.raises(TooLarge) as outside:
+            BEYOND_LIMITS[name](kv)
+        with pytest.raises(TooLarge) as inside:
+            kv.transact(BEYOND_LIMITS[name])
+    assert str(inside.value) == str(outside.value)

@@ -1,0 +1,65 @@
+"""Track the calls of an `AsyncTransaction`, so that none is left over unnoticed when its function returns.
+
+A call that was not awaited is harmless if it only reads. To tell, the transaction first stops accepting writes, and
+then lets all such calls run: one that tries to write fails the attempt, and so does a task that continues with a write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import AbstractContextManager, ExitStack, suppress
+from typing import Any
+
+from zkv.client.plans import Invoke, Procedure, Step
+from zkv.client.results import StoredKey
+from zkv.errors import UsageError
+
+
+class AsyncCalls:
+    """The calls of one attempt."""
+
+    def __init__(self, run: Callable[[Procedure[Any]], Awaitable[Any]]) -> None:
+        self._run = run
+        self._unstarted: dict[Procedure[Any], Coroutine[Any, Any, Any]] = {}
+        self._running = 0
+        self._is_idle = asyncio.Event()
+        self._turns: dict[StoredKey, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def create(self, plan: Procedure[Any]) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine of a call."""
+        coroutine = self._unstarted[plan] = self._transaction_call(plan)
+        return coroutine
+
+    async def _transaction_call(self, plan: Procedure[Any]) -> Any:
+        if self._unstarted.pop(plan, None) is None:
+            raise UsageError("this transaction has ended: await its calls within the function that received it")
+        self._running += 1
+        try:
+            return await self._run(plan)
+        finally:
+            self._running -= 1
+            if not self._running:
+                self._is_idle.set()
+
+    def take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
+        """Wait until no other task is in a call on this collection. The turn ends with the returned context."""
+        yield Invoke(self._turns[stored].acquire)
+        turn = ExitStack()
+        turn.callback(self._turns[stored].release)
+        return turn
+
+    async def settle(self) -> None:
+        """Wait for the calls in flight, and run those that were never awaited. Each ends by the deadline."""
+        await asyncio.sleep(0)  # tasks that have just been created make their first call
+        while self._running:
+            self._is_idle.clear()
+            await self._is_idle.wait()
+            await asyncio.sleep(0)
+        unstarted, self._unstarted = self._unstarted, {}
+        for plan, coroutine in unstarted.items():
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:  # neither closed nor cancelled
+                with suppress(Exception):  # nothing receives its result; the transaction has recorded a refused write
+                    await self._run(plan)

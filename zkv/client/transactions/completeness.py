@@ -1,0 +1,77 @@
+"""Keep an attempt from committing if only some of the writes that its function asked for are buffered.
+
+Invariant: a call counts as torn from its first write until it has ended as intended. An exception at any point in
+between therefore fails the attempt, even if the function catches it. So does a write that had to be refused because it
+came from another thread or too late, since the function may never see that error.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zkv.client.plans import Procedure
+from zkv.errors import UsageError, ZkvError
+
+
+class Completeness:
+    """The calls of one attempt that have written only in part, or could not write."""
+
+    def __init__(self) -> None:
+        self._current: object = None
+        """The call whose code is running. Calls of several tasks alternate only where they wait."""
+        self._torn: dict[object, BaseException | None] = {}
+        """Call -> the exception that has ended it, if that is known."""
+        self._refusal: UsageError | None = None
+
+    def tracked(self, call: Procedure[Any]) -> Procedure[Any]:
+        """Run the procedure of a call, and attribute to it the writes that are buffered meanwhile."""
+        resume: Any = call.send
+        outcome: Any = None
+        try:
+            while True:
+                self._current = call
+                step = resume(outcome)
+                self._current = None
+                try:
+                    outcome, resume = (yield step), call.send
+                except Exception as error:  # noqa: BLE001 - the call may handle it
+                    outcome, resume = error, call.throw
+        except StopIteration as end:
+            self._torn.pop(call, None)
+            return end.value
+        except BaseException as error:
+            if type(error) in (IndexError, KeyError):  # the regular result of a pop that finds nothing
+                self._torn.pop(call, None)
+            elif call in self._torn:
+                self._torn[call] = error
+            raise
+        finally:
+            self._current = None
+            call.close()
+
+    def on_write(self) -> bool:
+        """Record that a write is about to be buffered, and return whether it is the first of the current call."""
+        is_first = self._current is not None and self._current not in self._torn
+        if is_first:
+            self._torn[self._current] = None
+        return is_first
+
+    def on_first_write_rejected(self) -> None:
+        """Record that the current call has buffered nothing after all."""
+        del self._torn[self._current]
+
+    def refuse_write(self, text: str) -> UsageError:
+        """Return the error for a write that cannot be buffered, and let it fail the attempt."""
+        self._refusal = self._refusal or UsageError(text)
+        return UsageError(text)
+
+    def check(self) -> None:
+        """Raise an error unless every write of the function is buffered."""
+        if self._refusal is not None:
+            raise self._refusal
+        for error in self._torn.values():
+            text = "nothing was committed, because the function continued after a call on `tx` had failed halfway"
+            if not isinstance(error, ZkvError):
+                raise UsageError(f"{text}: let the exception leave the function") from error
+            error.add_note(f"{text.capitalize()}.")
+            raise error

@@ -1,0 +1,53 @@
+"""Find a generator or coroutine that the function of a transaction has returned instead of running it.
+
+Its calls on `tx` would come after the commit. A generator that does not refer to `tx` is an ordinary result.
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+from functools import partial
+from itertools import starmap
+from types import AsyncGeneratorType, CellType, CoroutineType, FunctionType, GeneratorType, MethodType
+from typing import Any, Final
+
+from zkv.client.plans import Awaiting, Blocking
+
+_LAZY: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType, map, filter, starmap))
+_HOLDERS: Final = _LAZY | {CellType, MethodType, partial, tuple, dict}
+"""The objects through which Python passes arguments and free variables."""
+MAX_DEPTH: Final = 6
+MAX_OBJECTS: Final = 1000
+"""Bounds of the search for `tx`. The second applies to each depth."""
+
+
+def find_deferred(result: Any, tx: object) -> Any:
+    """Return the result, or an element of it, if that has not started and can reach `tx`. Otherwise return None."""
+    for item in result if type(result) in (tuple, list) else (result,):
+        if type(item) in _LAZY and not _has_started(item) and _refers_to(item, tx):
+            return item
+    return None
+
+
+def _has_started(item: Any) -> bool:
+    if type(item) is GeneratorType:
+        return inspect.getgeneratorstate(item) != inspect.GEN_CREATED
+    return type(item) is CoroutineType and inspect.getcoroutinestate(item) != inspect.CORO_CREATED
+
+
+def _refers_to(item: Any, tx: object) -> bool:
+    level = [item]
+    for _ in range(MAX_DEPTH):
+        level = [referent for holder in level for referent in _referents(holder)][:MAX_OBJECTS]
+        if any(referent is tx for referent in level):
+            return True
+    return False
+
+
+def _referents(holder: Any) -> list[Any]:
+    if type(holder) is FunctionType:
+        return [*(holder.__closure__ or ()), *(holder.__defaults__ or ())]  # not its globals
+    if issubclass(type(holder), Blocking | Awaiting):
+        return [getattr(holder, "_owner", None)]  # a collection or queue of a transaction
+    return gc.get_referents(holder)[:MAX_OBJECTS] if type(holder) in _HOLDERS else []

@@ -1,0 +1,109 @@
+"""Run the application's function for each attempt, and refuse to commit a run whose writes are incomplete."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any, Final
+
+from zkv.client.plans import Invoke, Step
+from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.coordinator import Committed, Coordinator
+from zkv.client.transactions.deferred_results import find_deferred
+from zkv.client.transactions.footprint import Footprint
+from zkv.client.transactions.interface import Transaction, TransactionOperations
+from zkv.client.transactions.iterators import Consumption, original, watched
+from zkv.errors import UsageError
+from zkv.values.codes import short
+
+_ENCLOSING: Final[ContextVar[tuple[TransactionOperations, ...]]] = ContextVar("zkv transactions", default=())
+"""The transactions whose functions have called the current code, or started its task."""
+
+
+def check_call(client: object, function: Any) -> None:
+    """Raise UsageError unless `function` can be the function of a transaction, and warn if it is nested in another."""
+    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(
+            f"function must be a callable that takes the transaction and does not yield, not {short(function)}"
+        )
+    if any(tx._client is client and tx._is_open for tx in _ENCLOSING.get()):
+        warnings.warn(
+            "transact() inside a transaction starts a separate one, which commits by itself and again whenever the "
+            "outer function runs again: call the inner function with the outer `tx` instead",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
+def run_function(
+    client: Any,
+    front_end: type[TransactionOperations],
+    function: Callable[..., Any],
+    coordinator: Coordinator,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+) -> Generator[Step, Any, Any]:
+    """Call `function` with a new `front_end` for each attempt, and return the result of the attempt that commits."""
+    consumptions: list[Consumption] = []
+    args = [watched(value, f"argument {number} after `tx`", consumptions) for number, value in enumerate(args, 1)]
+    named = {name: watched(value, f"the argument {name!r}", consumptions) for name, value in (kwargs or {}).items()}
+
+    def body(footprint: Footprint, attempt: Attempt) -> Generator[Step, Any, Any]:
+        tx, enclosing = front_end(client, coordinator, footprint, attempt), _ENCLOSING.get()
+        for consumption in consumptions:
+            consumption.begin_run()
+        try:
+            _ENCLOSING.set((*enclosing, tx))
+            result = yield Invoke(lambda: function(tx, *args, **named))
+            _check_result(result, tx)
+            yield from tx._finish()
+        finally:
+            tx._is_open = False
+            _ENCLOSING.set(enclosing)
+        for consumption in consumptions:
+            consumption.end_run()
+        return result
+
+    committed: Committed = yield from coordinator.run(body)
+    for consumption in consumptions:
+        consumption.reset()
+    return original(committed.result)
+
+
+def _check_result(result: Any, tx: TransactionOperations) -> None:
+    """Raise UsageError if the function has returned work that it has not done."""
+    if inspect.iscoroutine(result) and isinstance(tx, Transaction):
+        result.close()
+        raise UsageError("the function of the transaction returned a coroutine: use AsyncClient.transact instead")
+    if (deferred := find_deferred(result, tx)) is None:
+        return
+    if inspect.iscoroutine(deferred):
+        deferred.close()
+        raise UsageError(f"the function of the transaction returned {deferred.__qualname__}() without awaiting it")
+    raise UsageError(
+        f"the function of the transaction returned {short(deferred)}, whose calls on `tx` would come after the commit: "
+        "remove `yield`, or turn it into a list before returning"
+    )
+
+
+class _Stopped(Exception):
+    """Carries a StopIteration of the application through the generators that run a transaction."""
+
+
+def run_blocking(
+    client: Any, function: Callable[..., Any], coordinator: Coordinator, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    """Run a transaction of a blocking client, and return its result."""
+
+    def call(tx: Transaction, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(tx, *args, **kwargs)
+        except StopIteration as stop:
+            raise _Stopped(stop) from None
+
+    try:
+        return client._run(run_function(client, Transaction, call, coordinator, args, kwargs))
+    except _Stopped as stopped:
+        raise stopped.args[0] from None

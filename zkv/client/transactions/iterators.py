@@ -1,0 +1,175 @@
+"""Notice when a function runs again with an iterator argument from which a discarded run has taken items.
+
+An iterator does not tell how far it has advanced, so the function gets a proxy that counts. Skipping items is harmless
+for a source of ids, and loses data for a source of rows. A run that reaches the end has wanted all items, so that is an
+error; a run that takes only some gets a warning.
+"""
+
+from __future__ import annotations
+
+import io
+import warnings
+from collections.abc import AsyncIterator, Callable, Iterator
+from itertools import count, cycle
+from typing import Any, Final
+
+from zkv.client.plans import Awaiting, Blocking
+from zkv.errors import UsageError
+
+_TAKING: Final = frozenset(("read", "readline", "readlines", "fetchone", "fetchmany", "fetchall"))
+"""The methods of files and database cursors that take items, and return something false at the end."""
+_OTHER_PROTOCOLS: Final = frozenset(("__await__", "__bool__", "__call__", "__contains__", "__getitem__", "__len__"))
+"""An object with one of these is more than an iterator, and is passed on as it is."""
+_ADVICE: Final = "pass a list instead, because the function of a transaction may run several times"
+
+
+class Consumption:
+    """What the runs of a function have taken from one iterator."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._is_taken = False
+        self._has_lost = False
+        """Whether a discarded run has taken items."""
+        self._must_warn = False
+        self.error: UsageError | None = None
+
+    def begin_run(self) -> None:
+        """Discard the previous run."""
+        self._has_lost, self._must_warn, self.error = self._is_taken, False, None
+
+    def on_item(self) -> None:
+        """Record that the current run has taken an item."""
+        self._is_taken, self._must_warn = True, self._has_lost
+
+    def on_end(self) -> None:
+        """Raise UsageError if the current run has missed items."""
+        if self._has_lost:
+            self.error = UsageError(f"{self._name} is an iterator that an earlier run has used up: {_ADVICE}")
+            raise self.error from None
+
+    def reset(self) -> None:
+        """Forget what was taken, because the iterator may have started again or the transaction is over."""
+        self._is_taken = self._has_lost = self._must_warn = False
+
+    def end_run(self) -> None:
+        """Raise the error of this run even if the function has caught it, or warn about skipped items."""
+        if self.error is not None:
+            raise self.error
+        if self._must_warn:
+            text = f"{self._name} is an iterator, and the items that an earlier run took are skipped: {_ADVICE}"
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+
+
+class _Proxy:
+    """Behaves like an iterator, also for `isinstance`, and reports to a `Consumption`."""
+
+    __slots__ = ("_zkv_consumption", "_zkv_iterator")
+    _zkv_consumption: Consumption
+    _zkv_iterator: Any
+
+    def __init__(self, iterator: Any, consumption: Consumption) -> None:
+        object.__setattr__(self, "_zkv_iterator", iterator)
+        object.__setattr__(self, "_zkv_consumption", consumption)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._zkv_iterator)
+
+    def __repr__(self) -> str:
+        return repr(self._zkv_iterator)
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self._zkv_iterator == original(other))
+
+    def __hash__(self) -> int:
+        return hash(self._zkv_iterator)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._zkv_iterator.__reduce_ex__(protocol)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self._zkv_consumption.reset()
+        setattr(self._zkv_iterator, name, value)
+
+    def __getattr__(self, name: str) -> Any:
+        found, consumption = getattr(self._zkv_iterator, name), self._zkv_consumption
+        if not callable(found) or name in ("close", "aclose"):
+            return found
+        if name not in _TAKING:
+            consumption.reset()  # such as `seek` or `execute`
+            return found
+
+        def take(*args: Any, **kwargs: Any) -> Any:
+            items = found(*args, **kwargs)
+            consumption.on_item() if items else consumption.on_end()
+            return items
+
+        return take
+
+    def _zkv_start(self, method: Callable[[Any], Any]) -> Any:
+        """Call `__iter__` or `__aiter__`. One that does more than return its object may start from the beginning."""
+        if hasattr(method, "__code__") and method.__code__.co_code != _RETURNS_SELF:
+            self._zkv_consumption.reset()
+        started = method(self._zkv_iterator)
+        return self if started is self._zkv_iterator else started
+
+
+_RETURNS_SELF: Final = (lambda self: self).__code__.co_code
+
+
+class _IteratorProxy(_Proxy):
+    __slots__ = ()
+
+    def __iter__(self) -> Any:
+        return self._zkv_start(type(self._zkv_iterator).__iter__)
+
+    def __next__(self) -> Any:
+        try:
+            item = next(self._zkv_iterator)
+        except StopIteration:
+            self._zkv_consumption.on_end()
+            raise
+        self._zkv_consumption.on_item()
+        return item
+
+    def __enter__(self) -> Any:
+        entered = self._zkv_iterator.__enter__()
+        return self if entered is self._zkv_iterator else entered
+
+    def __exit__(self, *error: object) -> Any:
+        return self._zkv_iterator.__exit__(*error)
+
+
+class _AsyncIteratorProxy(_Proxy):
+    __slots__ = ()
+
+    def __aiter__(self) -> Any:
+        return self._zkv_start(type(self._zkv_iterator).__aiter__)
+
+    async def __anext__(self) -> Any:
+        try:
+            item = await anext(self._zkv_iterator)
+        except StopAsyncIteration:
+            self._zkv_consumption.on_end()
+            raise
+        self._zkv_consumption.on_item()
+        return item
+
+
+def watched(argument: Any, name: str, consumptions: list[Consumption]) -> Any:
+    """Return a proxy for an iterator that can be used up, and add its `Consumption`. Return anything else as it is."""
+    is_blocking, is_async = isinstance(argument, Iterator), isinstance(argument, AsyncIterator)
+    if is_blocking == is_async or isinstance(argument, count | cycle | Blocking | Awaiting):
+        return argument
+    if isinstance(argument, io.IOBase) and (argument.closed or not argument.readable()):
+        return argument
+    if not _OTHER_PROTOCOLS.isdisjoint(dir(type(argument))) or hasattr(argument, "__aenter__"):
+        return argument
+    consumptions.append(Consumption(name))
+    return (_IteratorProxy if is_blocking else _AsyncIteratorProxy)(argument, consumptions[-1])
+
+
+def original(value: Any) -> Any:
+    """Return the iterator behind a proxy, or any other value as it is."""
+    return value._zkv_iterator if issubclass(type(value), _Proxy) else value
