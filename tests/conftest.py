@@ -17,6 +17,7 @@ separate_stderr()
 pytest_plugins = ["pytester", "tests.support.mutations"]
 
 EXTENDED = (
+    "tests/compat/test_transactions_with_release.py",
     "tests/compat/test_stored_data.py::test_run_directory",
     "tests/docs/test_documentation.py",
     "tests/docs/test_examples.py",

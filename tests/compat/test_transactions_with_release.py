@@ -1,0 +1,69 @@
+"""Transactions stay atomic and correct between this release and 0.2, whichever of the two runs the nodes."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.compat import releases
+from tests.compat.test_upgrade import launch
+from tests.process.support import WAIT_S, environment
+from zkv import Client, LocalCluster
+
+OLD = "e55a988b"
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not releases.is_available(OLD), reason="needs git history and click 8.4"),
+]
+
+INTERRUPTED = """
+import sys, zkv
+
+def write(tx, point):
+    for name in "abcd":
+        tx.put(f"{name}:{point}", 1)
+
+def interrupt(frame, event, _):
+    global entered
+    if event == "call" and frame.f_globals.get("__name__") == "zkv.client.transactions.commit":
+        entered += 1
+        if entered == point:
+            raise InterruptedError
+
+with zkv.Client(sys.argv[1], 60) as kv:
+    point = entered = 0
+    while entered >= point:
+        point, entered = point + 1, 0
+        sys.setprofile(interrupt)
+        try:
+            kv.transact(write, point)
+        except InterruptedError:
+            pass
+        sys.setprofile(None)
+    print(sorted({sum(kv.mget([f"{name}:{n}" for name in "abcd"], 0)) for n in range(1, point + 1)}))
+"""
+"""Interrupts a transaction at each point of its commit, and prints how many of their four writes took effect."""
+
+
+def writes_after_interruptions(source, manager):
+    command = [sys.executable, "-P", "-c", INTERRUPTED, manager]
+    done = subprocess.run(command, env=environment(PYTHONPATH=str(source)), capture_output=True, check=True)
+    return json.loads(done.stdout)
+
+
+def test_interrupted_old_client_commits_all_writes_or_none(tmp_path):
+    with LocalCluster(nodes=2, replicas=1, shards=64) as cluster:
+        assert writes_after_interruptions(releases.extract(OLD, tmp_path / "old"), cluster.manager) == [0, 4]
+
+
+def test_old_cluster_keeps_interrupted_transactions_whole_and_serves_many_calls_without_drafts(tmp_path):
+    old, run_dir = releases.extract(OLD, tmp_path / "old"), f"--run-dir={tmp_path / 'run'}"
+    launch(old, "start", "--nodes=1", "--rep=1", "--shards=64", "--port=0", "--detach", run_dir)
+    try:
+        manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
+        assert writes_after_interruptions(releases.ROOT, manager) == [0, 4]
+        with Client(manager, WAIT_S) as kv:
+            assert kv.transact(lambda tx: [tx.hash("h").incr("n") for _ in range(50)]) == list(range(1, 51))
+    finally:
+        launch(old, "stop", "--yes", run_dir)
