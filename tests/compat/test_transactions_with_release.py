@@ -46,19 +46,24 @@ with zkv.Client(sys.argv[1], 60) as kv:
 """Interrupts a transaction at each point of its commit, and prints how many of their four writes took effect."""
 
 
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return releases.extract(OLD, tmp_path_factory.mktemp("old"))
+
+
 def writes_after_interruptions(source, manager):
     command = [sys.executable, "-P", "-c", INTERRUPTED, manager]
     done = subprocess.run(command, env=environment(PYTHONPATH=str(source)), capture_output=True, check=True)
     return json.loads(done.stdout)
 
 
-def test_interrupted_old_client_commits_all_writes_or_none(tmp_path):
+def test_interrupted_old_client_commits_all_writes_or_none(old):
     with LocalCluster(nodes=2, replicas=1, shards=64) as cluster:
-        assert writes_after_interruptions(releases.extract(OLD, tmp_path / "old"), cluster.manager) == [0, 4]
+        assert writes_after_interruptions(old, cluster.manager) == [0, 4]
 
 
-def test_old_cluster_keeps_interrupted_transactions_whole_and_serves_many_calls_without_drafts(tmp_path):
-    old, run_dir = releases.extract(OLD, tmp_path / "old"), f"--run-dir={tmp_path / 'run'}"
+def test_old_cluster_keeps_interrupted_transactions_whole_and_serves_many_calls_without_drafts(old, tmp_path):
+    run_dir = f"--run-dir={tmp_path / 'run'}"
     launch(old, "start", "--nodes=1", "--rep=1", "--shards=64", "--port=0", "--detach", run_dir)
     try:
         manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
