@@ -30,13 +30,17 @@ from zkv.violations import Violation
 class RecordingHistory(History):
     """A watch history that also collects new writes for the checks, because one step may add more than it retains."""
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, cluster_ms: Callable[[], int]) -> None:
         super().__init__(limit_bytes)
+        self._cluster_ms = cluster_ms
         self.added: list[WritesPart] = []
+        self.added_ms: dict[int, int] = {}
+        """`id` of a part that the last step has added -> the cluster time at that point of the step."""
 
     def add(self, part: WritesPart, value_bytes: int) -> None:
         super().add(part, value_bytes)
         self.added.append(part)
+        self.added_ms[id(part)] = self._cluster_ms()
 
 
 FAST_PATH_COUNTERS: Final = {
@@ -119,6 +123,8 @@ class CheckedNode(Node):
         """Shards of which this node has become an in-sync replica since it was last checked."""
         self.step_maps: list[ShardMap] = []
         """The maps that this node has had during its last step."""
+        self.step_start_ms = 0
+        """The cluster time at the start of its last step, during which the manager may have corrected it."""
         self._frame_order: dict[int, int | None] = {}
         """`id` of a frame -> its position in this step's input; None if it arrived twice or waits for a newer map."""
         self._last_handled: dict[Address, int] = {}
@@ -126,7 +132,8 @@ class CheckedNode(Node):
 
     def _create_roles(self) -> None:
         super()._create_roles()
-        self.recording_history = self.state.storage.history = RecordingHistory(self.state.settings.history_bytes)
+        self.recording_history = RecordingHistory(self.state.settings.history_bytes, lambda: self.state.cluster_ms)
+        self.state.storage.history = self.recording_history
         assert isinstance(self.fast_path, RandomFastPath) and isinstance(self.installer, CheckedInstaller)
         self.fast_path.node = self.installer.node = self
 
@@ -139,6 +146,8 @@ class CheckedNode(Node):
     ) -> list[tuple[Address, bytes]]:
         frames, self.step_maps = list(frames), [self.map]
         self._frame_order, self._last_handled = {}, {}
+        self.step_start_ms = self.state.clock.at(now_ms)
+        self.recording_history.added_ms.clear()
         for place, (_, frame) in enumerate(frames):
             waits = wire.decode_header(frame).map_version > self.map.version
             self._frame_order[id(frame)] = None if waits or id(frame) in self._frame_order else place

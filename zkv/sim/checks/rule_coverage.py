@@ -60,7 +60,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     47: ("intents applied by nodes", "takeovers"),
     48: ("transactions with an unknown outcome", "retries found"),
     49: ("bank totals checked in dumps", "shards copied for dumps"),
-    50: ("transactions on collections", "items accounted for", "takeovers"),
+    50: ("transactions on collections", "results compared with the model", "takeovers"),
     51: ("members collected", "takeovers", "fills reported"),
     52: ("items popped", "retries found"),
     53: ("claims lost",),

@@ -7,13 +7,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from zkv.client.transactions import collection_writes
 from zkv.core import shardmap
 from zkv.core.client import replica_selection, retry_policy, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
+from zkv.core.limits import DRAFTS
 from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, map_sync
+from zkv.core.node.collections import drafts
 from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, multi_shard_scan, ranges, scan, sessions, watch
 from zkv.core.node.storage import expiration, memory_limit
@@ -58,6 +61,8 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (read_leases, "EARLY_ACK_PAUSE_MS", copy.choice((0.0, 0.0, 1000.0))),
         (sending, "STEP_OPS", copy.choice((1, 512, 512))),
         (ranges, "PAGE_KEYS", copy.choice((1, 2, 1024, 1024))),
+        (collection_writes, "DRAFT_FROM_BYTES", copy.choice((1, 1, 250, collection_writes.DRAFT_FROM_BYTES))),
+        (drafts, "DRAFTS", copy.choice((1, DRAFTS, DRAFTS))),
     ]
     with _overridden(chosen):
         yield

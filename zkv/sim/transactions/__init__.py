@@ -2,8 +2,10 @@
 
 - `workload`: starts the clients, kills and pauses them, and checks the cluster after healing.
 - `functions`: what the clients do, in transactions and with plain operations on the same keys.
-- `collection_actions`: what they do with collections, and the check that no item is lost or doubled.
+- `collection_actions`: what they do with the modelled keys, which hold collections, queues and numbers.
+- `model`, `model_calls`, `model_check`: a model of those keys, random calls on them, and the check of every result.
 - `interpreter`: runs the production client's procedures on a simulated client.
+- `interruptions`: raises exceptions at any point of those procedures.
 - `history`: what each attempt has read and written, and the checks of what clients saw.
 - `timeline`: the order in which writes took effect, and the check of each attempt against it.
 - `derived_state`: a store's indexes, locks and size equal what its tables imply, and no garbage is left.

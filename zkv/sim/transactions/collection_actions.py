@@ -1,250 +1,285 @@
-"""What the clients do with collections, alone and in transactions, and the check that no item is lost or doubled.
-
-Every item is unique in the run. Items leave a *kept* collection only by a pop, or by a transaction that moves them to
-another. *Volatile* collections are also deleted, overwritten and given a TTL, so their items may be lost.
-"""
+"""What the clients do with the modelled keys, which hold collections, queues and numbers, and are often empty."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import suppress
-from itertools import count
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
-from zkv.client.collections.calls import CollectionCalls, await_plan
-from zkv.client.collections.deques import DequeOperations
-from zkv.client.collections.hashes import HashOperations
-from zkv.client.collections.sorted_sets import SortedSetOperations
-from zkv.client.plans import One, Pause, Procedure
-from zkv.core import operations
-from zkv.core.protocol.collections import DEQUE, HASH, KIND_NAMES, QUEUE, SORTED_SET
+from zkv.client.arguments import checked_key
+from zkv.client.collections.calls import await_plan
+from zkv.client.plans import Pause, Procedure
+from zkv.core.keys import pack_tuple
+from zkv.core.shardmap import shard_of
 from zkv.errors import LockLost, WrongType, ZkvError
-from zkv.sim.processes import MANAGER_PID, ClientProcess
-from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, RecordingTransaction
-from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
-from zkv.values import TYPED
+from zkv.serializability import OK
+from zkv.sim.processes import ClientProcess
+from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, RecordingTransaction, Refusal
+from zkv.sim.transactions.interruptions import INTERRUPTIONS
+from zkv.sim.transactions.model import ERRORS, JOB_STATES, NO_RESULT, RANGE, VALUE, Key, ModelCall
+from zkv.sim.transactions.model_calls import (
+    BLIND,
+    CHANGING,
+    CLIENT,
+    DEQUE,
+    HASH,
+    KINDS,
+    QUEUE,
+    READING,
+    SORTED_SET,
+    RandomCalls,
+    perform,
+)
+from zkv.sim.transactions.model_check import ModelCheck
 from zkv.violations import Violation
 
-HIDE_MS: Final = 20
-"""How long a taken job is hidden. It is short, so that workers lose claims."""
 WAIT_S: Final = 0.2
-_CLASSES: Final = {HASH: HashOperations, DEQUE: DequeOperations, SORTED_SET: SortedSetOperations}
+LONG_TTL_MS: Final = 600_000
+"""A TTL that outlasts the run, so that many calls must keep it."""
+RIVAL_POLL_S: Final = 0.004
+RIVAL_POLLS: Final = 40
+"""How often a function looks whether the calls that it has started beside its transaction have ended."""
+PARTITIONS: Final = ("east", "west")
+CALM_CALLS: Final = 10
+"""After healing, a key of each kind gets so many plain calls, and as many in a transaction."""
+LONG: Final = "long transactions on collections"
 
 
 class Name(NamedTuple):
-    """A collection of the workload."""
+    """A modelled key, and the kind of most calls on it."""
 
-    key: bytes
-    kind: int
-
-
-class _Owner(CollectionCalls):
-    """All that a collection needs of a client."""
-
-    namespace, manager, timeout_s, _codec = None, MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
-
-
-CLIENT: Final = _Owner()
-
-
-def _run(owner: Any, name: Name, method: str, *arguments: Any) -> Procedure[Any]:
-    """Return the production procedure of a collection's method."""
-    face = _CLASSES[name.kind]
-    procedure: Procedure[Any] = getattr(face, method).plan(face(owner, name.key), *arguments)
-    return procedure
-
-
-def _call(owner: Any, name: Name, *call: Any) -> Procedure[Any]:
-    procedure: Procedure[Any] = owner._call_collection(name.key, call)
-    return procedure
-
-
-def _item_in(value: bytes | None) -> int:
-    if value is None:
-        raise Violation("lost-write", "a collection counts an item that has no value")
-    return int(value)
-
-
-def _items_of(name: Name) -> Procedure[list[int]]:
-    """Read all items of a collection."""
-    if name.kind == QUEUE:
-        rows: list[Any] = []
-        after: bytes | None = b""
-        while after is not None:
-            page, after = yield from _call(CLIENT, name, "queue.page", after)
-            rows += page
-        return [_item_in(row[1]) for row in rows]
-    if name.kind == HASH:
-        return list(map(_item_in, (yield from _run(CLIENT, name, "copy")).values()))
-    if name.kind == DEQUE:
-        return list(map(_item_in, (yield from _run(CLIENT, name, "get", slice(None)))))
-    return [member for member, _ in (yield from _run(CLIENT, name, "range_by_score"))]
+    key: Key
+    kind: str
 
 
 class CollectionActions:
-    """The actions on the collections of one run, and what became of each item."""
+    """The actions on the modelled keys of one run."""
 
-    def __init__(self, actions: Actions) -> None:
-        self._actions, self.rng, self._counters = actions, actions.rng, actions.sim.counters
-        kinds = self.rng.sample(sorted(KIND_NAMES), self.rng.choice((1, 2, 4)))
-        self.kept = [Name(b"kept%d" % kind, kind) for kind in kinds]
-        self.volatile = [Name(b"volatile%d" % kind, kind) for kind in kinds[:2]]
-        self._numbers = count(1)
-        self._due: set[int] = set()
-        """The items whose addition to a kept collection was acknowledged."""
-        self._refused: set[int] = set()
-        """The items whose addition was reported as not done."""
-        self._received: Counter[int] = Counter()
-        """How often each item was popped, or found in the end."""
-        self._doubtful: Counter[int] = Counter()
-        """Item -> the number of its removals that have an unknown outcome. 0 stands for pops of unknown items."""
-        self._is_read = False
-        self.all: list[Action] = [*[self._add] * 3, *[self._pop, self._move] * 2, self._discard]
+    def __init__(self, actions: Actions, start: Callable[[ClientProcess, Procedure[None]], None]) -> None:
+        """`start` runs a procedure beside the caller's."""
+        self._actions, self._start, self._counters = actions, start, actions.sim.counters
+        rng = self._rng = actions.rng
+        kinds = [*rng.sample(KINDS, rng.choice((1, 2, 4, 4))), VALUE]
+        self.names = [
+            Name((rng.choice(PARTITIONS), number) if rng.random() < 0.7 else b"modelled%d" % number, kind)
+            for number, kind in enumerate(kinds + kinds[: rng.choice((1, 2))])
+        ]
+        ttls_ms = (*actions.ttls_ms, *[LONG_TTL_MS] * 3) if any(actions.ttls_ms) else (0,)
+        self._calls = RandomCalls(rng, actions.padding, ttls_ms)
+        self._adding_share = rng.choice((0.15, 0.3, 0.4))
+        self.all: list[Action] = [*[self._series] * 3, self._wait, self._short, self._long, self._blind, self._revisit]
 
-    # --- Items --------------------------------------------------------------------------------------------------------
+    # --- Calls --------------------------------------------------------------------------------------------------------
 
-    def _put(self, owner: Any, name: Name, item: int) -> Procedure[Any]:
-        rng, value = self.rng, f"{self._actions.padding}{item}".encode()
+    def _draw(self, name: Name, methods: Sequence[str]) -> ModelCall:
+        return self._calls.draw(*name, self._rng.choice(methods))
+
+    def _on_key(self, name: Name, *methods: str) -> ModelCall:
+        return self._draw(name._replace(kind=VALUE), methods)
+
+    def _emptying(self, name: Name) -> ModelCall:
+        is_deleted = name.kind == VALUE or self._rng.random() < 0.5
+        return self._on_key(name, "delete") if is_deleted else self._draw(name, ["clear"])
+
+    def _completion(self, name: Name) -> ModelCall:
+        """Return the call with which a transaction completes a job."""
+        call = self._draw(name, ["done"])
+        call.arguments = call.arguments[0][-1:], True
+        return call
+
+    def _any_call(self, name: Name, *, is_plain: bool) -> ModelCall:
+        rng, chance = self._rng, self._rng.random()
+        if chance < 0.04:
+            return self._emptying(name)
+        if chance < 0.08 and isinstance(name.key, tuple):
+            start, stop = rng.choice((0, 0, 1, 2)), len(self.names) - rng.choice((0, 0, 1))
+            options = {"start": start, "stop": stop, "reverse": rng.random() < 0.5, "limit": rng.choice((None, 1, 2))}
+            return ModelCall(name.key, RANGE, "range", (name.key[:1],), options)
+        if chance < 0.1:
+            return self._on_key(name, "exists")
+        if chance < 0.11:
+            name = name._replace(kind=rng.choice((*KINDS, VALUE)))
+        elif chance < 0.2 and is_plain:
+            return self._on_key(name, "touch", "touch", "ttl")
+        if rng.random() < self._adding_share:
+            return self._draw(name, BLIND[name.kind])
+        if name.kind == QUEUE and not is_plain:
+            return self._completion(name) if rng.random() < 0.3 else self._draw(name, ["length", "put"])
+        if name.kind == QUEUE and rng.random() < 0.5:
+            return self._draw(name, CHANGING[QUEUE])
+        return self._draw(name, rng.choice((CHANGING, READING))[name.kind])
+
+    def _whole_reads(self, name: Name) -> list[ModelCall]:
         if name.kind == QUEUE:
-            job = b"%d" % item, value, rng.randrange(2), rng.choice((0, 0, 30)), 0, False
-            return _call(owner, name, "queue.put", [job])
-        if name.kind == DEQUE:
-            return _run(owner, name, rng.choice(("append", "appendleft")), value)
-        if name.kind == HASH:
-            return _run(owner, name, "put", item, value)
-        return _run(owner, name, "add", item, rng.randrange(4))
+            return [ModelCall(*name, "page", (state,)) for state in JOB_STATES]
+        method = {HASH: "copy", SORTED_SET: "range_by_rank"}.get(name.kind, "get")
+        return [ModelCall(*name, method, (slice(None),) if name.kind == DEQUE else ())]
 
-    def _choose(self, owner: Any, name: Name) -> Procedure[tuple[int, Any] | None]:
-        """Return an item of a queue with its claim, or of a sorted set. A queue is never taken from in `owner`."""
-        if name.kind == SORTED_SET:
-            return next(iter((yield from _run(owner, name, "top", 1))), None)
-        for job_id, claim, _, value in (yield from _call(CLIENT, name, "queue.take", 1, HIDE_MS, None)):
-            if self.rng.random() < 0.3:
-                yield Pause(3 * HIDE_MS / 1000)
-            elif self.rng.random() < 0.2:
-                yield from _call(CLIENT, name, "queue.release", [(job_id, claim, 0)], False)
-            elif self.rng.random() < 0.2:
-                yield from _call(CLIENT, name, "queue.extend", [(job_id, claim)], HIDE_MS, False)
-            return _item_in(value), (job_id, claim)
+    # --- Outside transactions -----------------------------------------------------------------------------------------
+
+    def _plain(self, client: ClientProcess, calls: Iterable[ModelCall]) -> Procedure[ZkvError | None]:
+        """Make calls one after the other, up to the first that a fault hits. Return its error, if any."""
+        actions, times = self._actions, self._actions.timeline.cluster_times
+        for call in calls:
+            seen, first = actions.begin(client), len(times)
+            seen.calls.append(call)
+            try:
+                result = yield from actions.supervisor.run(perform(call, None), [seen])
+            except INTERRUPTIONS:
+                return None
+            except ERRORS as error:
+                result = type(error)
+            except ZkvError as error:
+                actions.fail(seen, error)
+                return error
+            if result is not NO_RESULT and not self._counters["shards reset"]:
+                call.result, seen.cluster_times = result, sorted(set(times[first:]))
+                actions.end(seen, OK)
+                self._calls.record_result(call)
+                self._counters["items popped"] += call.method.startswith("pop") and result not in ERRORS
+                self._counters["claims lost"] += result is LockLost or (call.kind == QUEUE and result == [False])
         return None
 
-    def _remove(self, owner: Any, name: Name, chosen: tuple[int, Any] | None) -> Procedure[int | None]:
-        """Remove the chosen item, or any item of a hash or deque. Return it, or None if that was not possible."""
-        with suppress(IndexError, KeyError):
-            if name.kind == HASH:
-                return _item_in((yield from _run(owner, name, "popitem"))[1])
-            if name.kind == DEQUE:
-                return _item_in((yield from _run(owner, name, self.rng.choice(("pop", "popleft")))))
-        if chosen is None:
-            return None
-        if name.kind == SORTED_SET:
-            return chosen[0] if (yield from _run(owner, name, "remove", chosen[0])) else None
-        try:
-            yield from _call(owner, name, "queue.done", [chosen[1]], True)
-        except LockLost:
-            self._counters["claims lost"] += 1
-            return None
-        return chosen[0]
+    def _series(self, client: ClientProcess) -> Procedure[None]:
+        """Make several calls on one key, and perhaps read all of it."""
+        yield from self._plain(client, self._calls_on(self._rng.choice(self.names), self._rng.choice((1, 3, 6))))
 
-    def _check_error(self, error: ZkvError, name: Name) -> None:
-        if not isinstance(error, EXPECTED_ERRORS) and not (isinstance(error, WrongType) and name in self.volatile):
-            raise Violation("unexpected-error", f"{type(error).__name__} on {name.key!r}: {error}") from error
+    def _calls_on(self, name: Name, count: int) -> Iterator[ModelCall]:
+        """Draw each call when the one before it has ended. A job passes through many states, so a queue gets more."""
+        for _ in range(count * (3 if name.kind == QUEUE else 1)):
+            yield (call := self._any_call(name, is_plain=True))
+            if call.result is WrongType and call.kind == name.kind and call.method != "incr":
+                yield self._on_key(name, "delete")
+        if self._rng.random() < 0.5:
+            yield self._rng.choice(self._whole_reads(name))
 
-    # --- Actions ------------------------------------------------------------------------------------------------------
-
-    def _add(self, client: ClientProcess) -> Procedure[None]:
-        name, item = self.rng.choice(self.rng.choice((self.kept, self.kept, self.volatile))), next(self._numbers)
-        try:
-            yield from self._put(CLIENT, name, item)
-        except ZkvError as error:
-            self._check_error(error, name)
-            if not error.outcome_unknown:
-                self._refused.add(item)
-        else:
-            if name in self.kept:
-                self._due.add(item)
-
-    def _pop(self, client: ClientProcess) -> Procedure[None]:
-        """Remove an item outside a transaction, perhaps after waiting for one."""
-        name, chosen, doubt = self.rng.choice(self.rng.choice((self.kept, self.kept, self.volatile))), None, None
-        try:
-            if name.kind in (DEQUE, QUEUE) and self.rng.random() < 0.5:
-                yield await_plan(CLIENT, name.key, self._actions.sim.settings.shards, WAIT_S)
-                self._counters["waits for an item"] += 1
-            if name.kind in (SORTED_SET, QUEUE) and not (chosen := (yield from self._choose(CLIENT, name))):
+    def _wait(self, client: ClientProcess) -> Procedure[None]:
+        """Wait for an item of a deque or a queue, and take it."""
+        if names := [name for name in self.names if name.kind in (DEQUE, QUEUE)]:
+            name = self._rng.choice(names)
+            try:
+                yield await_plan(CLIENT, checked_key(name.key), self._actions.sim.settings.shards, WAIT_S)
+            except (*EXPECTED_ERRORS, WrongType):
                 return
-            if name in self.kept:
-                doubt = chosen[0] if chosen else 0
-                self._doubtful[doubt] += 1  # it stays if the client dies
-            if item := (yield from self._remove(CLIENT, name, chosen)):
-                self._counters["items popped"] += 1
-                self._received[item] += 1
-        except ZkvError as error:
-            self._check_error(error, name)
-            if error.outcome_unknown:
-                return
-        if doubt is not None:
-            self._doubtful[doubt] -= 1
+            self._counters["waits for an item"] += 1
+            yield from self._plain(client, [self._draw(name, ["take"] if name.kind == QUEUE else ["pop", "popleft"])])
 
-    def _move(self, client: ClientProcess) -> Procedure[None]:
-        """Move an item between kept collections in a transaction, which may also replace a volatile collection."""
-        rng, job = self.rng, None
-        source, target = rng.choices(self.kept, k=2)
+    def exercise(self, client: ClientProcess) -> list[Procedure[None]]:
+        """Return procedures that use a key of each kind. Without faults, many calls take little processor time."""
+
+        def use(name: Name) -> Procedure[None]:
+            yield from self._plain(client, self._calls_on(name, CALM_CALLS))
+            yield from self._transact(client, partial(self._many_calls, client, name, CALM_CALLS), LONG)
+
+        return list(map(use, {name.kind: name for name in self.names}.values()))
+
+    def read_all(self, client: ClientProcess) -> Procedure[None]:
+        """Read all that the keys hold in the end."""
+        if error := (yield from self._plain(client, [call for name in self.names for call in self._whole_reads(name)])):
+            raise Violation("unavailable", f"cannot read a collection after healing: {error}") from error
+
+    # --- In transactions ----------------------------------------------------------------------------------------------
+
+    def _call(self, tx: RecordingTransaction, call: ModelCall) -> Procedure[None]:
+        """Make a call. Catch WrongType only if no buffered call can have caused it."""
+        is_first = all(earlier.key != call.key for earlier in tx.seen.calls) and call.kind != RANGE
+        tx.seen.calls.append(call)
         try:
-            if source.kind == QUEUE and not (job := (yield from self._choose(CLIENT, source))):
-                return
-        except ZkvError as error:
-            self._check_error(error, source)
-            return
+            call.result = yield from perform(call, tx.operations)
+        except (KeyError, IndexError) as error:
+            call.result = type(error)
+        except WrongType:
+            if not is_first:
+                raise
+            call.result = WrongType
+
+    def _transact(self, client: ClientProcess, function: Function, counter: str) -> Procedure[None]:
+        def on_commit(*_: Any) -> None:
+            self._counters.update(("transactions on collections", counter))
+
+        yield from self._actions.transact(client, function, self._rng.choice((0.15, 1.5, 1.5)), on_commit)
+
+    def _beside(self, client: ClientProcess, tx: RecordingTransaction, *calls: ModelCall) -> Procedure[None]:
+        """Pause the first run of a function while plain calls change what it has read."""
+        ended: list[ZkvError | None] = []
+
+        def rival() -> Procedure[None]:
+            ended.append((yield from self._plain(client, calls)))
+
+        if not tx.conflicts:
+            self._actions.sim.clock.after(0.0, lambda: self._start(client, rival()))
+            for _ in range(RIVAL_POLLS):
+                if not ended:
+                    yield Pause(RIVAL_POLL_S)
+
+    def _short(self, client: ClientProcess) -> Procedure[None]:
+        """Make a few calls on each of a few keys, and perhaps give up."""
+        rng, names = self._rng, self._rng.choices(self.names, k=self._rng.choice((1, 2, 3)))
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
-            owner = tx.operations
-            chosen = (yield from self._choose(owner, source)) if source.kind == SORTED_SET else job
-            if item := (yield from self._remove(owner, source, chosen)):
-                yield from self._put(owner, target, item)
-            if rng.random() < 0.3:
-                name = rng.choice(self.volatile)
-                owner._delete(name.key)
-                yield from self._put(owner, name, next(self._numbers))
+            for name in rng.choices(names, k=rng.randint(2, 6)):
+                yield from self._call(tx, self._any_call(name, is_plain=False))
+                if rng.random() < 0.1:
+                    yield Pause(rng.choice((0.005, 0.03)))
+            if rng.random() < 0.1:
+                raise Refusal
 
-        if (yield from self._actions.transact(client, function, rng.choice((0.15, 1.5)))) is None:
-            self._counters["transactions on collections"] += 1
+        return self._transact(client, function, "short transactions on collections")
 
-    def _discard(self, client: ClientProcess) -> Procedure[None]:
-        """Delete or overwrite a volatile collection, or give it a TTL."""
-        name, ttl_ms = self.rng.choice(self.volatile), self.rng.choice(self._actions.ttls_ms)
-        op = self.rng.choice((operations.DELETE, operations.PUT, operations.TOUCH))
-        value = 0 if op == operations.PUT else None
-        try:
-            yield One(op, name.key, lambda *_: None, value=value, ttl_ms=0 if op == operations.DELETE else ttl_ms)
-        except ZkvError as error:
-            self._check_error(error, name)
+    def _long(self, client: ClientProcess) -> Procedure[None]:
+        """Make 10 to 40 calls on one collection, which another call sometimes changes meanwhile."""
+        rng = self._rng
+        name = rng.choice([name for name in self.names if name.kind not in (QUEUE, VALUE)] or self.names)
+
+        return self._transact(client, partial(self._many_calls, client, name, rng.choice((10, 15, 20, 40))), LONG)
+
+    def _many_calls(self, client: ClientProcess, name: Name, count: int, tx: RecordingTransaction) -> Procedure[None]:
+        for _ in range(min(count, 10) if tx.conflicts else count):
+            yield from self._call(tx, self._any_call(name, is_plain=False))
+            if self._rng.random() < 0.01:
+                yield from self._beside(client, tx, self._any_call(name, is_plain=True))
+
+    def _blind(self, client: ClientProcess) -> Procedure[None]:
+        """Write several keys without reading any."""
+        rng = self._rng
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            for name in rng.choices(self.names, k=rng.randint(1, 5)):
+                if name.kind == QUEUE and rng.random() < 0.3:
+                    yield from self._call(tx, self._completion(name))
+                else:
+                    call = self._emptying(name) if rng.random() < 0.2 else self._draw(name, BLIND[name.kind])
+                    yield from self._call(tx, call)
+
+        return self._transact(client, function, "transactions that only write")
+
+    def _revisit(self, client: ClientProcess) -> Procedure[None]:
+        """Use one key several times, while plain calls fill it and empty it again (SAFETY 43)."""
+        rng, (name, other) = self._rng, self._rng.sample(self.names, 2)
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            changes = [self._emptying(name), self._draw(name, BLIND[name.kind]), self._emptying(name)]
+            for number, change in enumerate(changes[rng.random() < 0.2 :]):
+                if number:
+                    is_read = name.kind != QUEUE and rng.random() < 0.5
+                    call = self._draw(name, READING[name.kind]) if is_read else self._any_call(name, is_plain=False)
+                    yield from self._call(tx, call)
+                yield from self._beside(client, tx, change)
+            if rng.random() < 0.7:
+                yield from self._call(tx, self._draw(other, BLIND[other.kind]))
+
+        return self._transact(client, function, "transactions that used a key again")
 
     # --- Checks -------------------------------------------------------------------------------------------------------
 
-    def read_all(self) -> Procedure[None]:
-        """Record the items that the collections hold in the end."""
-        for name in (*self.kept, *self.volatile):
-            try:
-                self._received.update((yield from _items_of(name)))
-            except ZkvError as error:
-                if not (isinstance(error, WrongType) and name in self.volatile):
-                    raise Violation("unavailable", f"cannot read {name.key!r} after healing: {error}") from error
-        self._is_read = True
-
     def check(self, *, is_complete: bool) -> None:
-        """Check the fate of every item. `is_complete` means that no shard was lost."""
-        if self._counters["shards reset"]:
-            return
-        if doubled := [item for item, times in self._received.items() if times > 1]:
-            raise Violation("duplicate-write", f"the items {doubled} were received more than once")
-        if refused := self._refused & self._received.keys():
-            raise Violation("failed-write-applied", f"the items {refused} were added despite their errors")
-        if is_complete and self._is_read and self._actions.timeline.evicted.isdisjoint(one.key for one in self.kept):
-            self._counters["items accounted for"] += len(self._due)
-            if len(lost := list(self._missing())) > self._doubtful[0]:
-                raise Violation("lost-write", f"the items {lost} are missing after {self._doubtful[0]} doubtful pops")
-
-    def _missing(self) -> Iterator[int]:
-        return (item for item in sorted(self._due) if not self._received[item] and not self._doubtful[item])
+        """Check all calls against the model. `is_complete` means that no shard was lost."""
+        actions, shards = self._actions, self._actions.sim.settings.shards
+        stored = {key: pack_tuple(key) if isinstance(key, tuple) else key for key, _ in self.names}
+        check = ModelCheck(
+            {name: key for key, name in stored.items()},
+            lambda key: shard_of(stored[key], shards),
+            is_complete=is_complete,
+        )
+        check.check(actions.timeline.effects(), actions.supervisor.authors(), actions.observations)
+        self._counters["results compared with the model"] += check.results

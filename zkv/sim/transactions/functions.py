@@ -25,11 +25,12 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap, shard_of
-from zkv.errors import ConditionFailed, OutOfMemory, TimedOut, Unavailable, ZkvError
+from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavailable, WrongType, ZkvError
 from zkv.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Transaction
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.history import LIST, Observation, SeenRange
+from zkv.sim.transactions.interruptions import INTERRUPTIONS, Supervisor
 from zkv.sim.transactions.timeline import Timeline
 from zkv.values import TYPED
 from zkv.violations import Violation
@@ -42,6 +43,8 @@ EXPECTED_ERRORS: Final = (TimedOut, Unavailable, OutOfMemory, ConditionFailed)
 """The errors that faults, the memory limit and conditions justify."""
 
 Action = Callable[[ClientProcess], Procedure[None]]
+Bounds = tuple[str, int, int, bool, int | None]
+"""The partition, start, stop, direction and limit of a range."""
 
 
 class Refusal(Exception):
@@ -58,6 +61,9 @@ class RecordingTransaction:
     def __init__(self, seen: Observation, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
         self.seen = seen
         self.footprint = footprint
+        self.conflicts = coordinator.conflicts
+        self.bounds: list[Bounds] = []
+        """The arguments of its calls of `range`."""
         self.operations = TransactionOperations(self, coordinator, footprint, attempt)
 
     def get(self, *keys: bytes) -> Procedure[list[Any]]:
@@ -69,6 +75,7 @@ class RecordingTransaction:
 
     def range(self, partition: str, start: int, stop: int, reverse: bool, limit: int | None) -> Procedure[list[bytes]]:
         """Return the keys in a range."""
+        self.bounds.append((partition, start, stop, reverse, limit))
         entries = yield from self._run("range", (partition,), start=start, stop=stop, reverse=reverse, limit=limit)
         rows = [(pack_tuple(entry.key), entry.value) for entry in entries]
         bounds = pack_tuple((partition, start)), pack_tuple((partition, stop))
@@ -105,6 +112,7 @@ class Actions:
         """`expires` says whether keys may get a TTL."""
         self.sim, self.rng, self.timeline = sim, rng, timeline
         self.observations: list[Observation] = []
+        self.supervisor = Supervisor(rng, sim.counters)
         self.size = rng.choice((2, 3, 3, 6))
         """The number of keys in a family, which determines the contention."""
         self.accounts = [b"account%d" % number for number in range(self.size)]
@@ -149,28 +157,31 @@ class Actions:
     def _timeout_s(self) -> float:
         return self.rng.choice((0.15, 0.6, 1.5, 3.0))
 
-    def _bounds(self) -> tuple[str, int, int, bool, int | None]:
-        """Return the partition, start, stop, direction and limit of a range."""
+    def _bounds(self) -> Bounds:
         rng = self.rng
         start, stop = rng.randrange(self.size), rng.randint(self.size, 2 * self.size)
         return rng.choice(PARTITIONS), start, stop, rng.random() < 0.4, rng.choice((None, None, 1, 2))
 
     # --- Recording ----------------------------------------------------------------------------------------------------
 
-    def _begin(self, client: ClientProcess) -> Observation:
+    def begin(self, client: ClientProcess) -> Observation:
+        """Record the start of an attempt."""
         self.observations.append(Observation(Transaction(client.pid, self.sim.clock.now_ms), self.timeline.moment))
         return self.observations[-1]
 
-    def _end(self, seen: Observation, outcome: str) -> None:
+    def end(self, seen: Observation, outcome: str) -> None:
         """Record an outcome, unless a shard was reset: that voids transactions and their records (SAFETY 33)."""
         if outcome != UNKNOWN and not self.sim.counters["shards reset"]:
             seen.lists.outcome, seen.lists.end_ms = outcome, self.sim.clock.now_ms
             seen.last_moment = self.timeline.moment
 
-    def _fail(self, seen: Observation, error: ZkvError) -> None:
-        if not isinstance(error, EXPECTED_ERRORS):
+    def fail(self, seen: Observation, error: ZkvError) -> None:
+        """Record the error of an attempt. A fault must justify it, or else the model."""
+        if seen.calls and isinstance(error, WrongType | LockLost):
+            seen.error = type(error)
+        elif not isinstance(error, EXPECTED_ERRORS):
             raise Violation("unexpected-error", f"{type(error).__name__}: {error}: {seen}") from error
-        self._end(seen, UNKNOWN if error.outcome_unknown else NOT_DONE)
+        self.end(seen, UNKNOWN if error.outcome_unknown else NOT_DONE)
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
@@ -184,29 +195,31 @@ class Actions:
         """Run `function` as a transaction, and return the error with which that failed, if any."""
         counters = self.sim.counters
         coordinator = Coordinator(MANAGER_PID, 1000 * timeout_s, client.now_ms, self.rng)
-        attempts = [self._begin(client)]
+        attempts = [self.begin(client)]
 
         def body(footprint: Footprint, attempt: Attempt) -> Procedure[Any]:
-            self._end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
-            attempts.append(self._begin(client))
+            self.end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
+            attempts.append(self.begin(client))
             counters["attempts after a conflict"] += coordinator.conflicts > 0
             counters["attempts that locked first"] += coordinator.conflicts >= OPTIMISTIC_ATTEMPTS
             return (yield from function(RecordingTransaction(attempts[-1], coordinator, footprint, attempt)))
 
         try:
-            committed = yield from coordinator.run(body)
+            committed = yield from self.supervisor.run(coordinator.run(body), attempts)
+        except INTERRUPTIONS:
+            return None  # its outcome stays unknown
         except Refusal:
             counters["functions that raised"] += 1
             attempts[-1].discard_writes()
         except ZkvError as error:
             counters["transactions with an unknown outcome"] += error.outcome_unknown
-            self._fail(attempts[-1], error)
+            self.fail(attempts[-1], error)
             return error
         else:
             counters["transactions committed"] += 1
             if on_commit is not None:
                 on_commit(attempts[-1], committed)
-        self._end(attempts[-1], OK)
+        self.end(attempts[-1], OK)
         self._check_total(attempts[-1])
         return None
 
@@ -218,6 +231,8 @@ class Actions:
             if self.rng.random() < 0.15:
                 yield Pause(self.rng.choice((0.005, 0.03, 0.03, 0.35)))
                 yield from tx.get(*self._any_keys())
+            if self.rng.random() < 0.1:
+                yield from self._read_again(tx)
             if self.rng.random() < 0.08:
                 raise Refusal
 
@@ -225,6 +240,14 @@ class Actions:
             yield from self.transact(client, extended, self._timeout_s())
 
         return action
+
+    def _read_again(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Pause, and repeat the reads of keys, and the first read of a range."""
+        yield Pause(self.rng.choice((0.005, 0.03)))
+        if tx.seen.reads:
+            yield from tx.get(*tx.seen.reads)
+        for bounds in tx.bounds[:1]:
+            yield from tx.range(*bounds)
 
     def _check_total(self, seen: Observation) -> None:
         """Check that the balances add up to 0 if an attempt has read all of them, and none was evicted or reset."""
@@ -319,7 +342,7 @@ class Actions:
     def _get(self, client: ClientProcess, op: int = operations.GET) -> Procedure[None]:
         """Read keys one after the other, so that a transaction that is visible only in part would show."""
         for key in self._any_keys() if op == operations.GET else self._some(self._lists()):
-            seen = self._begin(client)
+            seen = self.begin(client)
             if reply := (yield from self._send(seen, One(op, key, _checked_reply, timeout_s=self._timeout_s()))):
                 seen.record_read(key, reply.value)
                 if op == operations.GET_ANY:
@@ -329,7 +352,7 @@ class Actions:
         return self._get(client, operations.GET_ANY)
 
     def _write(self, client: ClientProcess) -> Procedure[None]:
-        rng, seen = self.rng, self._begin(client)
+        rng, seen = self.rng, self.begin(client)
         key = rng.choice(rng.choice((self._lists(), self.cells, self.items, self.items, [COUNTER])))
         plan = One(operations.DELETE, key, _checked_reply, timeout_s=self._timeout_s())
         if key == COUNTER:
@@ -347,23 +370,25 @@ class Actions:
         try:
             reply: OpResult = yield plan
         except ZkvError as error:
-            self._fail(seen, error)
+            self.fail(seen, error)
             return None
-        self._end(seen, OK)
+        self.end(seen, OK)
         return reply
 
     def _range(self, client: ClientProcess) -> Procedure[None]:
-        seen, (partition, start, stop, reverse, limit) = self._begin(client), self._bounds()
+        seen, (partition, start, stop, reverse, limit) = self.begin(client), self._bounds()
         interval = checked_interval((partition,), start, stop)
         try:
             found = yield from read_range(interval, checked_limit(limit), self._timeout_s(), reverse=reverse)
         except ZkvError as error:
-            self._fail(seen, error)
+            self.fail(seen, error)
             return
         bounds = interval.partition + interval.low, interval.partition + interval.high
-        if found.requests == 1:  # several pages need not show one moment
-            seen.ranges.append(SeenRange(*bounds, reverse, limit, {}, [(row.key, row.value) for row in found.rows]))
-        self._end(seen, OK)
+        whole = SeenRange(*bounds, reverse, limit, {}, [(row.key, row.value) for row in found.rows])
+        for part in [whole] if found.requests == 1 else whole.parts():  # several pages need not show one moment
+            observation = self.begin(client)
+            observation.first_moment, observation.ranges = seen.first_moment, [part]
+            self.end(observation, OK)
 
     def _scan(self, client: ClientProcess) -> Procedure[None]:
         """Scan one shard for all bytes keys, and then ask a watch for the events since the scan began."""
@@ -381,10 +406,10 @@ class Actions:
             found.update(zip(page.keys or (), page.values or (), strict=True))
             cursor = page.next
         for key in lists:
-            seen = self._begin(client)
+            seen = self.begin(client)
             seen.lists.start_ms = start_ms
             seen.lists.steps.append(Read(key, found.get(key, "").split()))
-            self._end(seen, OK)
+            self.end(seen, OK)
         has_members = mode % 2**wire.SCAN_MODE_BITS == wire.SCAN_FROZEN  # a dump needs them
         _check_hidden("wrong-scan", (key for key in found if not (has_members and is_member(key))))
         self.sim.counters["scans beside transactions"] += 1

@@ -5,13 +5,15 @@ Each written string ends with a *token*, a word that is unique in the run and so
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Final, NamedTuple
 
 from zkv import serializability
 from zkv.serializability import Read, Transaction
+from zkv.sim.transactions.model import ModelCall
+from zkv.violations import Violation
 
 LIST: Final = b"list"
 """The prefix of the keys whose values are lists of tokens, which are only appended to."""
@@ -27,6 +29,17 @@ class SeenRange(NamedTuple):
     own: dict[bytes, Any]
     """The attempt's earlier writes, which the result includes."""
     rows: list[tuple[bytes, Any]]
+
+    def parts(self) -> Iterator[SeenRange]:
+        """Yield a range for each row, which begins after the row before it, and one for the empty rest."""
+        rest = self._replace(rows=[])
+        for key, value in self.rows:
+            if not rest.low <= key < rest.high or rest.limit == 0:
+                raise Violation("wrong-result", f"a range is out of order, or exceeds its bounds or limit: {self}")
+            after, left = key + b"\0", rest.limit and rest.limit - 1
+            yield rest._replace(rows=[(key, value)], limit=1)
+            rest = rest._replace(high=key, limit=left) if self.reverse else rest._replace(low=after, limit=left)
+        yield rest
 
 
 @dataclass(eq=False)
@@ -46,6 +59,14 @@ class Observation:
     """The tokens that it has written with APPEND."""
     versions: dict[str, int] = field(default_factory=dict)
     """Token -> the version that the client was given for the write."""
+    calls: list[ModelCall] = field(default_factory=list)
+    """Its calls on the modelled keys."""
+    cluster_times: list[int] = field(default_factory=list)
+    """Of a plain call on a modelled key, the times at which a node may have evaluated it."""
+    error: type[Exception] | None = None
+    """The class of the error with which one of `calls` has failed its transaction."""
+    is_discarded: bool = False
+    """Whether its function has raised an exception."""
 
     @property
     def tokens(self) -> list[str]:
@@ -61,6 +82,7 @@ class Observation:
 
     def discard_writes(self) -> None:
         """Keep only the reads from the cluster, because the function has raised an exception."""
+        self.is_discarded = True
         self.buffered.clear()
         self.lists.steps = [Read(key, (one or "").split()) for key, one in self.reads.items() if key.startswith(LIST)]
 
@@ -69,6 +91,7 @@ class Observation:
         return (
             f"{one.start_ms:.1f}–{one.end_ms:.1f} {one.client} {one.outcome}, moments {self.first_moment}–"
             f"{self.last_moment}: read {self.reads} {self.ranges}, wrote {self.buffered} {self.appended}"
+            f"{f', called {self.calls}' if self.calls else ''}"
         )
 
 

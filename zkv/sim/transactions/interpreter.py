@@ -4,16 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zkv.client.plans import FetchMap, Many, One, Pause, Procedure
 from zkv.client.translate import call_of, outcome_of
+from zkv.core.client.calls import Call
+from zkv.core.client.client import ClientCore
 from zkv.errors import ZkvError
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 
 RESUME_POLL_MS: Final = 10.0
 """How often a procedure looks whether its paused client has resumed."""
 DEFAULT_TIMEOUT_S: Final = 2.0
+UNFINISHED: Final = object()
+
+
+class Watched(NamedTuple):
+    """A step that sends a plan, reports its call, and may stop waiting for it. Its result is then `UNFINISHED`."""
+
+    plan: One[Any] | Many[Any]
+    on_start: Callable[[ClientCore, Call], None]
+    patience_ms: float | None
 
 
 class Interpreter:
@@ -49,7 +60,7 @@ class Interpreter:
         except ZkvError as error:
             result, resume = error, self._procedure.throw
         try:
-            step = resume(result)
+            step: Any = resume(result)
         except StopIteration:
             self._on_done()
             return
@@ -59,18 +70,32 @@ class Interpreter:
             self._advance(lambda: self.client.core.map)
         elif isinstance(step, FetchMap):
             self._call(step)
+        elif isinstance(step, Watched):
+            self._before_call(self.client, step.plan)
+            self._when_running(partial(self._call, step.plan, step))
         else:
             assert isinstance(step, One | Many), f"the simulator cannot run the step {step!r}"
             self._before_call(self.client, step)
             self._when_running(partial(self._call, step))
 
-    def _call(self, plan: One[Any] | Many[Any] | FetchMap) -> None:
+    def _call(self, plan: One[Any] | Many[Any] | FetchMap, watched: Watched | None = None) -> None:
         client, timeout_s = self.client, plan.timeout_s or DEFAULT_TIMEOUT_S
         assert isinstance(timeout_s, int | float)
         call = call_of(plan, client.now_ms(), 1000 * timeout_s)
 
+        is_waiting = True
+
+        def end_wait(outcome: Callable[[], Any]) -> None:
+            nonlocal is_waiting
+            if is_waiting:
+                is_waiting = False
+                self._when_running(partial(self._advance, outcome))
+
         def on_finished() -> None:
-            outcome = partial(outcome_of, plan, call, client.stepped_core.map, MANAGER_PID)
-            self._when_running(partial(self._advance, outcome))
+            end_wait(partial(outcome_of, plan, call, client.stepped_core.map, MANAGER_PID))
 
         client.start_call(call, ([], on_finished))
+        if watched is not None:
+            watched.on_start(client.core, call)
+            if watched.patience_ms is not None:
+                client.sim.clock.after(watched.patience_ms, partial(end_wait, lambda: UNFINISHED))

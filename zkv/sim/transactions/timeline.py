@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from zkv.core.keys import is_internal, split_internal
+from zkv.core.keys import is_internal, is_member, split_internal
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
@@ -24,6 +24,9 @@ from zkv.serializability import NOT_DONE, OK
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.transactions.history import Observation, SeenRange, token_of
 from zkv.violations import Violation
+
+Identity = tuple[int, int, int]
+"""(client, batch number, index in the batch) of a write."""
 
 
 class Write(NamedTuple):
@@ -34,6 +37,18 @@ class Write(NamedTuple):
     version: int
     key: bytes
     value: Any
+    expires_ms: int
+
+
+class Effect(NamedTuple):
+    """All writes of a transaction or of a plain operation, including those of the members of collections."""
+
+    moment: int
+    author: Identity
+    """The identity of the plain write, the ATOMIC or the COMMIT."""
+    writes: list[Write]
+    cluster_ms: dict[int, int]
+    """Shard -> the cluster time at which its primary evaluated the writes."""
 
 
 class Timeline:
@@ -42,6 +57,10 @@ class Timeline:
     def __init__(self, commits: CommitChecker) -> None:
         self._commits = commits
         self._steps: list[list[Write]] = []
+        self._applied_ms: list[int] = []
+        """The cluster time of each of `_steps` at its primary."""
+        self.cluster_times: list[int] = []
+        """The cluster times that the nodes have had in their steps so far."""
         self._known: set[tuple[int, int]] = set()
         """(shard, version) of the writes in `_steps`. Backups apply them again."""
         self.evicted: set[bytes] = set()
@@ -53,13 +72,15 @@ class Timeline:
         """The present moment."""
         return len(self._steps)
 
-    def record_applied(self, part: WritesPart) -> None:
-        """Record the writes that a node has applied."""
+    def record_applied(self, part: WritesPart, cluster_ms: int) -> None:
+        """Record the writes that a node has applied at its time `cluster_ms`."""
         for step in self._commits.steps_in(part):
             rows = [(part.shards[at], part.versions[at], part.keys[at], part.values[at]) for at in step]
             if isinstance(rows[0][2], bytes) and rows[0][:2] not in self._known:
                 self._known.update(row[:2] for row in rows)
-                self._steps.append([Write(self.moment + 1, *row) for row in rows])
+                expiries = [part.expiries[at] if part.expiries else 0 for at in step]
+                self._steps.append([Write(self.moment + 1, *row, at) for row, at in zip(rows, expiries, strict=True)])
+                self._applied_ms.append(cluster_ms)
                 if (part.client, part.batch) == (SYSTEM, wire.EVICT_EVENT):
                     self.evicted.add(rows[0][2])
 
@@ -106,6 +127,31 @@ class Timeline:
             elif rows and transaction in prepared and transaction not in decided:
                 raise Violation("partial-transaction", f"an intent was applied without a committed record: {step}")
             yield from (one._replace(moment=decided.get(transaction, one.moment)) for one in rows)
+
+    def effects(self) -> list[Effect]:
+        """Return the committed transactions and plain writes in the order of their moments."""
+        effects: list[Effect] = []
+        decided: dict[bytes, Effect] = {}
+        prepared_ms: dict[bytes, dict[int, int]] = defaultdict(dict)
+        """Transaction id -> shard -> the time of its PREPARE."""
+        for step, cluster_ms in zip(self._steps, self._applied_ms, strict=True):
+            last = step[-1]
+            if is_member(last.key) or not self._commits.is_committed(last.shard, last.version):
+                continue
+            applied = self._commits.writes[last.shard][last.version]
+            author = applied.client, applied.batch, applied.place
+            transaction = split_internal(last.key)[1] if is_internal(last.key) else b""
+            state = Intent(*wire.unpack(last.value)).state if transaction and last.value is not None else None
+            if state == PREPARED:
+                prepared_ms[transaction][last.shard] = cluster_ms
+            elif state == COMMITTED:
+                effects.append(Effect(last.moment, author, [*step], prepared_ms[transaction]))
+                decided[transaction] = effects[-1]
+            elif transaction in decided:
+                decided[transaction].writes.extend(step)
+            else:
+                effects.append(Effect(last.moment, author, step, {last.shard: cluster_ms}))
+        return effects
 
     def _check_writer(self, one: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:
         moment = writes[0].moment

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -10,6 +11,7 @@ from typing import Any, Final
 from zkv.client.plans import Many, One, Procedure
 from zkv.core import operations
 from zkv.core.client.client import RESULT_LOST
+from zkv.core.keys import split_internal
 from zkv.core.node.serving import sessions
 from zkv.core.node.storage.entries import ABSENT, expires_ms_of
 from zkv.core.protocol import wire
@@ -17,6 +19,7 @@ from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED
 from zkv.errors import OutOfMemory, ZkvError
 from zkv.sim.bandwidth import ThrottledNetwork
+from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.collection_actions import CollectionActions
@@ -54,12 +57,18 @@ class TransactionWorkload:
         self.actions = Actions(sim, rng, self.timeline, expires=expires)
         transactions, plain = self.actions.transactions, self.actions.plain
         self._mix = 2 * rng.sample(transactions, rng.choice((2, 4, 8))) + rng.sample(plain, rng.choice((2, 4, 6)))
-        self.collections = CollectionActions(self.actions)
-        self._mix += self.collections.all * rng.choice((0, 1, 3, 10))
+        self.collections = CollectionActions(self.actions, self._run)
+        self._mix += self.collections.all * rng.choice((0, 1, 1, 3, 10))
         self.pause_ms = rng.choice((15.0, 25.0, 40.0)) * (3 if isinstance(sim.network, ThrottledNetwork) else 1)
         """Mean pause between two actions of one client."""
         self._fault_rate = rng.choice((0.0, 0.01, 0.03, 0.06))
         """Probability that a client dies or pauses at a step of a transaction."""
+        exception_rate = rng.choice((0.0, 0.005, 0.015, 0.03))
+        self.actions.supervisor.rate = lambda: exception_rate * in_fault_phase()
+        self._abort_rate = rng.choice((0.0, 0.02, 0.05, 0.1))
+        """Probability that a client sends an ABORT of its own accord beside a step, and more often beside COMMIT."""
+        self._step_keys: dict[bytes, dict[Any, None]] = defaultdict(dict)
+        """Transaction id -> the keys of the steps that it has sent."""
         self._clients: list[ClientProcess] = []
         self._running: list[Interpreter] = []
         self._node_steps = 0
@@ -108,6 +117,8 @@ class TransactionWorkload:
     def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
+        if plan.op in operations.STEPS and plan.op != operations.ABORT and self._in_fault_phase():
+            self._abort_at_random(client, plan)
         if plan.op in operations.STEPS and self._in_fault_phase() and rng.random() < self._fault_rate:
             fault = partial(rng.choice((self._kill, self._pause)), client)
             if rng.random() < 0.5:
@@ -120,6 +131,28 @@ class TransactionWorkload:
             if running := [one for one in self._clients if one.alive and not one.paused]:
                 for read in self.actions.reads:
                     self._run(reader := rng.choice(running), read(reader))
+
+    def _abort_at_random(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
+        """Sometimes send ABORT to some shards of a transaction, whatever its state, as a client of 0.2.0 can."""
+        rng, sent = self.rng, [plan.key] if isinstance(plan, One) else plan.keys
+        assert isinstance(sent[0], bytes)
+        known = self._step_keys[split_internal(sent[0])[1]]
+        known.update(dict.fromkeys(sent))
+        rate = self._abort_rate * (5 if plan.op == operations.COMMIT else 1)
+        if plan.op == operations.ATOMIC or rng.random() >= rate:
+            return
+        keys = rng.sample(list(known), rng.choice((1, rng.randint(1, len(known)))))
+        shards = [split_internal(key)[0] for key in keys]
+
+        def abort() -> Procedure[None]:
+            self.sim.counters["aborts at a wrong moment"] += 1
+            yield Many(operations.ABORT, keys, lambda *_: None, timeout_s=1.0, shards=shards, stored=True)
+
+        def start() -> None:
+            if client.alive:
+                self._run(client, abort())
+
+        self.sim.clock.after(rng.uniform(0.0, rng.choice((0.2, 0.2, 3.0, 50.0))), start)
 
     def _kill(self, client: ClientProcess) -> None:
         if client.alive:
@@ -136,15 +169,16 @@ class TransactionWorkload:
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def _after_node_step(self, process: NodeProcess, applied: list[WritesPart]) -> None:
-        counters = self.sim.counters
+        counters, core = self.sim.counters, process.core
+        assert isinstance(core, CheckedNode)
         if not counters["shards reset"]:  # the history is checked up to the first reset
+            self.timeline.cluster_times += filter(None, (core.step_start_ms, core.state.cluster_ms))
             for part in applied:
-                self.timeline.record_applied(part)
+                self.timeline.record_applied(part, core.recording_history.added_ms.get(id(part), 0))
         self._node_steps += 1
         if self._node_steps % DERIVED_INTERVAL or not (self._in_fault_phase() or applied):
             return
         check_derived_state(process)
-        core = process.core
         store, waiting = core.state.storage.store, core.admission.lock_queue.waiting
         counters["reads seen waiting for a lock"] += sum(not one.writes for one in waiting)
         counters["locked keys seen expired"] += sum(
@@ -173,7 +207,10 @@ class TransactionWorkload:
             self._run(client, last_transaction())
             if not wait(lambda: bool(errors), SETTLE_MS) or not _is_within_limits(errors[0]):
                 raise Violation("unavailable", f"a transaction fails after all faults were healed: {errors}")
-            self._run(client, self.collections.read_all())
+            self._run(client, self.collections.read_all(client))
+            wait(lambda: not self._running, SETTLE_MS)
+            for procedure in self.collections.exercise(client):
+                self._run(client, procedure)
             wait(lambda: not self._running and not any(self._leftovers()), SETTLE_MS)
         if not wait(lambda: not any(self._garbage()), SETTLE_MS):
             raise Violation("no-convergence", f"members are left over or missing: {', '.join(self._garbage())}")

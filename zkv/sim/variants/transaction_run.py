@@ -19,7 +19,7 @@ OPS: Final = (operations.RANGE, *sorted(operations.PACKED), operations.AWAIT)
 LIMITED_SHARE: Final = 0.3
 """The fraction of runs without disks that have a memory limit."""
 LIMITS_BYTES: Final = (2000, 3000, 5000)
-FAULT_PHASE_SHARE: Final = 0.6
+FAULT_PHASE_SHARE: Final = 0.5
 """The length of the fault phase, relative to that of the run without transactions."""
 PLAIN_PAUSE_MS: Final = 250.0
 """Mean additional pause between two calls of the standard workload."""
@@ -28,7 +28,7 @@ PLAIN_PAUSE_MS: Final = 250.0
 class TransactionRun(SimRun):
     """A run with transactions. To combine it with another variant, derive a class from both, with this one first."""
 
-    stable_ms = 300.0
+    stable_ms = 100.0
     expires = True
     """Whether the transactions' keys may get a TTL."""
 

@@ -1,0 +1,176 @@
+"""Scripts of calls on a cluster without faults agree with the simulator's model. Mutations must make them disagree."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.sim.test_transactions import formed_cluster
+from zkv.client.plans import Pause
+from zkv.core.node.serving import ranges
+from zkv.sim.transactions.collection_actions import Name
+from zkv.sim.transactions.functions import Refusal
+from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
+from zkv.sim.transactions.model_calls import DEQUE, HASH, QUEUE, SORTED_SET
+from zkv.sim.transactions.workload import TransactionWorkload
+
+KEY, OTHER = ("east", 0), ("east", 1)
+HOUR_MS = 3_600_000
+
+
+class Script:
+    """Runs calls one after the other."""
+
+    def __init__(self):
+        self.sim = formed_cluster(nodes=2, shards=2)
+        self.workload = TransactionWorkload(self.sim, lambda: False)
+        self.collections = self.workload.collections
+        self.collections.names = [Name(KEY, VALUE), Name(OTHER, VALUE)]
+        self.client = self.workload._new_client()
+
+    def run(self, procedure):
+        self.workload._run(self.client, procedure)
+        for _ in range(1000):
+            if not self.workload._running:
+                return
+            self.sim.run(self.sim.clock.now_ms + 2.0)
+        pytest.fail("the procedure has not ended")
+
+    def plain(self, kind, method, *arguments, key=KEY, **options):
+        made = ModelCall(key, kind, method, arguments, options)
+        self.run(self.collections._plain(self.client, [made]))
+        assert made.result is not NO_RESULT
+        return made.result
+
+    def transact(self, *calls):
+        def function(tx):
+            for made in calls:
+                yield from self.collections._call(tx, made)
+
+        self.run(self.workload.actions.transact(self.client, function, 1.0))
+
+    def wait(self, seconds):
+        self.run(step for step in [Pause(seconds)])
+
+    def put_job(self, name, priority=0, delay_ms=0):
+        self.plain(QUEUE, "put", [[name, 1, priority, delay_ms, 0, False]])
+
+    def take(self, hide_ms=HOUR_MS, max_tries=None):
+        return [tuple(job[:2]) for job in self.plain(QUEUE, "take", 1, hide_ms, max_tries)]
+
+    def check(self):
+        self.workload._is_complete = True
+        self.workload.check_history()
+
+
+def call(kind, method, *arguments, **options):
+    return ModelCall(KEY, kind, method, arguments, options)
+
+
+@pytest.fixture
+def script():
+    return Script()
+
+
+def test_collection_keeps_its_ttl_until_it_is_empty(script):
+    script.plain(HASH, "put", 1, 1)
+    script.plain(VALUE, "touch", HOUR_MS)
+    script.plain(HASH, "incr", 1, 1)
+    script.plain(VALUE, "ttl")
+    script.transact(call(HASH, "popitem"), call(HASH, "put", 2, 1))
+    script.check()
+    assert script.plain(VALUE, "ttl") == -1
+
+
+def test_transaction_keeps_a_ttl_when_it_increments_and_replaces_it_when_it_puts(script):
+    script.plain(VALUE, "put", 1, HOUR_MS)
+    script.transact(call(VALUE, "incr", 1))
+    script.transact(call(VALUE, "put", 1, 0), call(VALUE, "put", 2, HOUR_MS), call(VALUE, "incr", 1))
+    script.check()
+    assert script.plain(VALUE, "get") == 3
+
+
+def test_hash_counts_a_field_once_that_a_transaction_puts_twice(script):
+    script.transact(call(HASH, "put", 1, 1), call(HASH, "put", 1, 2))
+    script.check()
+    assert script.plain(HASH, "length") == 1
+
+
+def test_full_deque_discards_the_opposite_end(script):
+    script.plain(DEQUE, "extend", [1, 2, 3], maxlen=2)
+    script.plain(DEQUE, "appendleft", 4, maxlen=2)
+    items = script.plain(DEQUE, "get", slice(None))
+    script.check()
+    assert items == [4, 2]
+
+
+def test_ordered_reads_of_a_transaction_see_its_writes(script):
+    script.plain(SORTED_SET, "update", {"a": 1, "b": 2})
+    script.transact(
+        call(SORTED_SET, "update", {"c": 3, "d": 4}),
+        call(SORTED_SET, "remove", "a"),
+        rank := call(SORTED_SET, "rank", "c", reverse=True),
+        top := call(SORTED_SET, "top", 2),
+    )
+    script.check()
+    assert (rank.result, top.result) == (1, [("d", 4), ("c", 3)])
+
+
+def test_job_is_dead_after_its_last_used_attempt(script):
+    script.put_job(b"job")
+    script.plain(QUEUE, "release", [(*script.take()[0], 0)], True)
+    for _ in range(2):
+        script.take(hide_ms=0, max_tries=2)
+    counts = script.plain(QUEUE, "counts")
+    script.check()
+    assert counts == [0, 0, 0, 1]
+
+
+def test_delayed_job_keeps_its_priority_and_an_extension_keeps_it_hidden(script):
+    script.put_job(b"plain")
+    script.put_job(b"urgent", priority=1, delay_ms=5)
+    script.wait(0.05)
+    claims = script.take()
+    script.plain(QUEUE, "extend", claims, 0, True)
+    claims = claims + script.take()
+    script.check()
+    assert [name for name, _ in claims] == [b"urgent", b"plain"]
+
+
+def test_range_of_several_pages_lists_values_and_collections(script, monkeypatch):
+    monkeypatch.setattr(ranges, "PAGE_KEYS", 1)
+    script.plain(DEQUE, "extend", [1, 2])
+    script.plain(VALUE, "put", 7, 0, key=OTHER)
+    script.transact(listing := call(RANGE, "range", ("east",), start=0, stop=2, reverse=True, limit=None))
+    script.check()
+    assert listing.result == [(OTHER, 7), (KEY, ("deque", 2))]
+
+
+def test_function_that_raises_has_not_sent_the_completion_of_a_lost_job(script):
+    def function(tx):
+        yield from script.collections._call(tx, call(QUEUE, "done", [(b"job", 1)], True))
+        raise Refusal
+
+    script.run(script.workload.actions.transact(script.client, function, 1.0))
+    script.check()
+    assert script.sim.counters["functions that raised"] == 1
+
+
+def interrupted_transactions():
+    """Return how far each of some transactions got before its exception, and the counters of the run."""
+    script = Script()
+    script.workload.actions.supervisor.rate = lambda: 0.15
+    for _ in range(25):
+        script.transact(call(HASH, "incr", 1, 1), call(HASH, "copy"), call(HASH, "popitem"))
+    script.check()
+    assert script.sim.counters["exceptions between steps"]
+    assert script.sim.counters["exceptions while waiting for a step"]
+    return repr(([seen.calls for seen in script.workload.actions.observations], sorted(script.sim.counters.items())))
+
+
+def test_exceptions_arrive_at_the_same_points_in_a_fresh_and_in_a_warm_process():
+    program = "from tests.sim.test_model import interrupted_transactions as run; print(run()); print(run())"
+    root = Path(__file__).parents[2]
+    child = subprocess.run([sys.executable, "-c", program], cwd=root, capture_output=True, check=True, timeout=300)
+    assert child.stdout.decode().splitlines() == 2 * [interrupted_transactions()]

@@ -1,0 +1,150 @@
+"""Run a procedure of the client as its front ends do, raise exceptions in it, and record who sent each write.
+
+An exception arrives either while the procedure waits for a step, or between two steps. For the latter, a profile
+function raises it at one of the points at which Python runs signal handlers: when a function of the client is entered,
+when one of its generators is resumed, or when a built-in function returns to it.
+"""
+
+from __future__ import annotations
+
+import gc
+import random
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from inspect import CO_GENERATOR
+from types import FrameType
+from typing import Any, Final, TypeVar
+
+from zkv.client.plans import Many, One, Procedure
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.client.client import ClientCore
+from zkv.errors import ZkvError
+from zkv.sim.checks.in_step import CheckedClient
+from zkv.sim.transactions.history import Observation
+from zkv.sim.transactions.interpreter import UNFINISHED, Watched
+from zkv.sim.transactions.timeline import Identity
+
+T = TypeVar("T")
+
+MODULES: Final = ("zkv.client.transactions", "zkv.client.collections", "zkv.client.ranges")
+"""The modules that are interrupted. They cache nothing, so their points do not depend on what has run before."""
+STEP_FACTOR: Final = 4
+"""How much likelier an exception is at a step of a commit than elsewhere. At COMMIT itself, the factor is squared."""
+
+
+class SoftTimeLimit(Exception):
+    """An ordinary exception from a signal handler, which procedures may catch."""
+
+
+class Cancelled(BaseException):
+    """The exception of a task that is cancelled. While a procedure waits, it is closed instead."""
+
+
+INTERRUPTIONS: Final = (SoftTimeLimit, Cancelled)
+
+
+@contextmanager
+def raising_at(point: int, error: BaseException, procedure: Procedure[Any]) -> Iterator[None]:
+    """Raise `error` at the `point`th point of the client's code, counted from 1, if the block gets that far.
+
+    Only the generators that `procedure` is suspended in count as resumed. Others may be entered because they are being
+    finalised, and Python would ignore the exception.
+    """
+    suspended, inner = set(), procedure
+    while frame := getattr(inner, "gi_frame", None):
+        suspended.add(frame)
+        inner = getattr(inner, "gi_yieldfrom", None)  # type: ignore[assignment]
+
+    def profile(frame: FrameType, event: str, _: Any) -> None:
+        nonlocal point
+        is_entry = event == "call" and (not frame.f_code.co_flags & CO_GENERATOR or frame in suspended)
+        if (is_entry or event == "c_return") and frame.f_globals.get("__name__", "").startswith(MODULES):
+            suspended.discard(frame)
+            point -= 1
+            if not point:
+                raise error
+
+    former, collects = sys.getprofile(), gc.isenabled()
+    gc.disable()  # a collection would run the cleanup of procedures whose clients have died
+    sys.setprofile(profile)
+    try:
+        yield
+    finally:
+        sys.setprofile(former)
+        if collects:
+            gc.enable()
+
+
+class Supervisor:
+    """Runs the procedures of one run."""
+
+    def __init__(self, rng: random.Random, counters: Counter[str]) -> None:
+        self._rng, self._counters = rng, counters
+        self.rate: Callable[[], float] = float
+        """Returns the probability of an exception at a step."""
+        self._calls: dict[Call, Observation] = {}
+        self._cores: dict[CheckedClient, None] = {}
+        self._fast: dict[Identity, Observation] = {}
+        """The authors of the writes that took the fast path, which has no batches."""
+
+    def run(self, procedure: Procedure[T], attempts: Sequence[Observation]) -> Procedure[T]:
+        """Run `procedure`, whose steps belong to the last of `attempts`. May raise one of `INTERRUPTIONS`."""
+        rng, point = self._rng, 0
+        resume: Callable[[], Any] = partial(next, procedure)
+        try:
+            while True:
+                try:
+                    with raising_at(point, self._new_error(), procedure) if point else nullcontext():
+                        step = resume()
+                except StopIteration as end:
+                    return end.value  # type: ignore[no-any-return]
+                except INTERRUPTIONS:
+                    self._counters["exceptions between steps"] += bool(point)
+                    raise
+                is_hit = rng.random() < self.rate() * _weight(step)
+                is_waiting = is_hit and rng.random() < 0.3
+                point = rng.randint(1, rng.choice((15, 15, 100))) if is_hit and not is_waiting else 0
+                if isinstance(step, One | Many):
+                    patience_ms = rng.choice((0.0, 0.3, 1.0)) if is_waiting else None
+                    step = Watched(step, partial(self._record, attempts[-1]), patience_ms)
+                try:
+                    result = yield step
+                except ZkvError as error:
+                    resume = partial(procedure.throw, error)
+                    continue
+                resume = partial(procedure.send, result)
+                if is_waiting or result is UNFINISHED:
+                    self._counters["exceptions while waiting for a step"] += 1
+                    if isinstance(interruption := self._new_error(), Cancelled):
+                        raise interruption
+                    resume = partial(procedure.throw, interruption)
+        finally:
+            procedure.close()
+
+    def _new_error(self) -> BaseException:
+        return Cancelled() if self._rng.random() < 0.25 else SoftTimeLimit()
+
+    def _record(self, seen: Observation, core: ClientCore, call: Call) -> None:
+        assert isinstance(core, CheckedClient)
+        self._calls[call], self._cores[core] = seen, None
+        if (sent := core.fast_path.in_flight) is not None and sent.batch and call in core.calls:
+            self._fast[core.client, sent.batch, 0] = seen
+
+    def authors(self) -> dict[Identity, Observation]:
+        """Return the attempt that has sent each write."""
+        return self._fast | {
+            (core.client, batch.number, place): self._calls[call]
+            for core in self._cores
+            for batch, calls in core.router.owners.items()
+            for place, call in enumerate(calls)
+            if call in self._calls
+        }
+
+
+def _weight(step: Any) -> int:
+    op = getattr(step, "op", None)
+    return STEP_FACTOR**2 if op == operations.COMMIT else STEP_FACTOR if op in operations.STEPS else 1

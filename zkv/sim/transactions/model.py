@@ -1,0 +1,376 @@
+"""A model of keys, collections, queues and ranges in plain Python. It shares no logic with the nodes.
+
+The methods of the collections have the names and arguments of the client's. Those of the queue follow its verbs.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Final, NamedTuple
+
+from zkv.errors import LockLost, WrongType
+
+Key = bytes | tuple[str, int]
+Scored = tuple[str, float]
+Claim = tuple[bytes, int]
+"""(id of a job, claim number)"""
+
+VALUE: Final = "value"
+"""The kind of the calls that work on a key as a whole."""
+RANGE: Final = "range"
+ERRORS: Final = (KeyError, IndexError, WrongType, LockLost)
+"""The exceptions that a call may raise because of what its key holds."""
+NO_RESULT: Final = Ellipsis
+JOB_STATES: Final = ("delayed", "last", "ready", "taken")
+"""In the order in which a queue lists its jobs. A job in the state "last" has no attempts left."""
+
+
+@dataclass
+class ModelCall:
+    """A call of a method, and what its client has received."""
+
+    key: Key
+    kind: str
+    """`VALUE`, `RANGE`, or a key of `COLLECTIONS`."""
+    method: str
+    arguments: tuple[Any, ...] = ()
+    options: dict[str, Any] = field(default_factory=dict)
+    result: Any = NO_RESULT
+    """The result, or the class of the exception."""
+
+    def __repr__(self) -> str:
+        options = [f"{name}={value}" for name, value in self.options.items()]
+        arguments = ", ".join([*map(repr, self.arguments), *options])
+        return " ".join(f"{self.kind}({self.key!r}).{self.method}({arguments}) -> {self.result!r}".split())
+
+
+class Context(NamedTuple):
+    """What the primary chooses for a call."""
+
+    now_ms: int
+    new_claim: Callable[[bytes], int] = lambda _: -1
+    """Returns the claim number that the call gives to a job."""
+
+
+@dataclass
+class Collection:
+    """The items of a collection."""
+
+    KIND: ClassVar[str]
+    EMPTY: ClassVar[Callable[[], Any]] = dict
+    items: Any
+    context: Context = field(compare=False, repr=False)
+
+    def length(self) -> int:
+        return len(self.items)
+
+    def clear(self) -> None:
+        self.items.clear()
+
+
+class Hash(Collection):
+    """A dict whose fields are listed in ascending order."""
+
+    KIND = "hash"
+
+    def get(self, name: int) -> Any:
+        return self.items.get(name)
+
+    def contains(self, name: int) -> bool:
+        return name in self.items
+
+    def copy(self) -> list[tuple[int, Any]]:
+        return sorted(self.items.items())
+
+    def put(self, name: int, value: Any) -> None:
+        self.items[name] = value
+
+    def update(self, items: dict[int, Any]) -> None:
+        self.items.update(items)
+
+    def setdefault(self, name: int, value: Any) -> Any:
+        return self.items.setdefault(name, value)
+
+    def incr(self, name: int, by: float) -> Any:
+        self.items[name] = _number(self.items.get(name, 0)) + by
+        return self.items[name]
+
+    def delete(self, *names: int) -> int:
+        return len([self.items.pop(name) for name in set(names) if name in self.items])
+
+    def pop(self, name: int) -> Any:
+        return self.items.pop(name)
+
+    def popitem(self) -> tuple[int, Any]:
+        name = max(self.items, default=0)
+        return name, self.items.pop(name)
+
+
+class Deque(Collection):
+    """A list. `maxlen` belongs to the caller, so each addition may have its own."""
+
+    KIND = "deque"
+    EMPTY = list
+
+    def get(self, index: int | slice) -> Any:
+        return self.items[index]
+
+    def put(self, index: int, value: Any) -> None:
+        self.items[index] = value
+
+    def append(self, value: Any, *, maxlen: int | None = None) -> None:
+        self.extend([value], maxlen=maxlen)
+
+    def appendleft(self, value: Any, *, maxlen: int | None = None) -> None:
+        self.extendleft([value], maxlen=maxlen)
+
+    def extend(self, values: list[Any], *, maxlen: int | None = None) -> None:
+        self.items = list(deque(self.items + values, maxlen))
+
+    def extendleft(self, values: list[Any], *, maxlen: int | None = None) -> None:
+        self.items = (values[::-1] + self.items)[:maxlen]
+
+    def pop(self) -> Any:
+        return self.items.pop()
+
+    def popleft(self) -> Any:
+        return self.items.pop(0)
+
+
+class SortedSet(Collection):
+    """A dict from members to scores, which is sorted whenever it is read."""
+
+    KIND = "sorted set"
+
+    def add(self, member: str, score: float) -> None:
+        self.items[member] = score
+
+    def update(self, scores: dict[str, float]) -> None:
+        self.items.update(scores)
+
+    def incr(self, member: str, by: float) -> Any:
+        self.items[member] = self.items.get(member, 0) + by
+        return self.items[member]
+
+    def remove(self, *members: str) -> int:
+        return len([self.items.pop(member) for member in set(members) if member in self.items])
+
+    def score(self, member: str) -> Any:
+        return self.items.get(member)
+
+    def contains(self, member: str) -> bool:
+        return member in self.items
+
+    def range_by_rank(
+        self, start: int | None = None, stop: int | None = None, *, reverse: bool = False
+    ) -> list[Scored]:
+        return sorted(self.items.items(), key=lambda item: item[::-1], reverse=reverse)[start:stop]
+
+    def range_by_score(
+        self, low: float | None, high: float | None, *, reverse: bool = False, limit: int | None = None
+    ) -> list[Scored]:
+        return [
+            (member, score)
+            for member, score in self.range_by_rank(reverse=reverse)
+            if (low is None or low <= score) and (high is None or score <= high)
+        ][:limit]
+
+    def top(self, count: int) -> list[Scored]:
+        return self.range_by_rank(0, count, reverse=True)
+
+    def rank(self, member: str, *, reverse: bool) -> int | None:
+        members = list(dict(self.range_by_rank(reverse=reverse)))
+        return members.index(member) if member in members else None
+
+    def count(self, low: float | None, high: float | None) -> int:
+        return len(self.range_by_score(low, high))
+
+    def remove_by_rank(self, start: int | None, stop: int | None, *, reverse: bool) -> int:
+        return self.remove(*dict(self.range_by_rank(start, stop, reverse=reverse)))
+
+    def remove_by_score(self, low: float | None, high: float | None) -> int:
+        return self.remove(*dict(self.range_by_score(low, high)))
+
+
+class Job(NamedTuple):
+    """A job of a `Queue`."""
+
+    value: Any
+    priority: int
+    state: str
+    due_ms: int
+    tries: int
+    claim: int
+
+
+class Queue(Collection):
+    """A dict from ids to jobs, in the order of their arrival.
+
+    A job that is due counts as ready. Its state changes at the next `take`, and then no longer depends on any clock.
+    """
+
+    KIND = "queue"
+
+    def _in_state(self, state: str) -> list[tuple[bytes, Job]]:
+        jobs = [(name, job) for name, job in self.items.items() if job.state == state]
+        return sorted(jobs, key=lambda item: -item[1].priority if state == "ready" else item[1].due_ms)
+
+    def _status(self, job: Job) -> str:
+        if job.state == "last":
+            return "dead" if job.due_ms <= self.context.now_ms else "taken"
+        return "ready" if job.due_ms <= self.context.now_ms else job.state
+
+    def _change(self, name: bytes, **changes: Any) -> None:
+        self.items[name] = self.items[name]._replace(**changes)
+
+    def _for_held(self, claims: Iterable[Sequence[Any]], change: Callable[..., Any]) -> list[bool]:
+        """Call `change(id, job, …)` for each claim that is current, and return which were."""
+        held = []
+        for name, claim, *others in claims:
+            held.append(name in self.items and self.items[name].claim == claim)
+            if held[-1]:
+                change(name, self.items[name], *others)
+        return held
+
+    def _deliveries(self, names: Iterable[bytes]) -> list[list[Any]]:
+        return [[name, self.items[name].claim, self.items[name].tries, self.items[name].value] for name in names]
+
+    def counts(self) -> list[int]:
+        statuses = list(map(self._status, self.items.values()))
+        return list(map(statuses.count, ("ready", "delayed", "taken", "dead")))
+
+    def dead(self, skipped: int, most: int) -> list[list[Any]]:
+        names = [name for name, job in self._in_state("last") if self._status(job) == "dead"]
+        return self._deliveries(names[skipped : skipped + most])
+
+    def page(self, first_state: str) -> list[list[Any]]:
+        """Return the jobs of the first state from `first_state` on that has any."""
+        jobs = next(filter(None, map(self._in_state, JOB_STATES[JOB_STATES.index(first_state) :])), [])
+        return [
+            [name, job.value, job.priority, max(0, job.due_ms - self.context.now_ms), job.tries, job.state == "last"]
+            for name, job in jobs
+        ]
+
+    def put(self, jobs: Iterable[Sequence[Any]]) -> None:
+        for name, value, priority, delay_ms, tries, is_last in jobs:
+            if name not in self.items:
+                state = "last" if is_last else "delayed" if delay_ms else "ready"
+                due_ms = self.context.now_ms + delay_ms if delay_ms else 0
+                self.items[name] = Job(value, priority, state, due_ms, tries, self.context.new_claim(name))
+
+    def take(self, most: int, hide_ms: int, max_tries: int | None) -> list[list[Any]]:
+        for name, job in self.items.items():
+            if self._status(job) == "ready":
+                self._change(name, state="ready")
+        taken = dict(self._in_state("ready")[:most])
+        for name, job in taken.items():
+            state = "taken" if max_tries is None or job.tries + 1 < max_tries else "last"
+            due_ms, claim = self.context.now_ms + hide_ms, self.context.new_claim(name)
+            self._change(name, state=state, due_ms=due_ms, tries=job.tries + 1, claim=claim)
+        return self._deliveries(taken)
+
+    def extend(self, claims: Iterable[Claim], hide_ms: int, at_least: bool) -> list[bool]:
+        def hide(name: bytes, job: Job) -> None:
+            self._change(name, state="last" if job.state == "last" else "taken")
+            if not at_least or job.due_ms < self.context.now_ms + hide_ms:
+                self._change(name, due_ms=self.context.now_ms + hide_ms)
+
+        return self._for_held(claims, hide)
+
+    def release(self, claims: Iterable[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
+        def put_back(name: bytes, job: Job, delay_ms: int) -> None:
+            self._change(name, state="ready", due_ms=0, claim=self.context.new_claim(name))
+            if is_unused and job.tries:
+                self._change(name, tries=job.tries - 1)
+            if job.state == "last" and not is_unused:
+                self._change(name, state="last")
+            elif delay_ms:
+                self._change(name, state="delayed", due_ms=self.context.now_ms + delay_ms)
+
+        return self._for_held(claims, put_back)
+
+    def revive(self, claims: Iterable[Claim]) -> list[bool]:
+        return self._for_held(
+            claims,
+            lambda name, _: self._change(name, state="ready", due_ms=0, tries=0, claim=self.context.new_claim(name)),
+        )
+
+    def done(self, claims: Iterable[Claim], is_required: bool) -> list[bool]:
+        held = self._for_held(claims, lambda name, _: self.items.pop(name))
+        if is_required and not all(held):
+            raise LockLost("a claim is not current")
+        return held
+
+
+COLLECTIONS: Final = {model.KIND: model for model in (Hash, Deque, SortedSet, Queue)}
+
+
+class Entry(NamedTuple):
+    """What a key holds: a number, a collection that is not empty, or None. Calls never change an entry in place."""
+
+    value: Any = None
+    expires_ms: int = 0
+
+    @property
+    def listed(self) -> Any:
+        """The value as a range shows it."""
+        return (self.value.KIND, self.value.length()) if isinstance(self.value, Collection) else self.value
+
+
+def _number(value: Any) -> Any:
+    if not isinstance(value, int | float):
+        raise WrongType("not a number")
+    return value
+
+
+def evaluate(entries: dict[Key, Entry], call: ModelCall, context: Context) -> Any:
+    """Apply a call to `entries`, and return its result. If it raises one of `ERRORS`, return that class instead."""
+    if call.kind == RANGE:
+        return _range(entries, *call.arguments, **call.options)
+    try:
+        entries[call.key], result = (_on_key if call.kind == VALUE else _on_collection)(
+            entries[call.key], call, context
+        )
+    except ERRORS as error:
+        return type(error)
+    return result
+
+
+def _range(
+    entries: dict[Key, Entry], prefix: tuple[str], *, start: int, stop: int, reverse: bool, limit: int | None
+) -> list[tuple[Key, Any]]:
+    keys: list[Key] = [(*prefix, number) for number in sorted(range(start, stop), reverse=reverse)]
+    return [(key, entries[key].listed) for key in keys if entries.get(key, Entry()).value is not None][:limit]
+
+
+def _on_collection(entry: Entry, call: ModelCall, context: Context) -> tuple[Entry, Any]:
+    model = COLLECTIONS[call.kind]
+    if entry.value is not None and not isinstance(entry.value, model):
+        raise WrongType("another kind")
+    collection = model(model.EMPTY() if entry.value is None else entry.value.items.copy(), context)
+    result = getattr(collection, call.method)(*call.arguments, **call.options)
+    return Entry(collection, entry.expires_ms) if collection.items else Entry(), result
+
+
+def _on_key(entry: Entry, call: ModelCall, context: Context) -> tuple[Entry, Any]:
+    exists = entry.value is not None
+    words: tuple[Any, ...] = call.method, *call.arguments
+    match words:
+        case ("get",):
+            return entry, _number(entry.value) if exists else None
+        case ("exists",):
+            return entry, exists
+        case ("ttl",):
+            return entry, (entry.expires_ms - context.now_ms if entry.expires_ms else -1) if exists else None
+        case ("delete",):
+            return Entry(), None
+        case "put", value, ttl_ms:
+            return Entry(value, context.now_ms + ttl_ms if ttl_ms else 0), None
+        case "touch", ttl_ms:
+            return Entry(entry.value, context.now_ms + ttl_ms if ttl_ms and exists else 0), exists
+        case "incr", by:
+            total = (_number(entry.value) if exists else 0) + by
+            return Entry(total, entry.expires_ms), total
+    raise AssertionError(f"the model does not know the call {call}")

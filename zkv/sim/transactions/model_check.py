@@ -1,0 +1,201 @@
+"""Replay the calls on the modelled keys in the order of the timeline, and compare every result (SAFETY 43, 50-53).
+
+An attempt that wrote is replayed at its moment, with the cluster time at which its primaries evaluated it. The model
+must then return what the client got, and hold what the nodes stored, including the expiry. An attempt that wrote
+nothing must agree with the model at one moment of its call, and so must an error.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from zkv.core.keys import is_member, split_member
+from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, header_of
+from zkv.errors import LockLost, WrongType
+from zkv.serializability import NOT_DONE, OK
+from zkv.sim.transactions.history import Observation
+from zkv.sim.transactions.model import ERRORS, NO_RESULT, RANGE, VALUE, Context, Entry, Key, ModelCall, Queue, evaluate
+from zkv.sim.transactions.timeline import Effect, Identity
+from zkv.violations import Violation
+
+
+class StoredJob(NamedTuple):
+    """The state of a job as a node stores it."""
+
+    line: bytes
+    priority: int
+    sequence: int
+    due_ms: int
+    tries: int
+    claim: int
+    """The model adopts this number, and requires only that it is new."""
+
+
+class ModelCheck:
+    """The check of one run."""
+
+    def __init__(self, keys: Mapping[bytes, Key], shard_of: Callable[[Key], int], *, is_complete: bool) -> None:
+        """`keys` maps stored keys to those of the model. `is_complete` means that every transaction has finished."""
+        self._keys, self._shard_of, self._is_complete = keys, shard_of, is_complete
+        self._moments = [0]
+        self._states = [dict.fromkeys(keys.values(), Entry())]
+        """The entries from each of `_moments` on."""
+        self._claims: set[tuple[bytes, int]] = set()
+        self.results = 0
+        """The number of results that were compared."""
+
+    def check(
+        self, effects: Iterable[Effect], authors: Mapping[Identity, Observation], observations: Iterable[Observation]
+    ) -> None:
+        """Raise `Violation` unless the model explains all effects and all observations."""
+        writers: set[Observation] = set()
+        for effect in effects:
+            stored = {self._keys[write.key]: write for write in effect.writes if write.key in self._keys}
+            if not stored:
+                continue
+            entries = self._states[-1].copy()
+            if effect.author[0] == SYSTEM:
+                self._remove(entries, effect, stored)
+            elif (seen := authors.get(effect.author)) is None or seen.is_discarded or seen.lists.outcome == NOT_DONE:
+                raise Violation("failed-write-applied", f"an attempt that was not done wrote {stored}: {seen}")
+            elif seen in writers:
+                raise Violation("duplicate-write", f"an attempt took effect again as {stored}: {seen}")
+            else:
+                writers.add(seen)
+                self._replay_writer(entries, effect, seen)
+                self._compare_stored(entries, stored, seen)
+            self._moments.append(effect.moment)
+            self._states.append(entries)
+        for seen in observations:
+            if seen.calls and seen.error is not None:
+                self._check_error(seen)
+            elif seen.calls and seen.lists.outcome == OK and seen not in writers:
+                self._check_reader(seen)
+
+    # --- Attempts that wrote ------------------------------------------------------------------------------------------
+
+    def _remove(self, entries: dict[Key, Entry], effect: Effect, keys: Iterable[Key]) -> None:
+        """Apply an expiry or an eviction."""
+        for key in keys:
+            now_ms = effect.cluster_ms[self._shard_of(key)]
+            if effect.author[1] != wire.EVICT_EVENT and not 0 < entries[key].expires_ms <= now_ms:
+                raise Violation("early-expiry", f"{key!r} was removed at {now_ms}, when it was {entries[key]}")
+            entries[key] = Entry()
+
+    def _replay_writer(self, entries: dict[Key, Entry], effect: Effect, seen: Observation) -> None:
+        if effect.moment > seen.last_moment:
+            raise Violation("lost-write", f"an attempt was acknowledged before moment {effect.moment}: {seen}")
+        jobs, used, claims = _jobs_in(effect), set(), set()
+
+        def new_claim(name: bytes) -> int:
+            if name not in jobs:
+                return -1  # a later call has removed the job, or its shard is lost
+            claims.add((name, jobs[name].claim))
+            return jobs[name].claim
+
+        for call in seen.calls:
+            before, now_ms = entries[call.key], effect.cluster_ms.get(self._shard_of(call.key), 0)
+            if call.key not in used and _uses_expired(call, before, now_ms):
+                raise Violation("late-expiry", f"{call} used {before} at {now_ms}: {seen}")
+            used.add(call.key)
+            expected = evaluate(entries, call, Context(now_ms, new_claim))
+            if expected in ERRORS if call.result is NO_RESULT else expected != call.result:
+                raise Violation(
+                    "wrong-result",
+                    f"{call} should give {expected!r} on {before} at moment {effect.moment}, time {now_ms}: {seen}",
+                )
+            self.results += call.result is not NO_RESULT
+        _compare_jobs(entries.values(), jobs, seen)
+        if repeated := claims & self._claims:
+            raise Violation("wrong-lock", f"the claims {repeated} were given out before: {seen}")
+        self._claims |= claims
+
+    def _compare_stored(self, entries: dict[Key, Entry], stored: Mapping[Key, Any], seen: Observation) -> None:
+        for key, entry in entries.items():
+            before = self._states[-1][key]
+            if (write := stored.get(key)) is None:
+                if entry != before and self._is_complete:
+                    raise Violation("partial-transaction", f"{key!r} did not become {entry}: {seen}")
+                continue
+            header = header_of(write.value)
+            listed = write.value if header is None else (KIND_NAMES[header.kind], header.length)
+            if listed != entry.listed:
+                raise Violation("wrong-result", f"{key!r} was {before} and became {listed}, not {entry}: {seen}")
+            if listed is not None and write.expires_ms != entry.expires_ms:
+                raise Violation("wrong-ttl", f"{key!r} expires at {write.expires_ms}, not {entry.expires_ms}: {seen}")
+
+    # --- Attempts that wrote nothing ----------------------------------------------------------------------------------
+
+    def _states_during(self, seen: Observation) -> list[dict[Key, Entry]]:
+        first, end = (bisect_right(self._moments, moment) for moment in (seen.first_moment, seen.last_moment))
+        return self._states[first - 1 : end]
+
+    def _check_reader(self, seen: Observation) -> None:
+        differences = []
+        for state in self._states_during(seen):
+            for now_ms in seen.cluster_times or (0,):
+                if not (difference := self._difference(seen, state, now_ms)):
+                    self.results += len(seen.calls)
+                    return
+            differences.append(difference)
+        raise Violation("wrong-result", f"no moment explains an attempt: {'; '.join(differences[:3])}: {seen}")
+
+    def _difference(self, seen: Observation, state: dict[Key, Entry], now_ms: int) -> str:
+        """Describe why an attempt cannot have run on `state` without an effect, or return ""."""
+        entries = state.copy()
+        for call in seen.calls:
+            before = entries[call.key]
+            if _uses_expired(call, before, now_ms):
+                return f"{call} used {before} at {now_ms}"
+            expected = evaluate(entries, call, Context(now_ms))
+            is_blind = call.result is None or call.method == "done"  # so only a commit would have raised its error
+            is_unsent = seen.is_discarded and is_blind and expected in (WrongType, LockLost)
+            if expected != call.result and not is_unsent:
+                return f"{call} should give {expected!r} on {before} at {now_ms}"
+        is_plain = bool(seen.cluster_times)
+        if entries != state and not seen.is_discarded and (self._is_complete or is_plain):
+            return f"it would have written {[entry for key, entry in entries.items() if entry != state[key]]}"
+        return ""
+
+    def _check_error(self, seen: Observation) -> None:
+        if not any(seen.error in errors for errors in map(partial(_uncaught, seen.calls), self._states_during(seen))):
+            raise Violation("unexpected-error", f"no moment explains {seen.error}: {seen}")
+        self.results += 1
+
+
+def _uncaught(calls: Iterable[ModelCall], state: dict[Key, Entry]) -> Iterator[Any]:
+    """Yield the errors that calls raise on `state`, and that their function has not caught."""
+    entries = state.copy()
+    for call in calls:
+        if (expected := evaluate(entries, call, Context(0))) in ERRORS and expected is not call.result:
+            yield expected
+
+
+def _uses_expired(call: ModelCall, entry: Entry, now_ms: int) -> bool:
+    overwrites = call.kind == VALUE and call.method in ("put", "delete")
+    return 0 < entry.expires_ms <= now_ms and call.kind != RANGE and not overwrites
+
+
+def _compare_jobs(entries: Iterable[Entry], jobs: Mapping[bytes, StoredJob], seen: Observation) -> None:
+    """Compare the jobs that were written with the model's, because a client may never take them again."""
+    for queue in (entry.value for entry in entries if isinstance(entry.value, Queue)):
+        for name in sorted(jobs.keys() & queue.items.keys()):
+            job, stored = queue.items[name], jobs[name]
+            found = stored.priority, stored.due_ms, stored.tries, stored.claim, stored.line == LAST_LINE
+            if found != (job.priority, job.due_ms, job.tries, job.claim, job.state == "last"):
+                raise Violation("wrong-result", f"the job {name!r} became {stored}, not {job}: {seen}")
+
+
+def _jobs_in(effect: Effect) -> dict[bytes, StoredJob]:
+    """Return the jobs that were written, by their ids, which no two queues of a run share."""
+    members = [(split_member(write.key)[1], write.value) for write in effect.writes if is_member(write.key)]
+    return {
+        suffix.removeprefix(JOB_STATE): StoredJob(*JOB_FIELDS.unpack(value))
+        for suffix, value in members
+        if suffix.startswith(JOB_STATE) and value is not None
+    }
