@@ -1,0 +1,109 @@
+"""Define mutations that give wrong results in collections, queues, ranges and transactions without any fault.
+
+Like those of `blind_catalog`, they were chosen from the product's code, and not to suit the checks.
+"""
+
+from __future__ import annotations
+
+from types import ModuleType
+
+from zkv.client.transactions.footprint import Footprint
+from zkv.core import operations
+from zkv.core.node.collections import deques, hashes, queues, sorted_sets
+from zkv.core.node.collections.member_order import MemberOrder
+from zkv.core.node.serving import ranges
+from zkv.core.node.transactions import staging
+from zkv.core.protocol.steps import Op
+from zkv.sim.mutations.catalog import transaction_mutation
+from zkv.sim.mutations.patch import Patch
+
+
+def _edit_verb(patch: Patch, module: ModuleType, verb: str, old: str, new: str) -> None:
+    """Edit the function of a verb, and put the result into the table of verbs."""
+    name = verb.partition(".")[2]
+    patch.edit(module, name, old, new)
+    patch.set_item(staging._FUNCTIONS, verb, getattr(module, name))
+
+
+@transaction_mutation
+def unseen_calls_drop_the_ttl(patch: Patch) -> None:
+    """A call that changes a collection makes it permanent."""
+    patch.edit(staging.Staging, "_call", "0 if header is None else entry[2]", "0")
+
+
+@transaction_mutation
+def unseen_transactional_incr_drops_the_ttl(patch: Patch) -> None:
+    """An increment in a transaction makes its key permanent."""
+    evaluations = operations.EVALUATIONS
+    patch.set_item(evaluations, operations.PUT_KEEPING_TTL, evaluations[operations.PUT_IF_VERSION])
+
+
+@transaction_mutation
+def unseen_second_write_keeps_the_first_ttl(patch: Patch) -> None:
+    """A transaction that puts a key twice gives it the TTL of the first put."""
+    former = Footprint.replace_op
+
+    def replace_op(self: Footprint, place: int, op: Op) -> None:
+        former(self, place, op._replace(ttl_ms=self.ops[place].ttl_ms) if op.op == operations.PUT else op)
+
+    patch.set(Footprint, "replace_op", replace_op)
+
+
+@transaction_mutation
+def unseen_repeated_fields_counted_twice(patch: Patch) -> None:
+    """A hash grows by a field that an earlier call of the same transaction has already added."""
+    _edit_verb(patch, hashes, "hash.update", "field not in hash_", "not hash_._is_stored(field)")
+
+
+@transaction_mutation
+def unseen_wrong_end_trimmed(patch: Patch) -> None:
+    """A full deque always discards its left end, even after `appendleft`."""
+    _edit_verb(patch, deques, "deque.push", "left=not left", "left=True")
+
+
+@transaction_mutation
+def unseen_reverse_rank_off_by_one(patch: Patch) -> None:
+    """Ranks from the highest score start at 1."""
+    _edit_verb(patch, sorted_sets, "sorted.rank", "scores.length - 1 - below", "scores.length - below")
+
+
+@transaction_mutation
+def unseen_counts_include_staged_deletes(patch: Patch) -> None:
+    """Ranks and counts in a transaction include the members that it has removed."""
+    patch.edit(MemberOrder, "count", "self._position(low))", "self._position(low)) + len(self._deleted)")
+
+
+@transaction_mutation
+def unseen_staged_members_ignore_direction(patch: Patch) -> None:
+    """A reverse read in a transaction merges its new members in ascending order."""
+    patch.edit(MemberOrder, "select", "reversed(added) if reverse else added", "added")
+
+
+@transaction_mutation
+def unseen_unused_attempt_counted(patch: Patch) -> None:
+    """A job that is released unused has still used an attempt."""
+    _edit_verb(patch, queues, "queue.release", "job.tries - is_unused", "job.tries")
+
+
+@transaction_mutation
+def unseen_one_attempt_too_many(patch: Patch) -> None:
+    """A job becomes a dead letter one attempt later than it should."""
+    _edit_verb(patch, queues, "queue.take", "tries >= max_tries", "tries > max_tries")
+
+
+@transaction_mutation
+def unseen_due_jobs_lose_their_priority(patch: Patch) -> None:
+    """A job that was delayed or hidden becomes ready with the default priority."""
+    _edit_verb(patch, queues, "queue.take", "line=READY)", "line=READY, priority=0)")
+
+
+@transaction_mutation
+def unseen_extension_shortens_a_claim(patch: Patch) -> None:
+    """An extension that must not shorten a claim does so."""
+    _edit_verb(patch, queues, "queue.extend", "job.due_ms * at_least", "0")
+
+
+@transaction_mutation
+def unseen_full_page_ends_a_range(patch: Patch) -> None:
+    """A range ends after its first page."""
+    patch.edit(ranges, "select", "count >= len(keys) < limit", "count >= len(keys)")
