@@ -59,7 +59,8 @@ class Crew:
         self.resume_members(time.monotonic())
         if time.monotonic() >= self._next_s and (running := self._running()):
             victim = self.rng.choice(running)
-            if self.rng.random() < 0.5:
+            # On a busy machine, members would otherwise be killed faster than their replacements can start.
+            if self.rng.random() < 0.5 and all(map(self.pool.is_ready, self._commits)):
                 self._kill(victim)
                 self._start_member()
             else:
