@@ -20,7 +20,9 @@ from tests.process.support import WAIT_S, command, environment, eventually
 from tests.support.wording import check_wording
 from zkv.bench.chaos import check
 from zkv.bench.chaos import recorder as records
+from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
+from zkv.bench.chaos.processes import Job, WorkerPool
 from zkv.core.shardmap import shard_of
 from zkv.violations import Violation
 
@@ -77,6 +79,13 @@ def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
     assert figures["history_error"] in errors
     assert list(figures["warehouse"]["types"]) == ["range", "hash", "deque", "sorted_set", "queue"]
     assert list(Path(figures["records"]).iterdir())
+
+
+def test_ctrl_c_does_not_end_a_worker_that_is_starting(local_cluster: Any, tmp_path: Path) -> None:
+    with WorkerPool() as pool:
+        pool.start(BulkLoader, Job("bulk", local_cluster(1, 1).manager, tmp_path, 0, 0, 1.0, {}))
+        pool.send_signal("bulk", signal.SIGINT)
+        assert [report.failure for report in pool.stop(["bulk"])] == [""]
 
 
 def check_history(lines: list[dict[str, Any]]) -> None:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import multiprocessing
 import os
 import random
+import signal
 import threading
 import traceback
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import TracebackType
@@ -169,7 +171,13 @@ class WorkerPool:
         context = multiprocessing.get_context("spawn")
         ours, theirs = context.Pipe()
         process = context.Process(target=_main, args=(theirs, kind, job), daemon=True)
-        process.start()
+        resource_tracker.ensure_running()  # first, because starting it unblocks SIGINT
+        # The worker inherits this mask, which protects it from Ctrl-C until it has left our process group.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        try:
+            process.start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         theirs.close()
         self._workers[job.name] = process, ours
 
