@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
+from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
@@ -20,9 +21,21 @@ from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import AsyncPipeline
-from zkv.client.plans import Awaiting, Begin, Cancel, FetchMap, Invoke, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.plans import (
+    Awaiting,
+    Begin,
+    Cancel,
+    FetchMap,
+    Invoke,
+    Many,
+    One,
+    Pause,
+    Protected,
+    WaitAny,
+    bind_operations,
+)
 from zkv.client.ranges import RangeOperations
-from zkv.client.recipes.locks import CLEANUP_S, AsyncLock
+from zkv.client.recipes.locks import AsyncLock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
@@ -38,6 +51,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
 from zkv.runtime import timers
 from zkv.runtime.client.async_connection import AsyncConnection
+from zkv.runtime.client.cleanups import Cleanups
 from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.clock import now_ms
 
@@ -311,8 +325,8 @@ class AsyncClient(
     async def close(self) -> None:
         """Close the client. Calls in flight and later calls raise ClosedError.
 
-        First wait up to two seconds for tasks that are releasing locks. After Ctrl-C, `asyncio.gather` returns as soon
-        as one task has finished, while others may still be cleaning up.
+        First wait up to two seconds for tasks that are releasing locks or jobs, deleting ephemeral keys, or putting
+        back the items of cancelled pops. A cancellation of `close` is raised only after the client has been closed.
 
         >>> async def use_it_closed():
         ...     kv = AsyncClient(cluster.manager)
@@ -322,10 +336,14 @@ class AsyncClient(
         Traceback (most recent call last):
         zkv.errors.ClosedError: this client is closed
         """
-        loop = asyncio.get_running_loop()
-        if releasing := [one for one in self._lock_releases if one.get_loop() is loop]:
-            await timers.wait_first({asyncio.gather(*releasing, return_exceptions=True)}, 2 * CLEANUP_S)
-        self._disconnect()
+        try:
+            await self._cleanups.finish()
+        finally:
+            self._disconnect()
+
+    @cached_property
+    def _cleanups(self) -> Cleanups:
+        return Cleanups()
 
     async def __aenter__(self) -> Self:
         return self
@@ -380,6 +398,9 @@ class AsyncClient(
         if kind is Invoke:
             result = plan.function()
             return await result if inspect.isawaitable(result) else result
+        if kind is Protected:
+            undo = plan.undo and (lambda result: self._run(plan.undo(result)))
+            return await self._cleanups.protect(self._run(plan.steps), undo)
         if kind is Pause:
             return await timers.sleep(plan.seconds)
         if kind is WaitAny:

@@ -165,6 +165,20 @@ class Invoke:
         self.function = function
 
 
+class Protected:
+    """A procedure step that runs a procedure to its end even if the calling task is cancelled, and returns its result.
+
+    If the cancellation keeps the result from the caller, the procedure that `undo` returns for it runs too. Without
+    `undo`, the step is a cleanup, for which `AsyncClient.close` waits. A `Client` runs `steps` like any procedure.
+    """
+
+    __slots__ = ("steps", "undo")
+
+    def __init__(self, steps: Procedure[Any], undo: Callable[[Any], Procedure[Any]] | None = None) -> None:
+        self.steps = steps
+        self.undo = undo
+
+
 class Begin:
     """A procedure step that starts a call without waiting.
 
@@ -199,7 +213,9 @@ class Cancel:
         self.pending = pending
 
 
-Step = One[Any] | Many[Any] | FetchMap | Pause | Invoke | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
+Step = (
+    One[Any] | Many[Any] | FetchMap | Pause | Invoke | Protected | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
+)
 """What a procedure may yield: a single step or a nested procedure."""
 Procedure = Generator[Step, Any, T]
 """The third kind of plan: a generator that yields steps and is sent the result of each."""

@@ -21,7 +21,19 @@ from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import Pipeline
-from zkv.client.plans import Begin, Blocking, Cancel, FetchMap, Invoke, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.plans import (
+    Begin,
+    Blocking,
+    Cancel,
+    FetchMap,
+    Invoke,
+    Many,
+    One,
+    Pause,
+    Protected,
+    WaitAny,
+    bind_operations,
+)
 from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
@@ -422,7 +434,7 @@ class Client(
             for one in plan.pending:
                 one.connection.give_up((one,))
             return None
-        return self._run_procedure(plan)
+        return self._run_procedure(plan.steps if kind is Protected else plan)
 
     def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_connection()
@@ -444,8 +456,10 @@ class Client(
                     step = steps.send(outcome)
         except StopIteration as end:
             return end.value
-        finally:
+        except BaseException:
+            # Not in a `finally`: a signal handler could then raise after the procedure has returned a lock.
             steps.close()  # run its cleanup now, not when it is garbage-collected
+            raise
 
 
 bind_operations(Client, Client._run)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator
-from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any
 
 from zkv.client.collections.base import CollectionOperations, Page, bind, checked_index
-from zkv.client.plans import Awaiting, Blocking, Invoke, Step, operation
+from zkv.client.plans import Awaiting, Blocking, Protected, Step, operation
 from zkv.client.results import Key
 from zkv.core.durations import Duration, seconds
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import UsageError
 from zkv.runtime.clock import now_s
 from zkv.values.codes import short
 
@@ -179,19 +179,11 @@ class AsyncDeque(DequeOperations, Awaiting):
     """
 
     def _pop_once(self, left: bool) -> Generator[Step, Any, Any]:
-        return (yield Invoke(lambda: self._pop_or_put_back(left)))
+        return (yield Protected(self._call("pop", left), undo=partial(self._put_back, left=left)))
 
-    async def _pop_or_put_back(self, left: bool) -> Any:
-        import asyncio
-
-        request = asyncio.ensure_future(self._owner._run(self._call("pop", left)))
-        try:
-            return await asyncio.shield(request)
-        except asyncio.CancelledError:
-            with suppress(ZkvError):
-                if (value := await request) is not None:
-                    await self._owner._run(self._call("push", [value], left, None, is_blind=True))
-            raise
+    def _put_back(self, value: Any, *, left: bool) -> Generator[Step, Any, None]:
+        if value is not None:
+            yield from self._call("push", [value], left, None, is_blind=True)
 
     def __getitem__(self, index: int | slice) -> Any:
         return self.get(index)

@@ -15,7 +15,7 @@ from zkv.client.collections.base import (
     pairs_of,
     unpacked_element,
 )
-from zkv.client.plans import Awaiting, Blocking, Step, operation
+from zkv.client.plans import Awaiting, Blocking, Protected, Step, operation
 from zkv.core.keys import Element
 
 
@@ -97,7 +97,7 @@ class HashOperations(CollectionOperations):
 
         >>> kv.hash("user:1").pop("token", None)
         """
-        found = yield from self._call("pop", _field(field))
+        found = yield from self._pop(_field(field))
         if found is None and default is MISSING:
             raise KeyError(field)
         return default if found is None else self._decode_popped(found[1])
@@ -110,7 +110,7 @@ class HashOperations(CollectionOperations):
         >>> kv.hash("user:1").popitem()
         ('b', 2)
         """
-        if (found := (yield from self._call("pop", None))) is None:
+        if (found := (yield from self._pop(None))) is None:
             raise KeyError("the hash is empty")
         return unpacked_element(found[0]), self._decode_popped(found[1])
 
@@ -129,6 +129,10 @@ class HashOperations(CollectionOperations):
             found.update(zip(map(unpacked_element, fields), self._codec.decode_column(values, None), strict=True))
             after = fields[-1] if fields else after
         return found
+
+    def _pop(self, field: bytes | None) -> Generator[Step, Any, Any]:
+        """Remove a field, by default the last. Return it with its encoded value, or None if it does not exist."""
+        return self._call("pop", field)
 
     def _next_page(self, cursor: bytes | None) -> Generator[Step, Any, Page]:
         fields, _, has_more = yield from self._call("page", cursor or b"", False)
@@ -175,7 +179,17 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):
 
 
 class AsyncHash(HashOperations, Awaiting):
-    """A `Hash` whose methods are coroutines. `async for` iterates over its fields."""
+    """A `Hash` whose methods are coroutines. `async for` iterates over its fields.
+
+    A pop that is cancelled lets its request finish, and puts the field back unless it has been set again.
+    """
+
+    def _pop(self, field: bytes | None) -> Generator[Step, Any, Any]:
+        return (yield Protected(self._call("pop", field), undo=self._put_back))
+
+    def _put_back(self, found: Any) -> Generator[Step, Any, None]:
+        if found is not None:
+            yield from self._call("setdefault", *found)
 
     def __aiter__(self) -> AsyncIterator[Any]:
         return self._iterate_async()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final
 
 from zkv.client.plans import Blocking
+from zkv.client.recipes.blocks import Block
 from zkv.client.recipes.forks import this_process
 from zkv.errors import ClosedError, ZkvError
 
@@ -16,8 +17,10 @@ _TASKS: Final[set[Any]] = set()
 """Strong references to the running tasks. The event loop keeps only weak ones."""
 
 
-def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[], object]:
+def repeat(client: Any, every_s: float, plan: Callable[[], Any], block: Block | None = None) -> Callable[[], object]:
     """Run `plan()` every `every_s` seconds until its result is false or the client is closed. Return a stop function.
+
+    The repetition also ends with `block`, in case an exception keeps the caller from stopping it.
 
     The plan runs only in the current process. This needs a check, because greenlets and tasks, unlike threads, survive
     a fork.
@@ -25,7 +28,7 @@ def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[],
     process = this_process()
 
     def steps() -> Generator[Any, Any, Any]:
-        return this_process() == process and (yield from plan())
+        return this_process() == process and (block is None or block.is_running) and (yield from plan())
 
     stop: Callable[[], object]
     if isinstance(client, Blocking):

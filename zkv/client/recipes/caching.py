@@ -16,8 +16,9 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from zkv.client.plans import Awaiting, Step
+from zkv.client.plans import Awaiting, Protected, Step
 from zkv.client.recipes.background import repeat
+from zkv.client.recipes.blocks import Block
 from zkv.client.recipes.cache_keys import cache_name, digest_of_arguments, digest_of_value
 from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.raw_ops import checked_ms, raise_errors, raw_plan
@@ -57,8 +58,8 @@ class _CachedCall:
         self._token = ""
         """The token of this call's claim, or "" if it has none."""
         self._stop_renewing: Callable[[], object] = bool
-        self._process = this_process()
-        """If the function forks and returns twice, only this process stores the result and releases the claim."""
+        self.block = Block(self)
+        """If the function forks and returns twice, only the block's process stores the result and ends the claim."""
 
     def _request_steps(
         self, ops: tuple[int, ...], key: str, value: Any = None, ttl_ms: int = 0, version: int = 0
@@ -89,7 +90,7 @@ class _CachedCall:
                     if is_fresh:
                         yield from self.finish_steps(_MISSING)
                         return result
-                    self._stop_renewing = repeat(self._client, CLAIM_MS / 4000, self._renew_steps)
+                    self._stop_renewing = repeat(self._client, CLAIM_MS / 4000, self._renew_steps, self.block)
                     return _MISSING
                 if result is not _MISSING or claim.value in _COMPUTING.get():
                     return result
@@ -123,7 +124,7 @@ class _CachedCall:
 
     def _renew_steps(self) -> Generator[Step, Any, bool]:
         (claim,) = yield from self._request_steps((operations.GET,), self._claim)
-        is_ours = claim.value == self._token and self._process == this_process()
+        is_ours = claim.value == self._token and self.block.process == this_process()
         if is_ours:
             yield from self._request_steps(
                 (operations.PUT_IF_VERSION,), self._claim, self._token, CLAIM_MS, claim.version
@@ -133,7 +134,7 @@ class _CachedCall:
     def finish_steps(self, result: Any) -> Generator[Step, Any, None]:
         """Store the result, if there is one, then release the claim and wake up the waiters."""
         self._stop_renewing()
-        if not self._token or self._process != this_process():
+        if not self._token or self.block.process != this_process():
             return
         encode_error, written = None, 0
         with suppress(Unavailable, TimedOut, OutOfMemory):
@@ -199,12 +200,15 @@ def cached(
 
         def blocking(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
-            if (result := client._run(call.lookup_steps())) is _MISSING:
-                try:
-                    with call.computing():
-                        result = function(*arguments, **named)
-                finally:
-                    client._run(call.finish_steps(result))
+            try:
+                if (result := client._run(call.lookup_steps())) is _MISSING:
+                    try:
+                        with call.computing():
+                            result = function(*arguments, **named)
+                    finally:
+                        client._run(call.finish_steps(result))
+            finally:
+                call.block.has_ended = True  # after an interrupt, this lets the claim expire
             return result
 
         async def awaiting(*arguments: Any, **named: Any) -> Any:
@@ -214,7 +218,7 @@ def cached(
                     with call.computing():
                         result = await function(*arguments, **named)
                 finally:
-                    await client._run(call.finish_steps(result))
+                    await client._run(Protected(call.finish_steps(result)))
             return result
 
         def forget(*arguments: Any, **named: Any) -> Any:

@@ -12,17 +12,20 @@ from contextlib import suppress
 from typing import Any, Final, Self
 
 from zkv.client.arguments import checked_key, checked_ttl_ms
-from zkv.client.plans import Step
+from zkv.client.plans import Protected, Step
 from zkv.client.recipes.background import repeat
-from zkv.client.recipes.forks import Process, this_process
+from zkv.client.recipes.blocks import Block, tracked_exit
+from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.results import Key
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.durations import Duration
-from zkv.errors import TimedOut, Unavailable, UsageError
+from zkv.errors import TimedOut, Unavailable, UsageError, ZkvError
 
 RENEWALS_PER_TTL: Final = 3
+CLEANUP_S: Final = 1.0
+"""The timeout of each request that deletes the key after an interrupt."""
 
 
 class _EphemeralOperations:
@@ -32,8 +35,8 @@ class _EphemeralOperations:
         self.key = key
         self._client, self._key, self._value = client, checked_key(key), client._codec.encode(value)
         self._ttl_ms = checked_ttl_ms(ttl_s, required=True)
-        self._holder: Process | None = None
-        """The process that is inside the block, or None."""
+        self._block: Block | None = None
+        """The current or last block."""
         self._stop_renewing: Callable[[], object] = lambda: None
 
     def __repr__(self) -> str:
@@ -44,35 +47,47 @@ class _EphemeralOperations:
             columns |= {"values": [self._value], "ttls": [self._ttl_ms]}
         return raise_errors((yield raw_plan(self._client, op, [self._key], **columns)))[0]
 
-    def _enter_steps(self) -> Generator[Step, Any, None]:
-        if self._holder == this_process():
+    def _is_in_use(self) -> bool:
+        return self._block is not None and self._block.is_running
+
+    def _new_block(self) -> Block:
+        if self._is_in_use():
             raise UsageError(f"{self} is already in use: call ephemeral() again for another block")
+        return Block(self)
+
+    def _enter_steps(self, block: Block) -> Generator[Step, Any, None]:
         yield from self._send(operations.RENEW)  # fails on a cluster that cannot renew, before anything is written
         yield from self._send(operations.PUT)
-        self._holder = this_process()
-        self._stop_renewing = repeat(self._client, self._ttl_ms / 1000 / RENEWALS_PER_TTL, self._renew_steps)
+        self._block = block
+        self._stop_renewing = repeat(self._client, self._ttl_ms / 1000 / RENEWALS_PER_TTL, self._renew_steps, block)
 
     def _renew_steps(self) -> Generator[Step, Any, bool]:
-        if (yield from self._send(operations.RENEW)).status and self._holder is not None:
+        if (yield from self._send(operations.RENEW)).status and self._is_in_use():
             yield from self._send(operations.PUT_IF_ABSENT)
-            if self._holder != this_process():  # the block has ended meanwhile
+            if not self._is_in_use():  # the block has ended meanwhile
                 yield from self._delete_steps()
         return True
 
-    def _exit_steps(self) -> Generator[Step, Any, None]:
-        if self._holder == this_process():
-            self._holder = None
+    def _exit_steps(self, block: Block) -> Generator[Step, Any, None]:
+        if block.process == this_process():
             self._stop_renewing()
             with suppress(TimedOut, Unavailable):  # the key then expires
                 yield from self._delete_steps()
 
-    def _delete_steps(self) -> Generator[Step, Any, None]:
+    def _cleanup_steps(self, block: Block) -> Generator[Step, Any, None]:
+        """Delete the key after an interrupt, which a cluster that does not answer must not delay for long."""
+        if block.process == this_process():
+            with suppress(ZkvError):  # the key then expires
+                yield from self._delete_steps(CLEANUP_S)
+
+    def _delete_steps(self, timeout_s: float | None = None) -> Generator[Step, Any, None]:
         """Delete the key if it has this value. A renewal that is still in flight may change its version once."""
         for _ in range(2):
-            found = yield from self._send(operations.GET)
+            found = yield from self._send(operations.GET, timeout_s=timeout_s)
             if not operations.is_same_value(found.value, self._value):
                 return
-            if not (yield from self._send(operations.DELETE_IF_VERSION, operands=[found.version])).status:
+            reply = yield from self._send(operations.DELETE_IF_VERSION, operands=[found.version], timeout_s=timeout_s)
+            if not reply.status:
                 return
 
 
@@ -80,19 +95,45 @@ class Ephemeral(_EphemeralOperations):
     """The context manager that `Client.ephemeral` returns. If the process forks inside it, the key is the parent's."""
 
     def __enter__(self) -> Self:
-        self._client._run(self._enter_steps())
+        block = self._new_block()
+        try:
+            self._client._run(self._enter_steps(block))
+        except BaseException as error:
+            block.has_ended = True
+            if not isinstance(error, ZkvError):
+                self._client._run(self._cleanup_steps(block))
+            raise
         return self
 
+    @tracked_exit
     def __exit__(self, *_: object) -> None:
-        self._client._run(self._exit_steps())
+        if (block := self._block) is None or block.has_ended:
+            return
+        block.has_ended = True
+        try:
+            self._client._run(self._exit_steps(block))
+        except ZkvError:
+            raise
+        except BaseException:
+            self._client._run(self._cleanup_steps(block))
+            raise
 
 
 class AsyncEphemeral(_EphemeralOperations):
     """The asynchronous context manager that `AsyncClient.ephemeral` returns."""
 
     async def __aenter__(self) -> Self:
-        await self._client._run(self._enter_steps())
+        from asyncio import CancelledError
+
+        block = self._new_block()
+        try:
+            await self._client._run(self._enter_steps(block))
+        except CancelledError:
+            await self._client._run(Protected(self._cleanup_steps(block)))
+            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._client._run(self._exit_steps())
+        if (block := self._block) is not None and not block.has_ended:
+            block.has_ended = True
+            await self._client._run(Protected(self._exit_steps(block)))

@@ -47,6 +47,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
+from zkv.client.recipes.blocks import Block, tracked_exit
 from zkv.client.recipes.forks import PerProcess
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp, StampReading
@@ -87,10 +88,8 @@ class _LockState:
 
         Others that share the object wait.
         """
-        self.in_block = False
-        """Whether `local_owner` stays set until the end of a `with` block, even if the lock is released or lost
-        earlier.
-        """
+        self.block: Block | None = None
+        """The `with` block until whose end `local_owner` stays set, even if the lock is released or lost earlier."""
         self.guard = threading.Lock()
         """Makes `_claim_locally` atomic. It is never held while waiting."""
 
@@ -204,23 +203,31 @@ class LockOperations:
     def _acquire_steps(self, limit_s: float) -> Generator[Step, Any, int]:
         deadline, pause_s = now_s() + limit_s, POLL_S
         caller = self._caller()
+        self._end_interrupted_block()
         if self.held and (self._state.local_owner in (None, caller) or self._has_exited(self._state.local_owner)):
             raise UsageError(f"the lock {self.name!r} is already held through this object: release() it first")
-        while not self._claim_locally(caller):
-            left_s = deadline - now_s()
-            if left_s <= 0:
-                reason = "another thread or task that shares this object has not released it"
-                raise TimedOut(
-                    f"could not acquire the lock {self.name!r} within {limit_s:g} s: {reason}", outcome_unknown=False
-                )
-            yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
-            pause_s = min(2 * pause_s, MAX_POLL_S)
         try:
-            return (yield from self._take_steps(deadline, limit_s))
+            try:
+                while not self._claim_locally(caller):
+                    left_s = deadline - now_s()
+                    if left_s <= 0:
+                        reason = "another thread or task that shares this object has not released it"
+                        raise TimedOut(
+                            f"could not acquire the lock {self.name!r} within {limit_s:g} s: {reason}",
+                            outcome_unknown=False,
+                        )
+                    yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
+                    pause_s = min(2 * pause_s, MAX_POLL_S)
+                    self._end_interrupted_block()
+                return (yield from self._take_steps(deadline, limit_s))
+            except ZkvError:
+                if self._state.local_owner is caller:
+                    self._release_locally()
+                raise
         except BaseException as error:  # includes GeneratorExit, which means that the caller was interrupted
-            if not isinstance(error, ZkvError):
+            if not isinstance(error, ZkvError) and self._state.local_owner is caller:
                 self._abandon()
-            self._release_locally()
+                self._release_locally()
             raise
 
     def _claim_locally(self, caller: Any) -> bool:
@@ -237,7 +244,7 @@ class LockOperations:
 
     def _release_locally(self) -> None:
         """Let other threads or tasks use this object, unless the local owner is still inside its `with` block."""
-        if not self._state.in_block:
+        if self._state.block is None:
             self._state.local_owner = None
 
     def _end_block(self) -> None:
@@ -245,10 +252,16 @@ class LockOperations:
 
         If the release failed, the next `acquire` must check whether this owner still has the lock.
         """
-        self._state.in_doubt |= self.token is not None
-        self.token = None
-        self._state.in_block = False
-        self._state.local_owner = None
+        state = self._state
+        state.in_doubt |= state.token is not None
+        state.token = state.block = state.local_owner = None
+
+    def _end_interrupted_block(self) -> None:
+        """Leave a `with` block that an exception has ended before `__exit__` could do so."""
+        state = self._state
+        with state.guard:
+            if (block := state.block) is not None and not block.is_running and state.block is block:
+                self._end_block()
 
     def _take_steps(self, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
         """Acquire the lock in the cluster, polling until it is free or has expired."""
@@ -361,13 +374,15 @@ class LockOperations:
                     break
             self.token = None
             yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
-        except ZkvError:
+            self._release_locally()
+        except ZkvError as error:
+            if in_doubt or error.outcome_unknown:
+                self._state.until_s = 0.0  # another client may have the lock by now
             raise
         except BaseException:
             self._abandon()
             self._release_locally()
             raise
-        self._release_locally()
 
     # --- recovery from interrupts and lost replies --------------------------------------------------------------------
 
@@ -452,10 +467,12 @@ class Lock(LockOperations, Blocking):
         self._client._run(steps)
 
     def __enter__(self) -> Self:
+        state, block = self._state, Block(self)
         self.acquire()
-        self._state.in_block = True
+        state.block = block  # nothing is called from here on, so no signal handler can run
         return self
 
+    @tracked_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -498,48 +515,43 @@ class AsyncLock(LockOperations, Awaiting):
 
     async def _run(self, plan: Any) -> Any:
         """Run a plan and return its result. On cancellation, wait for the lock to be released before raising."""
-        import asyncio
+        from asyncio import CancelledError
 
         try:
             return await self._client._run(plan)
-        except asyncio.CancelledError:
-            cleanup, self._cleanup_task = self._cleanup_task, None
-            if cleanup is not None:
-                await asyncio.wait((cleanup,))  # a second cancellation ends this wait, but not the cleanup task
-            raise
+        except CancelledError as error:
+            cancellation, cleanup, self._cleanup_task = error, self._cleanup_task, None
+            if cleanup is None:
+                raise
+        from zkv.runtime.client.cleanups import wait_after_cancellation
+
+        raise await wait_after_cancellation(cleanup, cancellation)
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
         from asyncio import get_running_loop
 
         try:
-            self._cleanup_task = get_running_loop().create_task(self._client._run(steps))
+            get_running_loop()
         except RuntimeError:
             return  # the event loop stopped before the task finished
-        releasing: set[Any] = self._client._lock_releases
-        releasing.add(self._cleanup_task)
-        self._cleanup_task.add_done_callback(releasing.discard)
+        self._cleanup_task = self._client._cleanups.start(self._client._run(steps))
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        self._state.in_block = True
+        self._state.block = Block(self)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        from asyncio import get_running_loop
-
-        released, releasing = get_running_loop().create_future(), self._client._lock_releases
-        releasing.add(released)
         try:
             if self.token is not None:
-                await self.release()
+                with self._client._cleanups.in_progress():
+                    await self.release()
         except ZkvError:
             if kind is None:
                 raise
         finally:
-            releasing.discard(released)
-            released.set_result(None)
             self._end_block()
 
 

@@ -6,8 +6,9 @@ from collections.abc import Generator, Sequence
 from contextlib import suppress
 from typing import Any, Self
 
-from zkv.client.plans import Awaiting, Blocking, Pause, Step
+from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
+from zkv.client.recipes.blocks import Block, tracked_exit
 from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.recipes.queues.old_format import OldJob
@@ -34,7 +35,7 @@ class Job:
     """
 
     __slots__ = (
-        *("_claim", "_due_s", "_entered_by", "_is_held", "_may_be_committed", "_queue", "_stop_extending", "_stored"),
+        *("_block", "_claim", "_due_s", "_is_held", "_may_be_committed", "_queue", "_stop_extending", "_stored"),
         *("_value", "id", "tries"),
     )
 
@@ -80,14 +81,18 @@ class Job:
         queue = self._queue
         left_ms = min(1000 * (self._due_s - now_s()), queue._hide_ms)
         every_s = max(left_ms, queue._hide_ms / 10) / 3000
-        self._entered_by = this_process()
-        self._stop_extending = repeat(
-            queue._client, every_s, lambda: queue._extend_steps([self], queue._hide_ms, at_least=True)
-        )
+        self._block = block = Block(self)
+        try:
+            self._stop_extending = repeat(
+                queue._client, every_s, lambda: queue._extend_steps([self], queue._hide_ms, at_least=True), block
+            )
+        except BaseException:
+            block.has_ended = True
+            raise
         return self
 
     def _exit_steps(self, *, failed: bool) -> Generator[Step, Any, None]:
-        if self._entered_by != this_process():
+        if self._block.process != this_process():
             return
         self._stop_extending()
         if failed:
@@ -111,7 +116,9 @@ class Job:
             raise self._lost_error()
         return self._start_extending()
 
+    @tracked_exit
     def __exit__(self, kind: object, *_: object) -> None:
+        self._block.has_ended = True
         self._queue._client._run(self._exit_steps(failed=kind is not None))
 
     async def __aenter__(self) -> Self:
@@ -120,7 +127,8 @@ class Job:
         return self._start_extending()
 
     async def __aexit__(self, kind: object, *_: object) -> None:
-        await self._queue._client._run(self._exit_steps(failed=kind is not None))
+        self._block.has_ended = True
+        await self._queue._client._run(Protected(self._exit_steps(failed=kind is not None)))
 
 
 def checked_jobs(jobs: Sequence[Job], name: str, namespace: str | None) -> list[Job]:

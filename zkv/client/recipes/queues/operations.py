@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
 from typing import Any, Final
 
 from zkv.client.collections.base import parts_of
-from zkv.client.plans import Pause, Step, operation
+from zkv.client.plans import Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues.job import Job, checked_jobs
 from zkv.client.recipes.queues.layout import QueueKeys, new_rows
@@ -230,10 +230,8 @@ class QueueOperations:
 
     # --- taking -------------------------------------------------------------------------------------------------------
 
-    def _take_steps(
-        self, most: int, timeout_s: Duration | None, claim: Callable[[int], Step]
-    ) -> Generator[Step, Any, list[Job]]:
-        """Take up to `most` jobs with `claim`. Once the worker has reached the cluster, retry through outages."""
+    def _take_steps(self, most: int, timeout_s: Duration | None) -> Generator[Step, Any, list[Job]]:
+        """Take up to `most` jobs. Once the worker has reached the cluster, retry through outages."""
         if type(most) is not int or most < 1:
             raise UsageError(f"most must be a positive integer, not {most!r}")
         until_s, migration = now_s() + checked_wait_s(timeout_s, math.inf), self._migration
@@ -241,7 +239,7 @@ class QueueOperations:
             try:
                 yield from migration.start_if_due()
                 was_complete = migration.progress.is_complete or migration.is_settled
-                jobs: list[Job] = yield claim(min(most, MAX_COUNT))
+                jobs: list[Job] = yield Protected(self._claim_steps(min(most, MAX_COUNT)), undo=self._unclaim_steps)
                 self._has_connected = True
                 if jobs:
                     return jobs
@@ -268,6 +266,10 @@ class QueueOperations:
                 page = yield from self._call("take", most - len(jobs), self._hide_ms, self._tries)
             jobs += self._jobs_of(page, due_s)
         return jobs
+
+    def _unclaim_steps(self, jobs: Sequence[Job]) -> Generator[Step, Any, int]:
+        """Release jobs that the caller has not received, without counting an attempt."""
+        return self._release_steps(jobs, 0, is_unused=True)
 
     def _wait_steps(self, until_s: float) -> Generator[Step, Any, bool]:
         """Wait until a job may be ready and return True, or return False at `until_s`."""

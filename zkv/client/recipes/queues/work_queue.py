@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from contextlib import suppress
-from typing import Any, Final, Self
+from typing import Self
 
-from zkv.client.plans import Awaiting, Blocking, Invoke, bind_operations
-from zkv.client.recipes.locks import CLEANUP_S
+from zkv.client.plans import Awaiting, Blocking, bind_operations
 from zkv.client.recipes.queues.job import Job
 from zkv.client.recipes.queues.operations import QueueOperations
 from zkv.core.durations import Duration
-from zkv.errors import ZkvError
-
-_RELEASING: Final[set[Any]] = set()
-"""Strong references to the tasks that release the jobs of cancelled calls. The event loop keeps only weak ones."""
 
 
 class WorkQueue(QueueOperations, Blocking):
@@ -45,7 +38,7 @@ class WorkQueue(QueueOperations, Blocking):
         >>> kv.queue("jobs").take_many(100, timeout_s=0)
         []
         """
-        jobs: list[Job] = self._client._run(self._take_steps(most, timeout_s, self._claim_steps))
+        jobs: list[Job] = self._client._run(self._take_steps(most, timeout_s))
         return jobs
 
     def __iter__(self) -> Self:
@@ -62,29 +55,8 @@ class AsyncWorkQueue(QueueOperations, Awaiting):
         return next(iter(await self.take_many(1, timeout_s)), None)
 
     async def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
-        steps = self._take_steps(most, timeout_s, lambda count: Invoke(lambda: self._claim(count)))
-        jobs: list[Job] = await self._client._run(steps)
+        jobs: list[Job] = await self._client._run(self._take_steps(most, timeout_s))
         return jobs
-
-    async def _claim(self, most: int) -> list[Job]:
-        """Claim jobs in a task of its own, because only its reply tells which jobs to release after a cancellation."""
-        import asyncio
-
-        from zkv.runtime.timers import wait_first
-
-        claiming: asyncio.Task[list[Job]] = asyncio.create_task(self._client._run(self._claim_steps(most)))
-        try:
-            return await asyncio.shield(claiming)
-        except asyncio.CancelledError:
-            releasing = asyncio.create_task(self._release_unused(claiming))
-            _RELEASING.add(releasing)
-            releasing.add_done_callback(_RELEASING.discard)
-            await wait_first({releasing}, CLEANUP_S)
-            raise
-
-    async def _release_unused(self, claiming: Awaitable[list[Job]]) -> None:
-        with suppress(ZkvError):  # the jobs are delivered again when they time out
-            await self._client._run(self._release_steps(await claiming, 0, is_unused=True))
 
     def __aiter__(self) -> Self:
         return self
