@@ -27,6 +27,7 @@ EXTENDED = (
     "tests/process/bench/",
     "tests/process/cli/",
     "tests/process/client/connections/",
+    "tests/process/client/interruptions/",
     "tests/process/client/recipes/",
     "tests/process/client/test_batches.py",
     "tests/process/client/test_namespaces.py",

@@ -1,0 +1,36 @@
+"""Fixtures for the tests that interrupt procedures."""
+
+import pytest
+
+pytest.register_assert_rewrite("tests.process.client.interruptions.procedures")
+
+from tests.process.client.interruptions.procedures import SHARDS, SHORT_S  # noqa: E402
+from tests.process.support import WAIT_S  # noqa: E402
+from zkv import LocalCluster  # noqa: E402
+from zkv.client.recipes import caching, ephemeral  # noqa: E402
+from zkv.runtime.client import cleanups  # noqa: E402
+
+
+@pytest.fixture(scope="module")
+def cluster(nothing_is_left):
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def other(cluster):
+    with cluster.client(timeout_s=WAIT_S, sticky=True) as client:  # the option gives it a connection of its own
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def time_limits(monkeypatch):
+    """Let no cleanup give up on a slow machine, and let the claims of cached functions expire soon."""
+    monkeypatch.setattr(cleanups, "GRACE_S", WAIT_S)
+    monkeypatch.setattr(ephemeral, "CLEANUP_S", WAIT_S)
+    monkeypatch.setattr(caching, "CLAIM_MS", int(1000 * SHORT_S))
+
+
+@pytest.fixture(autouse=True)
+def empty_cluster(other):
+    other.flush()
