@@ -5,6 +5,7 @@ import csv
 import io
 import itertools
 import sqlite3
+import tempfile
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -45,6 +46,11 @@ async def read_then_write(tx):
     await tx.put("late", 1)
 
 
+async def gather_then_write(tx):
+    await asyncio.wait_for(asyncio.gather(tx.get("a"), tx.get("b")), WAIT_S)
+    await tx.put("late", 1)
+
+
 def in_task(make):
     return lambda tx: asyncio.create_task(make(tx)).add_done_callback(lambda task: task.exception())
 
@@ -56,6 +62,7 @@ FORGOTTEN = {
     "pop": lambda tx: tx.deque("deque").popleft(),
     "task": in_task(lambda tx: tx.incr("total")),
     "task that reads first": in_task(read_then_write),
+    "task that gathers first": in_task(gather_then_write),
 }
 
 
@@ -136,7 +143,7 @@ def test_write_from_another_thread_fails_the_transaction_although_its_error_is_i
     def function(tx):
         tx.put("order", 1)
         with ThreadPoolExecutor(1) as pool:
-            pool.submit(tx.put, "total", 1)
+            pool.submit(lambda: tx.put("total", tx.get("total", 0) + 1))
 
     with pytest.raises(UsageError, match="another thread"):
         kv.transact(function)
@@ -150,6 +157,8 @@ ADD_MANY = {
     "put_many": lambda tx, values: tx.queue("files").put_many(values),
     "extend": lambda tx, values: tx.deque("files").extend(values),
     "update": lambda tx, values: tx.hash("files").update(enumerate(values)),
+    "update that reads": lambda tx, values: tx.hash("files").update(enumerate(tx.get("a", it) for it in values)),
+    "put_many that reads": lambda tx, values: tx.queue("files").put_many(tx.get("a", it) for it in values),
 }
 
 
@@ -214,7 +223,23 @@ def passing_on(function):
     return wrapper
 
 
+class Repository:
+    def __init__(self, tx):
+        self.tx, self.rows = tx, [1, 2]
+
+    def store(self, row):
+        self.tx.put("total", row)
+
+    def save(self):
+        for row in self.rows:
+            yield self.store(row)
+
+    def describe(self):
+        yield from self.rows
+
+
 DEFERRED = {
+    "method": lambda tx: Repository(tx).save(),
     "generator": write_lazily,
     "wrapped generator": lambda tx: passing_on(write_lazily)(tx=tx),
     "asynchronous generator": write_lazily_async,
@@ -241,6 +266,7 @@ def test_generator_over_values_that_were_read_is_an_ordinary_result(kv):
     kv.mput({"a": 1, "b": 2})
     assert list(kv.transact(lambda tx: (2 * value for value in tx.mget(["a", "b"])))) == [2, 4]
     assert list(kv.transact(lambda tx: map(str, tx.mget(["a", "b"])))) == ["1", "2"]
+    assert list(kv.transact(lambda tx: Repository(tx).describe())) == [1, 2]
 
 
 # --- iterators --------------------------------------------------------------------------------------------------------
@@ -264,12 +290,17 @@ def all_or_nothing(rows):
         return list(rows)
 
 
+class Pipe(io.BytesIO):
+    def seekable(self):
+        return False
+
+
 USED_UP = {
     "map": (lambda: map(str.upper, "ab"), list),
     "generator": (lambda: (letter for letter in "ab"), list),
     "csv": (lambda: csv.DictReader(["name", "ada"]), list),
-    "lines": (lambda: io.StringIO("a\nb\n"), list),
-    "read": (lambda: io.BytesIO(b"ab"), lambda file: file.read()),
+    "lines": (lambda: Pipe(b"a\nb\n"), list),
+    "read": (lambda: Pipe(b"ab"), lambda file: file.readable() and file.read()),
     "next": (lambda: iter("a"), next),
     "caught": (lambda: iter("ab"), all_or_nothing),
 }
@@ -309,13 +340,26 @@ class Restarting:
         return self.left.pop(0)
 
 
+class Invoices(Restarting):
+    def __str__(self):
+        return "INV-1"
+
+
+def lines_of(file):
+    text = io.TextIOWrapper(file)
+    lines = list(text)
+    text.detach()
+    return lines
+
+
 STILL_RIGHT = {
+    "file": (lambda: io.BytesIO(b"a\n"), lines_of, ["a\n"]),
+    "special methods": (Invoices, str, "INV-1"),
     "empty": (lambda: iter(()), list, []),
     "unused": (lambda: (letter for letter in "ab"), lambda rows: isinstance(rows, Generator), True),
     "ids": (itertools.count, next, 1),
     "rewound": (lambda: io.StringIO("a\n"), lambda file: [file.seek(0), *file], [0, "a\n"]),
     "restarting": (Restarting, list, ["a", "b"]),
-    "log": (io.StringIO, lambda file: print("line", file=file), None),
     "mock": (MagicMock, lambda mock: [type(mock).__name__, *mock], ["MagicMock"]),
 }
 
@@ -325,6 +369,27 @@ def test_iterator_that_gives_a_later_run_what_it_needs_is_accepted(kv, name):
     make, use, expected = STILL_RIGHT[name]
     kv.transact(with_conflict(kv, use), make())
     assert kv.get("result", "missing") == expected
+
+
+@pytest.mark.parametrize("make", [tempfile.NamedTemporaryFile, tempfile.SpooledTemporaryFile, io.BytesIO])
+def test_file_is_rewound_to_where_the_first_run_found_it(kv, make):
+    with make() as file:
+        file.write(b"header\na\nb\n")
+        file.seek(7)
+        kv.transact(with_conflict(kv, lambda file: [file.tell(), *file]), file)
+    assert kv.get("result") == [7, b"a\n", b"b\n"]
+
+
+def test_file_that_a_run_appends_to_is_not_rewound(kv):
+    log = io.StringIO()
+    kv.transact(with_conflict(kv, lambda file: print("run", file=file)), log)
+    assert log.getvalue() == "run\nrun\n"
+
+
+def test_reader_whose_file_each_run_rewinds_is_accepted(kv):
+    file = io.StringIO("a\n")
+    kv.transact(with_conflict(kv, lambda file, rows: [file.seek(0), *rows]), file, csv.reader(file))
+    assert kv.get("result") == [0, ["a"]]
 
 
 def test_database_cursor_that_each_run_executes_is_accepted(kv):

@@ -11,11 +11,14 @@ import inspect
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager, ExitStack, suppress
-from typing import Any
+from typing import Any, Final
 
 from zkv.client.plans import Invoke, Procedure, Step
 from zkv.client.results import StoredKey
 from zkv.errors import UsageError
+
+IDLE_TURNS: Final = 16
+"""Turns of the event loop that a task gets for its next call. `gather`, `wait_for` and the like each take a few."""
 
 
 class AsyncCalls:
@@ -25,11 +28,17 @@ class AsyncCalls:
         self._run = run
         self._unstarted: dict[Procedure[Any], Coroutine[Any, Any, Any]] = {}
         self._running = 0
+        self._own_task = asyncio.current_task()
+        self._other_tasks: set[asyncio.Task[Any]] = set()
+        """The tasks that have created calls, except the function's own."""
         self._is_idle = asyncio.Event()
         self._turns: dict[StoredKey, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def create(self, plan: Procedure[Any]) -> Coroutine[Any, Any, Any]:
         """Return the coroutine of a call."""
+        with suppress(RuntimeError):  # another thread has no task, and its call is refused
+            if (task := asyncio.current_task()) is not None and task is not self._own_task:
+                self._other_tasks.add(task)
         coroutine = self._unstarted[plan] = self._transaction_call(plan)
         return coroutine
 
@@ -54,10 +63,14 @@ class AsyncCalls:
     async def settle(self) -> None:
         """Wait for the calls in flight, and run those that were never awaited. Each ends by the deadline."""
         await asyncio.sleep(0)  # tasks that have just been created make their first call
-        while self._running:
-            self._is_idle.clear()
-            await self._is_idle.wait()
+        idle_turns = 0
+        while self._running or (idle_turns < IDLE_TURNS and not all(task.done() for task in self._other_tasks)):
+            if self._running:
+                self._is_idle.clear()
+                await self._is_idle.wait()
+                idle_turns = 0
             await asyncio.sleep(0)
+            idle_turns += 1
         unstarted, self._unstarted = self._unstarted, {}
         for plan, coroutine in unstarted.items():
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:  # neither closed nor cancelled

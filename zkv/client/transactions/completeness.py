@@ -1,8 +1,8 @@
 """Keep an attempt from committing if only some of the writes that its function asked for are buffered.
 
 Invariant: a call counts as torn from its first write until it has ended as intended. An exception at any point in
-between therefore fails the attempt, even if the function catches it. So does a write that had to be refused because it
-came from another thread or too late, since the function may never see that error.
+between therefore fails the attempt, even if the function catches it. So does a call from another thread or a write that
+comes too late, since the function may never see that error.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ class Completeness:
         outcome: Any = None
         try:
             while True:
-                self._current = call
-                step = resume(outcome)
-                self._current = None
+                enclosing, self._current = self._current, call
+                try:
+                    step = resume(outcome)
+                finally:
+                    self._current = enclosing  # a call may consume an argument that makes calls of its own
                 try:
                     outcome, resume = (yield step), call.send
                 except Exception as error:  # noqa: BLE001 - the call may handle it
@@ -46,7 +48,6 @@ class Completeness:
                 self._torn[call] = error
             raise
         finally:
-            self._current = None
             call.close()
 
     def on_write(self) -> bool:
@@ -60,8 +61,8 @@ class Completeness:
         """Record that the current call has buffered nothing after all."""
         del self._torn[self._current]
 
-    def refuse_write(self, text: str) -> UsageError:
-        """Return the error for a write that cannot be buffered, and let it fail the attempt."""
+    def refuse(self, text: str) -> UsageError:
+        """Return the error for a call that costs the function a write, and let it fail the attempt."""
         self._refusal = self._refusal or UsageError(text)
         return UsageError(text)
 

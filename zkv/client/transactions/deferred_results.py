@@ -9,15 +9,24 @@ import gc
 import inspect
 from functools import partial
 from itertools import starmap
-from types import AsyncGeneratorType, CellType, CoroutineType, FunctionType, GeneratorType, MethodType
+from types import (
+    AsyncGeneratorType,
+    CellType,
+    CodeType,
+    CoroutineType,
+    FunctionType,
+    GeneratorType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any, Final
 
 from zkv.client.plans import Awaiting, Blocking
 
 _LAZY: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType, map, filter, starmap))
-_HOLDERS: Final = _LAZY | {CellType, MethodType, partial, tuple, dict}
+_HOLDERS: Final = _LAZY | {CellType, MethodType, partial, tuple, list, dict}
 """The objects through which Python passes arguments and free variables."""
-MAX_DEPTH: Final = 6
+MAX_DEPTH: Final = 10
 MAX_OBJECTS: Final = 1000
 """Bounds of the search for `tx`. The second applies to each depth."""
 
@@ -38,16 +47,28 @@ def _has_started(item: Any) -> bool:
 
 def _refers_to(item: Any, tx: object) -> bool:
     level = [item]
+    names: set[str] = set()
     for _ in range(MAX_DEPTH):
-        level = [referent for holder in level for referent in _referents(holder)][:MAX_OBJECTS]
-        if any(referent is tx for referent in level):
+        referents = {id(referent): referent for holder in level for referent in _referents(holder, names)}
+        if id(tx) in referents:
             return True
+        level = list(referents.values())[:MAX_OBJECTS]
     return False
 
 
-def _referents(holder: Any) -> list[Any]:
-    if type(holder) is FunctionType:
-        return [*(holder.__closure__ or ()), *(holder.__defaults__ or ())]  # not its globals
-    if issubclass(type(holder), Blocking | Awaiting):
+def _referents(holder: Any, names: set[str]) -> list[Any]:
+    """Return what code can reach through `holder`. `names` collects the attribute names that this code uses."""
+    kind = type(holder)
+    if kind is FunctionType:
+        return [holder.__code__, *(holder.__closure__ or ()), *(holder.__defaults__ or ())]  # not its globals
+    if kind is CodeType:
+        names.update(holder.co_names)
+        return []
+    if kind in _HOLDERS:
+        return gc.get_referents(holder)[:MAX_OBJECTS]
+    if issubclass(kind, Blocking | Awaiting):
         return [getattr(holder, "_owner", None)]  # a collection or queue of a transaction
-    return gc.get_referents(holder)[:MAX_OBJECTS] if type(holder) in _HOLDERS else []
+    if issubclass(kind, type | ModuleType) or not kind.__dictoffset__:
+        return []
+    # The object stays in the search, because its methods may use further attributes.
+    return [holder, *(inspect.getattr_static(holder, name, None) for name in names)]

@@ -9,12 +9,13 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from zkv.client.plans import Invoke, Step
+from zkv.client.transactions.arguments import Arguments
 from zkv.client.transactions.commit import Attempt
 from zkv.client.transactions.coordinator import Committed, Coordinator
 from zkv.client.transactions.deferred_results import find_deferred
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.interface import Transaction, TransactionOperations
-from zkv.client.transactions.iterators import Consumption, original, watched
+from zkv.client.transactions.iterators import original
 from zkv.errors import UsageError
 from zkv.values.codes import short
 
@@ -46,29 +47,24 @@ def run_function(
     kwargs: Mapping[str, Any] | None = None,
 ) -> Generator[Step, Any, Any]:
     """Call `function` with a new `front_end` for each attempt, and return the result of the attempt that commits."""
-    consumptions: list[Consumption] = []
-    args = [watched(value, f"argument {number} after `tx`", consumptions) for number, value in enumerate(args, 1)]
-    named = {name: watched(value, f"the argument {name!r}", consumptions) for name, value in (kwargs or {}).items()}
+    arguments = Arguments(args, kwargs or {})
 
     def body(footprint: Footprint, attempt: Attempt) -> Generator[Step, Any, Any]:
         tx, enclosing = front_end(client, coordinator, footprint, attempt), _ENCLOSING.get()
-        for consumption in consumptions:
-            consumption.begin_run()
+        arguments.begin_run()
         try:
             _ENCLOSING.set((*enclosing, tx))
-            result = yield Invoke(lambda: function(tx, *args, **named))
+            result = yield Invoke(lambda: function(tx, *arguments.args, **arguments.kwargs))
             _check_result(result, tx)
             yield from tx._finish()
         finally:
             tx._is_open = False
             _ENCLOSING.set(enclosing)
-        for consumption in consumptions:
-            consumption.end_run()
+        arguments.end_run()
         return result
 
     committed: Committed = yield from coordinator.run(body)
-    for consumption in consumptions:
-        consumption.reset()
+    arguments.release()
     return original(committed.result)
 
 

@@ -203,7 +203,7 @@ class TransactionOperations:
         op, writes = Op(operations.COLLECTION, self._stored(key), wire.pack(call)), VERBS[call[0]].effect != READS
         if writes:
             self._check_writable(op.key)
-        if not (writes or op.key in self._calls):
+        if not (writes or op.key in self._written):
             return (yield from self._evaluate(key, op))
         with (yield from self._take_turn(op.key)):
             while True:
@@ -297,20 +297,20 @@ class TransactionOperations:
         return stored_key(self._client.namespace, key)
 
     def _check_writable(self, stored: StoredKey) -> None:
-        if self._is_open and (self._has_returned or threading.get_ident() != self._thread):
-            mistake = (
-                "was not awaited before the function returned: await every call on `tx`, and every task that uses it"
-                if self._has_returned
-                else "came from another thread: a transaction cannot be used by another thread"
-            )
-            raise self._completeness.refuse_write(f"a write to {short(user_key(stored))} {mistake}")
         self._check_open()
+        if self._has_returned:
+            raise self._completeness.refuse(
+                f"a write to {short(user_key(stored))} was not awaited before the function returned: await every call "
+                "on `tx`, and every task that uses it"
+            )
 
     def _check_open(self) -> None:
         if not self._is_open:
             raise UsageError("this transaction has ended: use `tx` only within the function that received it")
         if threading.get_ident() != self._thread:
-            raise UsageError("a transaction cannot be used by another thread: use tx.mget to read keys in parallel")
+            raise self._completeness.refuse(
+                "a transaction cannot be used by another thread: use tx.mget to read keys in parallel"
+            )
 
 
 def _version_and_value(reply: OpResult, _: ShardMap) -> list[tuple[int, Any]]:

@@ -16,10 +16,24 @@ from typing import Any, Final
 from zkv.client.plans import Awaiting, Blocking
 from zkv.errors import UsageError
 
-_TAKING: Final = frozenset(("read", "readline", "readlines", "fetchone", "fetchmany", "fetchall"))
+_TAKING: Final = frozenset(
+    ("read", "read1", "readinto", "readinto1", "readline", "readlines", "fetchone", "fetchmany", "fetchall")
+)
 """The methods of files and database cursors that take items, and return something false at the end."""
-_OTHER_PROTOCOLS: Final = frozenset(("__await__", "__bool__", "__call__", "__contains__", "__getitem__", "__len__"))
-"""An object with one of these is more than an iterator, and is passed on as it is."""
+_NEUTRAL: Final = frozenset(
+    ("aclose", "close", "fileno", "flush", "isatty", "readable", "seekable", "tell", "writable")
+)
+"""The methods that certainly do not restart an iterator."""
+_PROXIED: Final = frozenset(
+    f"__{name}__"
+    for names in (
+        ("iter", "next", "aiter", "anext", "enter", "exit", "repr", "eq", "hash", "reduce", "reduce_ex"),
+        ("new", "init", "del", "getattribute", "getstate", "setstate", "copy", "sizeof", "length_hint"),
+        ("class_getitem", "init_subclass", "subclasshook"),
+    )
+    for name in names
+)
+"""The special methods that a proxy passes on or can do without. An object that has another one gets no proxy."""
 _ADVICE: Final = "pass a list instead, because the function of a transaction may run several times"
 
 
@@ -28,29 +42,33 @@ class Consumption:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._is_taken = False
+        self.is_taken = False
         self._has_lost = False
         """Whether a discarded run has taken items."""
+        self._has_ended = False
         self._must_warn = False
         self.error: UsageError | None = None
 
     def begin_run(self) -> None:
         """Discard the previous run."""
-        self._has_lost, self._must_warn, self.error = self._is_taken, False, None
+        self._has_lost, self._must_warn, self.error = self.is_taken, False, None
 
     def on_item(self) -> None:
         """Record that the current run has taken an item."""
-        self._is_taken, self._must_warn = True, self._has_lost
+        if self._has_ended:
+            self.reset()  # its source has been rewound
+        self.is_taken, self._must_warn = True, self._has_lost
 
     def on_end(self) -> None:
         """Raise UsageError if the current run has missed items."""
+        self._has_ended = True
         if self._has_lost:
             self.error = UsageError(f"{self._name} is an iterator that an earlier run has used up: {_ADVICE}")
             raise self.error from None
 
     def reset(self) -> None:
         """Forget what was taken, because the iterator may have started again or the transaction is over."""
-        self._is_taken = self._has_lost = self._must_warn = False
+        self.is_taken = self._has_lost = self._has_ended = self._must_warn = False
 
     def end_run(self) -> None:
         """Raise the error of this run even if the function has caught it, or warn about skipped items."""
@@ -94,7 +112,7 @@ class _Proxy:
 
     def __getattr__(self, name: str) -> Any:
         found, consumption = getattr(self._zkv_iterator, name), self._zkv_consumption
-        if not callable(found) or name in ("close", "aclose"):
+        if not callable(found) or name in _NEUTRAL:
             return found
         if name not in _TAKING:
             consumption.reset()  # such as `seek` or `execute`
@@ -157,17 +175,18 @@ class _AsyncIteratorProxy(_Proxy):
         return item
 
 
-def watched(argument: Any, name: str, consumptions: list[Consumption]) -> Any:
-    """Return a proxy for an iterator that can be used up, and add its `Consumption`. Return anything else as it is."""
+def watched(argument: Any, name: str) -> tuple[Any, Consumption | None]:
+    """Return a proxy and its `Consumption` for an iterator that can be used up. Return anything else as it is."""
     is_blocking, is_async = isinstance(argument, Iterator), isinstance(argument, AsyncIterator)
     if is_blocking == is_async or isinstance(argument, count | cycle | Blocking | Awaiting):
-        return argument
+        return argument, None
     if isinstance(argument, io.IOBase) and (argument.closed or not argument.readable()):
-        return argument
-    if not _OTHER_PROTOCOLS.isdisjoint(dir(type(argument))) or hasattr(argument, "__aenter__"):
-        return argument
-    consumptions.append(Consumption(name))
-    return (_IteratorProxy if is_blocking else _AsyncIteratorProxy)(argument, consumptions[-1])
+        return argument, None
+    members = (member for base in type(argument).__mro__[:-1] for member in vars(base).items())
+    if any(key.startswith("__") and key.endswith("__") and key not in _PROXIED for key, it in members if callable(it)):
+        return argument, None
+    consumption = Consumption(name)
+    return (_IteratorProxy if is_blocking else _AsyncIteratorProxy)(argument, consumption), consumption
 
 
 def original(value: Any) -> Any:

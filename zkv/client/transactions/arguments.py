@@ -1,0 +1,82 @@
+"""Give each run of a function the same arguments, or notice that it cannot have them.
+
+A file that can seek is rewound. Any other iterator is watched (`zkv.client.transactions.iterators`).
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from zkv.client.transactions.iterators import Consumption, watched
+
+
+class _InputFile(NamedTuple):
+    """A file as the first run found it."""
+
+    file: Any
+    position: int
+    size: int | None
+    """None if it is read-only."""
+
+    def rewind(self) -> None:
+        """Return to the position, unless a run has appended to the file or closed it."""
+        with suppress(ValueError):
+            if self.size is None or self.file.seek(0, io.SEEK_END) == self.size:
+                self.file.seek(self.position)
+
+
+def _input_file(argument: Any) -> _InputFile | None:
+    """Describe a readable file that can seek, or return None for anything else."""
+    if not isinstance(argument, io.IOBase) and type(argument).__module__ != "tempfile":
+        return None
+    with suppress(AttributeError, OSError, ValueError):  # a text file cannot tell its position during an iteration
+        if argument.readable() and argument.seekable():
+            position, size = argument.tell(), None
+            if argument.writable():
+                size = argument.seek(0, io.SEEK_END)
+                argument.seek(position)
+            return _InputFile(argument, position, size)
+    return None
+
+
+class Arguments:
+    """The arguments of a function, besides the transaction."""
+
+    def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        self._files: list[_InputFile] = []
+        self._consumptions: list[Consumption] = []
+        self._has_run = False
+        self.args = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
+        self.kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
+
+    def _add(self, argument: Any, name: str) -> Any:
+        if (file := _input_file(argument)) is not None:
+            self._files.append(file)
+            return argument
+        argument, consumption = watched(argument, name)
+        if consumption is not None:
+            self._consumptions.append(consumption)
+        return argument
+
+    def begin_run(self) -> None:
+        """Discard the previous run, if any."""
+        # An iterator may read one of the files, and would then take its first line for another row.
+        if self._has_run and not any(consumption.is_taken for consumption in self._consumptions):
+            for file in self._files:
+                file.rewind()
+        for consumption in self._consumptions:
+            consumption.begin_run()
+        self._has_run = True
+
+    def end_run(self) -> None:
+        """Raise UsageError, or warn, if the run has missed items."""
+        for consumption in self._consumptions:
+            consumption.end_run()
+
+    def release(self) -> None:
+        """Stop watching, because the transaction has committed and its result may hold a proxy."""
+        for consumption in self._consumptions:
+            consumption.reset()
