@@ -105,6 +105,18 @@ def test_rule_50_results_with_a_draft_equal_those_without(seed, monkeypatch):
     assert outcome(1) == outcome(10**9)
 
 
+def test_draft_does_not_keep_a_value_that_the_transaction_has_since_deleted():
+    def function(tx):
+        tx.put(C, "x" * 2000)
+        with pytest.raises(WrongType):
+            tx.hash(C).get("field")
+        tx.delete(C)
+        tx.hash(C)["field"] = "x" * 2000
+        return len(tx.hash(C))
+
+    assert Runner(cluster()).transact(function) == 1
+
+
 def take_over(bench):
     bench.crash("P")
     bench.change(s="B", dead="P")

@@ -52,7 +52,7 @@ class TransactionOperations:
         self._written: dict[StoredKey, int] = {}
         """Stored key -> the index of its write in the footprint."""
         self._calls: dict[StoredKey, CollectionWrites] = {}
-        """Stored key of a collection that this attempt changes -> all its writes."""
+        """Stored key that this attempt has written and used as a collection -> all its writes."""
         self._write_counts: Counter[StoredKey] = Counter()
         self._is_open = True
         self._thread = threading.get_ident()
@@ -226,6 +226,7 @@ class TransactionOperations:
         writes = CollectionWrites(key, self._footprint, self._attempt, self._coordinator.left_s)
         if stored in self._written:
             writes.append(self._footprint.ops[self._written[stored]])
+            self._calls[stored] = writes  # a draft may now hold that write, so it must no longer be replaced
         return writes
 
     def _evaluate(self, key: StoredKey, op: Op) -> Generator[Step, Any, Any]:
