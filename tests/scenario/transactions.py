@@ -12,6 +12,7 @@ from collections.abc import Generator
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import SHARDS
 from zkv.client.plans import FetchMap, Invoke, Pause
+from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import run_function
 from zkv.client.transactions.interface import Transaction
@@ -195,7 +196,7 @@ class Runner:
 
     def transact(self, function, timeout_ms=5000.0):
         coordinator = Coordinator(self.manager, timeout_ms, self.clock_ms, self._rng)
-        return self._run(run_function(self, Transaction, function, coordinator))
+        return self._run(run_function(self, Transaction, BoundFunction(function, (), {}), coordinator))
 
     def _run(self, plan):
         if isinstance(plan, Generator):

@@ -40,6 +40,7 @@ from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scan import Scan, ScanOperations
+from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import check_call, run_function
 from zkv.client.transactions.interface import AsyncTransaction
@@ -176,7 +177,7 @@ class AsyncClient(
         """
         check_call(self, function)
         coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
-        steps = run_function(self, AsyncTransaction, function, coordinator, args, kwargs)
+        steps = run_function(self, AsyncTransaction, BoundFunction(function, args, kwargs), coordinator)
         result: T = await self._run(steps)
         return result
 

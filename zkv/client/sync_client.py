@@ -40,6 +40,7 @@ from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scan import Scan, ScanOperations
+from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import check_call, run_blocking
 from zkv.client.translate import call_of, outcome_of
@@ -178,7 +179,7 @@ class Client(
         """
         check_call(self, function)
         coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
-        result: T = run_blocking(self, function, coordinator, args, kwargs)
+        result: T = run_blocking(self, BoundFunction(function, args, kwargs), coordinator)
         return result
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Iterator[Entry]:

@@ -128,6 +128,18 @@ def test_read_or_withdrawn_write_that_is_not_awaited_is_harmless(cluster, kv, na
     assert kv.keys() == ["order"]
 
 
+def test_put_and_delete_can_be_tasks(cluster, kv):
+    kv.put("old", 1)
+
+    async def function(tx):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(tx.put("new", 1))
+            tasks.create_task(tx.delete("old")).cancel()  # too late: it is buffered by the call
+
+    transact_async(cluster, function)
+    assert kv.keys() == ["new"]
+
+
 def test_concurrent_calls_on_one_collection_send_one_request_each(cluster):
     async def main():
         async with AsyncClient(cluster.manager, WAIT_S) as client:
@@ -313,6 +325,12 @@ def test_iterator_that_an_earlier_run_has_used_up_is_refused(kv, name):
         kv.transact(with_conflict(kv, lambda rows: use(rows)), rows=make())
     assert not kv.exists("result")
     assert kv.transact(lambda tx, rows: use(rows), make()) == use(make()), "one run is right"
+
+
+def test_iterator_that_partial_has_bound_is_an_argument_too(kv):
+    with pytest.raises(UsageError, match="'rows' is an iterator"):
+        kv.transact(partial(with_conflict(kv, lambda rows: list(rows)), rows=iter("ab")))
+    assert kv.transact(partial(lambda first, tx, last: [first, tx.get("a"), last], 1), 2) == [1, None, 2]
 
 
 def test_asynchronous_iterator_that_an_earlier_run_has_used_up_is_refused(cluster, kv):

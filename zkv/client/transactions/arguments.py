@@ -6,8 +6,9 @@ A file that can seek is rewound. Any other iterator is watched (`zkv.client.tran
 from __future__ import annotations
 
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from zkv.client.transactions.iterators import Consumption, watched
@@ -42,15 +43,24 @@ def _input_file(argument: Any) -> _InputFile | None:
     return None
 
 
-class Arguments:
-    """The arguments of a function, besides the transaction."""
+class BoundFunction:
+    """The function of a transaction with its arguments, including those that `functools.partial` has bound."""
 
-    def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def __init__(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self._files: list[_InputFile] = []
         self._consumptions: list[Consumption] = []
         self._has_run = False
-        self.args = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
-        self.kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
+        self._before: list[Any] = []
+        if type(function) is partial:
+            self._before = [self._add(value, "an argument of partial()") for value in function.args]
+            kwargs = function.keywords | dict(kwargs)
+            function = function.func
+        self._function = function
+        self._after = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
+        self._kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
+
+    def __call__(self, tx: object) -> Any:
+        return self._function(*self._before, tx, *self._after, **self._kwargs)
 
     def _add(self, argument: Any, name: str) -> Any:
         if (file := _input_file(argument)) is not None:

@@ -192,7 +192,7 @@ class Attempt:
         op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
         if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
             return call_failure(reply, op.key, self._map) or LockLost(
-                "the transaction has not committed, because another worker has taken or completed its job"
+                "the transaction has not committed, because its job was already completed, released or taken again"
             )
         if reply.status == wire.TOO_LARGE and (namespace := split(op.key)[0]) is not None:
             details = [*details, len(prefix_of(namespace))]

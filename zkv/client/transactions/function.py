@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator
 from contextvars import ContextVar
 from typing import Any, Final
 
 from zkv.client.plans import Invoke, Step
-from zkv.client.transactions.arguments import Arguments
+from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.commit import Attempt
 from zkv.client.transactions.coordinator import Committed, Coordinator
 from zkv.client.transactions.deferred_results import find_deferred
@@ -39,32 +39,26 @@ def check_call(client: object, function: Any) -> None:
 
 
 def run_function(
-    client: Any,
-    front_end: type[TransactionOperations],
-    function: Callable[..., Any],
-    coordinator: Coordinator,
-    args: Sequence[Any] = (),
-    kwargs: Mapping[str, Any] | None = None,
+    client: Any, front_end: type[TransactionOperations], function: BoundFunction, coordinator: Coordinator
 ) -> Generator[Step, Any, Any]:
     """Call `function` with a new `front_end` for each attempt, and return the result of the attempt that commits."""
-    arguments = Arguments(args, kwargs or {})
 
     def body(footprint: Footprint, attempt: Attempt) -> Generator[Step, Any, Any]:
         tx, enclosing = front_end(client, coordinator, footprint, attempt), _ENCLOSING.get()
-        arguments.begin_run()
+        function.begin_run()
         try:
             _ENCLOSING.set((*enclosing, tx))
-            result = yield Invoke(lambda: function(tx, *arguments.args, **arguments.kwargs))
+            result = yield Invoke(lambda: _call(function, tx))
             _check_result(result, tx)
             yield from tx._finish()
         finally:
             tx._is_open = False
             _ENCLOSING.set(enclosing)
-        arguments.end_run()
+        function.end_run()
         return result
 
     committed: Committed = yield from coordinator.run(body)
-    arguments.release()
+    function.release()
     return original(committed.result)
 
 
@@ -77,7 +71,7 @@ def _check_result(result: Any, tx: TransactionOperations) -> None:
         return
     if inspect.iscoroutine(deferred):
         deferred.close()
-        raise UsageError(f"the function of the transaction returned {deferred.__qualname__}() without awaiting it")
+        raise UsageError("the function of the transaction returned a coroutine without awaiting it")
     raise UsageError(
         f"the function of the transaction returned {short(deferred)}, whose calls on `tx` would come after the commit: "
         "remove `yield`, or turn it into a list before returning"
@@ -88,18 +82,18 @@ class _Stopped(Exception):
     """Carries a StopIteration of the application through the generators that run a transaction."""
 
 
-def run_blocking(
-    client: Any, function: Callable[..., Any], coordinator: Coordinator, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Any:
-    """Run a transaction of a blocking client, and return its result."""
-
-    def call(tx: Transaction, /, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return function(tx, *args, **kwargs)
-        except StopIteration as stop:
-            raise _Stopped(stop) from None
-
+def _call(function: BoundFunction, tx: TransactionOperations) -> Any:
     try:
-        return client._run(run_function(client, Transaction, call, coordinator, args, kwargs))
+        return function(tx)
+    except StopIteration as stop:
+        if isinstance(tx, Transaction):
+            raise _Stopped(stop) from None
+        raise
+
+
+def run_blocking(client: Any, function: BoundFunction, coordinator: Coordinator) -> Any:
+    """Run a transaction of a blocking client, and return its result."""
+    try:
+        return client._run(run_function(client, Transaction, function, coordinator))
     except _Stopped as stopped:
         raise stopped.args[0] from None

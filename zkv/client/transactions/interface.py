@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Generator, Sequence
+from collections.abc import Coroutine, Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import isfinite
 from typing import TYPE_CHECKING, Any
@@ -354,11 +354,20 @@ class Transaction(TransactionOperations, BlockingCollections, Blocking):
         return TransactionQueue(self, name)
 
 
-class _Done:
-    """An awaitable that is already done, and need not be awaited."""
+class Done(Coroutine[Any, Any, None]):
+    """A coroutine that has nothing left to do. Unlike a native one, it need not be awaited."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()
+
+    def send(self, value: Any) -> Any:
+        raise StopIteration
+
+    def throw(self, *error: Any) -> Any:
+        return self.__await__().throw(*error)
+
+    def close(self) -> None:
+        pass
 
 
 class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
@@ -380,15 +389,15 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         super().__init__(client, coordinator, footprint, attempt)
         self._async_calls = AsyncCalls(super()._run)
 
-    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> Awaitable[None]:
+    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> Done:
         """Store `value` under `key` when the transaction commits. This does not wait, so `await` is optional."""
         self._put(key, value, ttl_s)
-        return _Done()
+        return Done()
 
-    def delete(self, key: Key) -> Awaitable[None]:
+    def delete(self, key: Key) -> Done:
         """Delete `key`, if it exists, when the transaction commits. This does not wait, so `await` is optional."""
         self._delete(key)
-        return _Done()
+        return Done()
 
     def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
         return self._async_calls.take_turn(stored)
