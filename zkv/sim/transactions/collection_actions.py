@@ -41,8 +41,7 @@ RIVAL_POLLS: Final = 40
 """How often a function looks whether the calls that it has started beside its transaction have ended."""
 PARTITIONS: Final = ("east", "west")
 CALM_CALLS: Final = 10
-"""After healing, a key of each kind gets so many plain calls, and as many in a transaction."""
-LONG: Final = "long transactions on collections"
+"""After healing, a collection of each kind gets about so many plain calls, and as many in a transaction."""
 
 
 class Name(NamedTuple):
@@ -168,8 +167,13 @@ class CollectionActions:
         """Return procedures that use a key of each kind. Without faults, many calls take little processor time."""
 
         def use(name: Name) -> Procedure[None]:
-            yield from self._plain(client, self._calls_on(name, CALM_CALLS))
-            yield from self._transact(client, partial(self._many_calls, client, name, CALM_CALLS), LONG)
+            if name.kind != VALUE:
+                yield from self._plain(client, self._calls_on(name, CALM_CALLS))
+            # Only the first write of a transaction meets the TTL that a number had before, so these are short.
+            for count in {VALUE: (2, 3, 4), QUEUE: (3,), SORTED_SET: (2 * CALM_CALLS,)}.get(name.kind, (CALM_CALLS,)):
+                yield from self._plain(client, [self._draw(name, BLIND[name.kind])])
+                function = partial(self._many_calls, client, name, count)
+                yield from self._transact(client, function, "transactions after healing")
 
         return list(map(use, {name.kind: name for name in self.names}.values()))
 
@@ -231,7 +235,8 @@ class CollectionActions:
         rng = self._rng
         name = rng.choice([name for name in self.names if name.kind not in (QUEUE, VALUE)] or self.names)
 
-        return self._transact(client, partial(self._many_calls, client, name, rng.choice((10, 15, 20, 40))), LONG)
+        function = partial(self._many_calls, client, name, rng.choice((10, 15, 20, 40)))
+        return self._transact(client, function, "long transactions on collections")
 
     def _many_calls(self, client: ClientProcess, name: Name, count: int, tx: RecordingTransaction) -> Procedure[None]:
         for _ in range(min(count, 10) if tx.conflicts else count):

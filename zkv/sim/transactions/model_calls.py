@@ -40,7 +40,7 @@ CHANGING: Final = {
     DEQUE: ("put", "pop", "popleft"),
     SORTED_SET: ("incr", "incr", "remove", "remove_by_rank", "remove_by_score"),
     QUEUE: ("take", "take", "take", "take", "release", "release", "extend", "extend", "revive", "done"),
-    VALUE: ("incr", "incr", "incr", "delete"),
+    VALUE: ("incr", "incr", "incr", "put", "delete"),
 }
 READING: Final = {
     HASH: ("get", "contains", "copy", "copy", "length"),
