@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgpack
 from msgpack import ExtType
 
-from zkv.errors import ProtocolError, ZkvError
-from zkv.values.codes import CODE_ARRAY
+from zkv.errors import ZkvError
+from zkv.values.codes import CODE_ARRAY, decoding_error
 
 _ARRAY_KINDS: Final = frozenset("biufcSUmM")
 _SCALAR_KINDS: Final = frozenset("biufcmM")
@@ -44,17 +44,21 @@ def array_from_wire(packed: bytes) -> Any:
     except ImportError:
         raise ZkvError("cannot decode a numpy array because numpy is not installed: pip install numpy") from None
     try:
-        start = 1 + packed[0]
-        name, shape = msgpack.unpackb(packed[1:start])
-        dtype = numpy.dtype(name)
-        kinds = _SCALAR_KINDS if shape is None else _ARRAY_KINDS
-        if type(name) is not str or dtype.kind not in kinds or dtype.itemsize == 0:
-            raise ValueError(f"dtype {name!r}")
-        array = numpy.ndarray(() if shape is None else tuple(shape), dtype, packed, start)
-        size = len(packed) - start
-        if array.nbytes != size or min(shape or (), default=0) < 0:  # numpy would treat -1 as "as many as fit"
-            raise ValueError(f"got {size} bytes, expected {array.nbytes}")
+        return _unpack_array(numpy, packed)
     except Exception as error:  # noqa: BLE001 - numpy and the unpacker raise many kinds
-        raise ProtocolError(f"cannot decode a numpy array: {type(error).__name__}: {error}") from None
+        raise decoding_error(error, "a numpy array", lambda: _unpack_array(numpy, packed)) from None
+
+
+def _unpack_array(numpy: Any, packed: bytes) -> Any:
+    start = 1 + packed[0]
+    name, shape = msgpack.unpackb(packed[1:start])
+    dtype = numpy.dtype(name)
+    kinds = _SCALAR_KINDS if shape is None else _ARRAY_KINDS
+    if type(name) is not str or dtype.kind not in kinds or dtype.itemsize == 0:
+        raise ValueError(f"dtype {name!r}")
+    array = numpy.ndarray(() if shape is None else tuple(shape), dtype, packed, start)
+    size = len(packed) - start
+    if array.nbytes != size or min(shape or (), default=0) < 0:  # numpy would treat -1 as "as many as fit"
+        raise ValueError(f"got {size} bytes, expected {array.nbytes}")
     # Copy, because an array backed by a bytes object is read-only.
     return array[()] if shape is None else array.copy()

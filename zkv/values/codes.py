@@ -3,12 +3,13 @@ messages."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from msgpack import ExtType
 
 from zkv.core.protocol import collections
-from zkv.errors import WrongType
+from zkv.errors import ProtocolError, WrongType
 
 Wire: TypeAlias = bytes | str | int | float | bool | ExtType
 """The wire form of a value."""
@@ -48,6 +49,18 @@ def not_a_value(data: bytes) -> WrongType:
     header = collections.header_of(ExtType(CODE_COLLECTION, data))
     kind = "collection" if header is None else collections.KIND_NAMES.get(header.kind, "collection")
     return WrongType(f"the key holds a {kind}, not a value: open it with {kind.replace(' ', '_')}(name)")
+
+
+def decoding_error(error: Exception, what: str, decode: Callable[[], object]) -> Exception:
+    """Return the exception to raise after `decode` has raised `error`.
+
+    Decoders raise exceptions of any type, and so do signal handlers. Only invalid data fails a second time.
+    """
+    try:
+        decode()
+    except Exception:  # noqa: BLE001 - see above
+        return ProtocolError(f"cannot decode {what}: {type(error).__name__}: {error}")
+    return error
 
 
 def name_of(kind: type) -> str:

@@ -24,6 +24,7 @@ from zkv.values.codes import (
     CODE_SET,
     CODE_TUPLE,
     Wire,
+    decoding_error,
     name_of,
     not_a_value,
     short,
@@ -217,12 +218,15 @@ class Typed:
 
     def _unpack(self, packed: bytes) -> Any:
         try:
-            # unpackb limits lengths to that of the input, and nesting to the size of its stack.
-            return msgpack.unpackb(packed, ext_hook=self._from_extension, list_hook=_from_array, strict_map_key=False)
+            return self._unpack_unchecked(packed)
         except ZkvError:
             raise
         except Exception as error:  # noqa: BLE001 - the unpacker's exceptions have no common base class
-            raise ProtocolError(f"cannot decode a value: {type(error).__name__}: {error}") from None
+            raise decoding_error(error, "a value", partial(self._unpack_unchecked, packed)) from None
+
+    def _unpack_unchecked(self, packed: bytes) -> Any:
+        # unpackb limits lengths to that of the input, and nesting to the size of its stack.
+        return msgpack.unpackb(packed, ext_hook=self._from_extension, list_hook=_from_array, strict_map_key=False)
 
     def _from_extension(self, code: int, data: bytes) -> Any:
         marker = _MARKERS.get(code)
@@ -235,9 +239,7 @@ class Typed:
         if code == CODE_CODEC:
             return self._decode_by_codec(data)
         try:
-            if code == CODE_RECORD:
-                return _Marker(partial(self._record_from, data.decode()))
-            return self._member_from(data.decode()) if code == CODE_MEMBER else atom_from(code, data)
+            return self._from_tagged(code, data)
         except ZkvError:
             raise
         except KeyError:
@@ -245,7 +247,12 @@ class Typed:
                 f"cannot decode a value with the unknown type tag {code}: a newer client may have written it"
             ) from None
         except Exception as error:  # noqa: BLE001 - each type raises its own exceptions
-            raise ProtocolError(f"cannot decode a value: {type(error).__name__}: {error}") from None
+            raise decoding_error(error, "a value", partial(self._from_tagged, code, data)) from None
+
+    def _from_tagged(self, code: int, data: bytes) -> Any:
+        if code == CODE_RECORD:
+            return _Marker(partial(self._record_from, data.decode()))
+        return self._member_from(data.decode()) if code == CODE_MEMBER else atom_from(code, data)
 
     def _decode_by_codec(self, data: bytes) -> Any:
         if self._codec is None:
