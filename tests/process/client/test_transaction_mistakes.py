@@ -100,9 +100,11 @@ def test_task_that_outlives_a_failed_gather_fails_the_transaction(cluster, kv):
 
 
 async def cancel_in_flight(tx):
-    task = asyncio.create_task(tx.incr("total"))
+    calls = tx.incr("total"), tx.deque("order:items").popleft(), tx.hash("hash").pop("field")
+    tasks = list(map(asyncio.create_task, calls))
     await asyncio.sleep(0)
-    task.cancel()
+    for task in tasks:
+        task.cancel()
 
 
 HARMLESS = {

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from typing import Any
 
 from msgpack import ExtType
 
 from zkv.client.namespaces import stored_key, user_key
-from zkv.client.plans import FetchMap, Many, One, Step
+from zkv.client.plans import FetchMap, Many, One, Procedure, Protected, Step
 from zkv.client.results import StoredKey
 from zkv.client.translate import call_error, rejection_of
 from zkv.core import operations
@@ -93,6 +93,10 @@ class CollectionCalls:
         if VERBS[call[0]].effect == READS:
             op, value = operations.EVALUATE, wire.pack([(operations.COLLECTION, value, 0)])
         return (yield One(op, key, finish, value=value, ack=ack))
+
+    def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]:
+        """Run a pop, and `undo` it if a cancellation keeps its result from the caller."""
+        return (yield Protected(pop, undo))
 
     def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
         """Wait up to `wait_s` until the deque or queue under `key` may have an item, and return whether it may."""

@@ -8,7 +8,7 @@ from math import inf
 from typing import Any
 
 from zkv.client.collections.base import CollectionOperations, Page, bind, checked_index
-from zkv.client.plans import Awaiting, Blocking, Protected, Step, operation
+from zkv.client.plans import Awaiting, Blocking, Step, operation
 from zkv.client.results import Key
 from zkv.core.durations import Duration, seconds
 from zkv.errors import UsageError
@@ -179,7 +179,7 @@ class AsyncDeque(DequeOperations, Awaiting):
     """
 
     def _pop_once(self, left: bool) -> Generator[Step, Any, Any]:
-        return (yield Protected(self._call("pop", left), undo=partial(self._put_back, left=left)))
+        return (yield from self._owner._pop_or_undo(self._call("pop", left), partial(self._put_back, left=left)))
 
     def _put_back(self, value: Any, *, left: bool) -> Generator[Step, Any, None]:
         if value is not None:

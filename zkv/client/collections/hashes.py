@@ -15,7 +15,7 @@ from zkv.client.collections.base import (
     pairs_of,
     unpacked_element,
 )
-from zkv.client.plans import Awaiting, Blocking, Protected, Step, operation
+from zkv.client.plans import Awaiting, Blocking, Step, operation
 from zkv.core.keys import Element
 
 
@@ -185,7 +185,7 @@ class AsyncHash(HashOperations, Awaiting):
     """
 
     def _pop(self, field: bytes | None) -> Generator[Step, Any, Any]:
-        return (yield Protected(self._call("pop", field), undo=self._put_back))
+        return (yield from self._owner._pop_or_undo(self._call("pop", field), self._put_back))
 
     def _put_back(self, found: Any) -> Generator[Step, Any, None]:
         if found is not None:

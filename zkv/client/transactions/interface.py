@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms
 from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
 from zkv.client.namespaces import stored_key, user_key
-from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Step, bind_operations, operation
+from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Procedure, Step, bind_operations, operation
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.transactions.collection_writes import CollectionWrites
@@ -244,6 +244,10 @@ class TransactionOperations:
 
     def _on_partial_failure(self, error: ZkvError) -> None:
         """Do nothing, because `Completeness` notices this for every call."""
+
+    def _pop_or_undo(self, pop: Procedure[Any], undo: object) -> Procedure[Any]:
+        """Run a pop. It is buffered only when its result has arrived, so a cancellation leaves nothing to undo."""
+        return pop
 
     def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
         raise UsageError("a transaction cannot wait for an item: omit timeout_s")
