@@ -130,8 +130,6 @@ class ClientBase:
         self._user = ConnectionUser()
         self._local_cluster: Any = None
         """The `LocalCluster` that created this client, if any. This reference keeps the cluster alive."""
-        self._lock_releases: set[Any] = set()
-        """Futures of the lock releases in progress. `AsyncClient.close` waits for them."""
         self._stats_baselines: dict[int, Counter[str]] = {}
         """Client id of a shared connection -> its counters at the time when this client started to use it."""
 
