@@ -113,10 +113,15 @@ def transactions() -> str:
             put, transfer = us["etcd put"], us["etcd transfer"]
             rows.append(["etcd", "disk", "", number(put), number(transfer), "", f"{transfer / put:.1f}"])
     head = ["", "durability", "get, µs", "put, µs", "transfer in one shard, µs", "in two shards, µs", "transfer / put"]
-    (audit,), (ranges,) = (lines_of("transactions", part=part) for part in ("audit", "range"))
+    (calls,), (audit,), (ranges,) = (lines_of("transactions", part=part) for part in ("calls", "audit", "range"))
+    few, many = calls["calls"]
+    together_us, apart_us = (list(map(number, calls[side])) for side in ("one_hash_us", "many_hashes_us"))
     (small, large), us = ranges["keys"], ranges["median_us"]
     return (
         f"{table(head, rows)}\n\n"
+        f"On a single node, each `incr` of a transaction that makes {few:,} on one hash takes {together_us[0]} µs, and "
+        f"{together_us[1]} µs if it makes\n{many:,}. With a hash for each call, the times are {apart_us[0]} and "
+        f"{apart_us[1]} µs.\n\n"
         f"While 8 processes transfer between 100 accounts, an audit of all of them takes {number(audit['median_ms'])} "
         f"ms\n(the longest of {audit['audits']}: {number(audit['max_ms'])} ms).\n\n"
         f"A range of 20 entries takes {number(us['small'])} µs in a partition of {small:,} keys, and "

@@ -3,6 +3,7 @@
 \b
 cost    A transfer (two reads, two writes) within one shard and between two, in turn with single gets and puts, on three
         nodes with three replicas. With durability "disk", three etcd members do the same through gRPC.
+calls   The time of each call in a transaction of 400 or 2,000 `incr` calls, on one hash or each on another, in turn.
 audit   The time of a transaction that reads 100 accounts while 8 processes transfer between them.
 range   The time to read the last 20 entries of a small and of a large partition, in turn, and of the first such read
         after the primary of the large one is killed.
@@ -32,8 +33,10 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 
 ACCOUNTS: Final = [f"account:{number}" for number in range(100)]
+PARTS: Final = ("cost", "calls", "audit", "range")
 TELLERS: Final = 8
 AUDITS: Final = 20
+CALLS: Final = (400, 2000)
 SMALL: Final = 1000
 FILLED_AT_ONCE: Final = 10_000
 
@@ -75,6 +78,23 @@ def cost(durability: str, rounds: int) -> None:
     }
     click.echo(f"{durability}: µs {times_us}; in puts { ({name: round(one, 2) for name, one in puts.items()}) }")
     record("transactions", key=("part", "durability"), part="cost", durability=durability, median_us=times_us)
+
+
+def calls(rounds: int) -> None:
+    with LocalCluster(1, 1, shards=1) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
+
+        def time_per_call_us(count: int, hashes: int) -> float:
+            kv.flush()
+            began_s = time.perf_counter()
+            kv.transact(lambda tx: [tx.hash(f"counts:{word % hashes}").incr(word) for word in range(count)])
+            return 1e6 * (time.perf_counter() - began_s) / count
+
+        sides = [(count, hashes) for count in CALLS for hashes in (1, count)]
+        turns = [[time_per_call_us(*side) for side in sides] for _ in range(rounds)]
+    medians_us = [round(statistics.median(column)) for column in zip(*turns, strict=True)]
+    figures = {"calls": CALLS, "one_hash_us": medians_us[::2], "many_hashes_us": medians_us[1::2]}
+    click.echo(f"calls on collections: {figures}")
+    record("transactions", key=("part",), part="calls", **figures)
 
 
 def teller(manager: str) -> int:
@@ -136,12 +156,14 @@ def ranges(keys: int, rounds: int) -> None:
 
 
 @experiment(__doc__)
-@click.option("--part", "parts", type=click.Choice(["cost", "audit", "range"]), multiple=True, help="Default: all.")
+@click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, help="Default: all.")
 @click.option("--rounds", type=click.IntRange(min=1), default=15, show_default=True, help="Turns of each side.")
 @click.option("--keys", type=click.IntRange(min=20), default=1_000_000, show_default=True, help="The large partition.")
 def main(parts: tuple[str, ...], rounds: int, keys: int) -> None:
     if not parts or "audit" in parts:
         audit()
+    if not parts or "calls" in parts:
+        calls(rounds)
     if not parts or "range" in parts:
         ranges(keys, rounds)
     if not parts or "cost" in parts:  # last, because gRPC's threads make it unsafe to start further processes
