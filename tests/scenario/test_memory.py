@@ -267,6 +267,16 @@ def test_lru_evicts_when_all_keys_are_recently_used() -> None:
     assert {ask.status for ask in asks} == {"OK"}
 
 
+def test_lru_that_finds_nothing_to_evict_does_not_repeat_its_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = bench_with_limit("lru")
+    bench.put("P", S, "x" * (LIMIT // 2))
+    memory, sweeps = bench.node("P").memory, []
+    sweep = memory._sweep
+    monkeypatch.setattr(memory, "_sweep", lambda: sweeps.append(1) or sweep())
+    assert not memory.make_room([LIMIT // 2], [S])
+    assert len(sweeps) == 2
+
+
 def test_eviction_is_a_versioned_delete() -> None:
     bench = bench_with_limit("lru")
     begun = bench.watch("P", {"s": wire.NOW})

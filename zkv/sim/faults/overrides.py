@@ -64,7 +64,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (collection_writes, "DRAFT_FROM_BYTES", copy.choice((1, 1, 250, collection_writes.DRAFT_FROM_BYTES))),
         (drafts, "DRAFTS", copy.choice((1, DRAFTS, DRAFTS))),
     ]
-    with overridden(chosen):
+    with _overridden(chosen):
         yield
 
 
@@ -78,13 +78,12 @@ def large_cluster_mode(seed: int) -> Iterator[None]:
         (relay_tree, "SHORT_BYTES", 120 * (seed % 3 == 0)),
         (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
     ]
-    with overridden(chosen if seed % 7 == 3 else []):
+    with _overridden(chosen if seed % 7 == 3 else []):
         yield
 
 
 @contextmanager
-def overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
-    """Override constants, each given as (module, name, value)."""
+def _overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
     former = [(module, name, getattr(module, name)) for module, name, _ in chosen]
     for module, name, value in chosen:
         setattr(module, name, value)

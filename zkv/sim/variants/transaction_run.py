@@ -7,10 +7,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.node.storage import memory_limit
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import SimCluster
-from zkv.sim.faults.overrides import is_overloaded, overridden
+from zkv.sim.faults.overrides import is_overloaded
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.transactions.workload import TransactionWorkload
@@ -21,8 +19,6 @@ OPS: Final = (operations.RANGE, *sorted(operations.PACKED), operations.AWAIT)
 LIMITED_SHARE: Final = 0.3
 """The fraction of runs without disks that have a memory limit."""
 LIMITS_BYTES: Final = (2000, 3000, 5000)
-MAX_EVICTED: Final = 128
-"""More than such a limit has room for. A full node searches in each step for as long as this number allows."""
 FAULT_PHASE_SHARE: Final = 0.5
 """The length of the fault phase, relative to that of the run without transactions."""
 PLAIN_PAUSE_MS: Final = 250.0
@@ -56,10 +52,6 @@ class TransactionRun(SimRun):
         return super()._adjust_settings(
             replace(settings, memory_limit_bytes=limit_bytes, shards=shards, eviction=eviction)
         )
-
-    def _run(self, fault_phase_ms: float | None) -> SimCluster:
-        with overridden([(memory_limit, "EVICTED_AT_ONCE", min(memory_limit.EVICTED_AT_ONCE, MAX_EVICTED))]):
-            return super()._run(fault_phase_ms)
 
     def _form(self) -> None:
         super()._form()

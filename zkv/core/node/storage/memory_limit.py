@@ -61,6 +61,8 @@ TRACK_ACCESS_THRESHOLD: Final = 0.7
 EVICTED_AT_ONCE: Final = 4096
 """Maximum number of entries evicted for one request. For each, up to `CANDIDATES_PER_VICTIM` entries are examined."""
 CANDIDATES_PER_VICTIM: Final = 8
+MAX_NEW_SWEEPS: Final = 2
+"""Sweeps that one search for victims may begin. The second finds both filters empty, so it offers every key."""
 MIN_GENERATION_KEYS: Final = 1024
 ITEM_BYTES: Final = 200
 """Approximate memory of an item of a collection that has a small value."""
@@ -242,9 +244,12 @@ class MemoryLimit:
         `include_recent`.
         """
         accessed: list[tuple[int, Key]] = []
+        sweeps = 0
         for _ in range(limit):
             under_hand = next(self._hand, None)
             if under_hand is None:  # the sweep is complete
+                if (sweeps := sweeps + 1) > MAX_NEW_SWEEPS:
+                    break
                 self._rotate_filters()
                 self._hand = self._sweep()
                 under_hand = next(self._hand, None)
