@@ -24,7 +24,7 @@ class Watched(NamedTuple):
 
     plan: One[Any] | Many[Any]
     on_start: Callable[[ClientCore, Call], None]
-    patience_ms: float | None
+    max_wait_ms: float | None
 
 
 class Interpreter:
@@ -97,5 +97,5 @@ class Interpreter:
         client.start_call(call, ([], on_finished))
         if watched is not None:
             watched.on_start(client.core, call)
-            if watched.patience_ms is not None:
-                client.sim.clock.after(watched.patience_ms, partial(end_wait, lambda: UNFINISHED))
+            if watched.max_wait_ms is not None:
+                client.sim.clock.after(watched.max_wait_ms, partial(end_wait, lambda: UNFINISHED))

@@ -109,8 +109,8 @@ class Supervisor:
                 is_waiting = is_hit and rng.random() < 0.3
                 point = rng.randint(1, rng.choice((15, 15, 100))) if is_hit and not is_waiting else 0
                 if isinstance(step, One | Many):
-                    patience_ms = rng.choice((0.0, 0.3, 1.0)) if is_waiting else None
-                    step = Watched(step, partial(self._record, attempts[-1]), patience_ms)
+                    max_wait_ms = rng.choice((0.0, 0.3, 1.0)) if is_waiting else None
+                    step = Watched(step, partial(self._record, attempts[-1]), max_wait_ms)
                 try:
                     result = yield step
                 except ZkvError as error:
