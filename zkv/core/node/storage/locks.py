@@ -103,13 +103,13 @@ class Locks:
         self.size = 0
         """The bytes of all records and intents."""
 
-    def update(self, shard: int, key: bytes, version: int, value: bytes | None) -> None:
+    def update(self, shard: int, key: bytes, version: int, value: Any) -> None:
         """Record the new entry of an internal key."""
         if (former := self.find(shard, key)) is not None:
             self.size -= len(former.packed)
         if key == mark_key(shard):
             self.marks[shard] = version
-        elif value is not None:
+        elif type(value) is bytes:  # anything else is a delete, or comes from a faulty peer
             self.size += len(value)
             self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
         elif self.by_shard.get(shard, {}).pop(key, None) is not None and not self.by_shard[shard]:
