@@ -11,6 +11,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +34,7 @@ from zkv.values import TYPED
 
 INTERVAL_S: Final = 4.0
 COMMAND_S: Final = 60.0
+"""The time for a command in a cluster without faults."""
 TTL_TOLERANCE_MS: Final = 800
 """The accepted error of a TTL. The clocks of the clusters differ, and reading a TTL takes time."""
 FILLER_BYTES: Final = 200_000
@@ -95,14 +98,34 @@ class Dumper(Worker):
             self.recorder.violation("wrong-dump", "a dump that was killed left a file")
         self.report.counts["dumps killed"] += process.returncode != 0
 
-    def _run(self, verb: str, file: Path, manager: str) -> subprocess.CompletedProcess[str]:
-        command = self._command(verb, file, manager)
+    def _run_load(self, file: Path) -> subprocess.CompletedProcess[str]:
+        command = self._command("load", file, self.job.other_manager)
         return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, check=False)
+
+    def _run_dump(self, file: Path) -> subprocess.CompletedProcess[str]:
+        """Run the dump command, which must end within `COMMAND_S` after the last fault.
+
+        Until then, each failover can make it start again, and each killed client can make it wait for a transaction.
+        """
+        command, until_s = self._command("dump", file, self.job.manager), inf
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+            while time.monotonic() < until_s:
+                with suppress(subprocess.TimeoutExpired):
+                    output = process.communicate(timeout=1)
+                    return subprocess.CompletedProcess(command, process.returncode, *output)
+                if self.stopped.is_set():
+                    until_s = min(until_s, time.monotonic() + COMMAND_S)
+            process.kill()
+        raise subprocess.TimeoutExpired(command, COMMAND_S)
 
     def _dump(self, file: Path, *, by_command: bool) -> bool:
         began_ms = self.recorder.now_ms()
         if by_command:
-            done = self._run("dump", file, self.job.manager)
+            done = self._run_dump(file)
+            if (took_s := (self.recorder.now_ms() - began_ms) / 1000) > COMMAND_S:
+                text = f"zkv-admin dump took {took_s:.0f} s: {done.stdout or done.stderr}"
+                self.recorder.note("noted", text=text, at_ms=began_ms)
+                self.report.counts["slow dumps"] += 1
             if done.returncode:
                 self.report.errors[f"zkv-admin dump: exit status {done.returncode}"] += 1
                 self.recorder.note("noted", text=f"zkv-admin dump: {done.stderr}", at_ms=began_ms)
@@ -159,7 +182,7 @@ class Dumper(Worker):
             cluster_ms = ClusterTime(link.cluster_ms()).now_ms
         if by_command:
             self._load_in_part(file)
-            done = self._run("load", file, self.job.other_manager)
+            done = self._run_load(file)
             if done.returncode:
                 self.recorder.violation("unexpected-error", f"zkv-admin load: {done.stderr}")
                 return
