@@ -17,7 +17,7 @@ from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, header_of
 from zkv.errors import LockLost, WrongType
-from zkv.serializability import NOT_DONE, OK
+from zkv.serializability import NOT_DONE, OK, UNKNOWN
 from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.model import ERRORS, NO_RESULT, RANGE, VALUE, Context, Entry, Key, ModelCall, Queue, evaluate
 from zkv.sim.transactions.timeline import Effect, Identity
@@ -72,7 +72,7 @@ class ModelCheck:
             self._moments.append(effect.moment)
             self._states.append(entries)
         for seen in observations:
-            if seen.calls and seen.error is not None:
+            if seen.calls and seen.error is not None and seen.lists.outcome != UNKNOWN:  # unknown after a reset
                 self._check_error(seen)
             elif seen.calls and seen.lists.outcome == OK and seen not in writers:
                 self._check_reader(seen)

@@ -108,6 +108,8 @@ class TransactionWorkload:
         self.sim.clock.after(self.rng.expovariate(1 / self.pause_ms), act)
 
     def _run(self, client: ClientProcess, procedure: Procedure[None]) -> None:
+        if not client.alive:  # it was killed after the action had been scheduled
+            return
         interpreter: Interpreter = Interpreter(
             client, procedure, lambda: self._running.remove(interpreter), self._before_call
         )
