@@ -9,6 +9,7 @@ import pytest
 from tests.sim.test_transactions import formed_cluster
 from zkv.client.plans import Pause
 from zkv.core.node.serving import ranges
+from zkv.errors import WrongType
 from zkv.sim.transactions.collection_actions import Name
 from zkv.sim.transactions.functions import Refusal
 from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
@@ -174,3 +175,17 @@ def test_exceptions_arrive_at_the_same_points_in_a_fresh_and_in_a_warm_process()
     root = Path(__file__).parents[2]
     child = subprocess.run([sys.executable, "-c", program], cwd=root, capture_output=True, check=True, timeout=300)
     assert child.stdout.decode().splitlines() == 2 * [interrupted_transactions()]
+
+
+def test_error_after_a_reset_is_not_compared_with_the_history_before_it(script):
+    script.sim.counters["shards reset"] += 1
+    script.transact(call(HASH, "put", "field", 1))
+    script.transact(call(DEQUE, "append", 1))
+    assert script.workload.actions.observations[-1].error is WrongType
+    script.check()
+
+
+def test_action_does_not_start_on_a_client_that_was_killed(script):
+    script.client.kill()
+    script.wait(1)
+    assert not script.workload._running
