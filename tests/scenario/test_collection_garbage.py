@@ -27,7 +27,7 @@ def test_rule_51_removed_collection_leaves_nothing(removal):
     bench.advance(COLLECTED_MS)
     assert not all_members(bench)
     for registry in (node.state.storage.store.collections for node in live_nodes(bench)):
-        assert (registry.anchors, registry.suspects) == ({}, {})
+        assert (registry.anchors, registry.garbage, registry.garbage_bytes) == ({}, {}, {})
 
 
 def test_rule_51_hash_that_is_created_again_has_only_its_new_fields():
@@ -95,4 +95,4 @@ def test_rule_51_restarted_node_finds_the_remaining_garbage():
     log.compact_oldest()
     restarted = log.restart()
     assert sorted(members(restarted)) == sorted(members(bench.node("B")))
-    assert restarted.state.storage.store.collections.suspects == {0: {C: None}}
+    assert restarted.state.storage.store.collections.garbage == {0: {min(members(restarted)): None}}

@@ -222,3 +222,8 @@ def split_member(key: bytes) -> tuple[int, bytes]:
 def is_anchor(key: bytes) -> bool:
     """Return whether the key of a member is that of an anchor."""
     return len(key) == len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES
+
+
+def anchor_of(member: bytes) -> bytes:
+    """Return the key of the anchor of a member's generation."""
+    return member[: len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES]

@@ -67,7 +67,7 @@ def rule_51_generation_repeats(patch: Patch) -> None:
 @transaction_mutation
 def rule_51_anchor_deleted_first(patch: Patch) -> None:
     """The collector deletes the anchor before the other members."""
-    patch.edit(GarbageCollector, "_garbage", "reverse=True", "reverse=False")
+    patch.edit(GarbageCollector, "_last_members", "reverse=True", "reverse=False")
 
 
 @transaction_mutation
@@ -79,7 +79,7 @@ def rule_51_replaced_header_not_noticed(patch: Patch) -> None:
 @transaction_mutation
 def rule_51_live_members_collected(patch: Patch) -> None:
     """The collector also deletes the generation that the header names."""
-    patch.edit(GarbageCollector, "_garbage", "header.generation != generation", "True")
+    patch.edit(Registry, "_follow_header", "self._names.get(named) == name", "False")
 
 
 @transaction_mutation

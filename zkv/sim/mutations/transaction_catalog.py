@@ -124,7 +124,7 @@ def rule_43_ranges_not_locked(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_backfill_without_locks(patch: Patch) -> None:
     """A learner does not derive locks from the records and intents in a chunk."""
-    patch.edit(Store, "_set", "self._derive(shard, key)", "is_internal(key) or self._derive(shard, key)")
+    patch.edit(Store, "_set", "self._derive(", "is_internal(key) or self._derive(")
 
 
 @transaction_mutation

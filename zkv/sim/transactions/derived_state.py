@@ -10,6 +10,7 @@ from zkv.core.keys import (
     END,
     MEMBER_PREFIX,
     TUPLE_PREFIX,
+    anchor_of,
     is_anchor,
     is_internal,
     is_member,
@@ -18,7 +19,7 @@ from zkv.core.keys import (
     split_member,
 )
 from zkv.core.node.collections.registry import ANCHOR_BYTES
-from zkv.core.node.storage.entries import is_tombstone, unpack_entry
+from zkv.core.node.storage.entries import ABSENT, is_tombstone, unpack_entry
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SORTED_SET, header_of
 from zkv.sim.processes import NodeProcess
@@ -42,6 +43,8 @@ def check_derived_state(process: NodeProcess) -> None:
             process, f"mark of shard {shard}", store.locks.marks.get(shard), stored.pop(mark_key(shard), [None])[0]
         )
         _compare(process, f"locks of shard {shard}", locks, stored)
+        tombstone_bytes = sum(store.size_of_entry(key, entry) for key, entry in table.items() if is_tombstone(entry))
+        _compare(process, f"tombstone size of shard {shard}", store.tombstone_bytes.get(shard, 0), tombstone_bytes)
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
     _compare(process, "size", store.bytes, size)
@@ -54,8 +57,20 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
     indexed = registry.members.select(shard, MEMBER_PREFIX, MEMBER_PREFIX + END, len(table) + 1)
     _compare(process, f"members of shard {shard}", indexed, members)
     anchors = {key: unpack_entry(table[key])[1] for key in members if is_anchor(key)}
-    listed = {key: name for name, keys in registry.anchors.get(shard, {}).items() for key in keys}
-    _compare(process, f"anchors of shard {shard}", listed, anchors)
+    _compare(process, f"anchors of shard {shard}", registry.anchors.get(shard, {}), dict(Counter(anchors.values())))
+    sizes = Counter(dict.fromkeys(anchors, ANCHOR_BYTES))
+    for key in members:
+        sizes[anchor_of(key)] += KEY_BYTES + store.size_of_entry(key, table[key])
+    garbage = set()
+    for anchor, name in anchors.items():
+        header = header_of(unpack_entry(table.get(name, ABSENT))[1])
+        if header is None or header.generation != split_member(anchor)[0]:
+            garbage.add(anchor)
+        else:
+            _compare(process, f"size of {name!r}", registry.size_of(shard, name), sizes[anchor])
+    _compare(process, f"garbage of shard {shard}", sorted(registry.garbage.get(shard, ())), sorted(garbage))
+    garbage_bytes = sum(sizes[anchor] for anchor in garbage)
+    _compare(process, f"size of the garbage of shard {shard}", registry.garbage_bytes.get(shard, 0), garbage_bytes)
     return KEY_BYTES * len(members) + ANCHOR_BYTES * len(anchors)
 
 

@@ -5,7 +5,7 @@
 - `member_order`: searches its members in order.
 - `drafts`: keeps the staged changes of open transactions between their calls.
 - `hashes`, `deques`, `sorted_sets`, `queues`: the members of each kind, and a function for each verb.
-- `registry`: the index of all members, and the collections that may have left garbage.
+- `registry`: the index of all members, the size of each collection, and which generations are garbage.
 - `garbage`: deletes the members of collections that no longer exist.
 - `dumped_members`: selects the members that a dump needs.
 - `item_waits`: the long polls of blocking pops.

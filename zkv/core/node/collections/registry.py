@@ -1,74 +1,127 @@
-"""Index the members of collections, and track which collections may have left garbage (SAFETY 51).
+"""Index the members of collections, and track the size of each generation and whether it is garbage (SAFETY 51).
 
 Every replica derives this from its tables. The first member of each generation is its *anchor*, whose value is the key
 of the collection. The anchors therefore tell which writes may replace a header, without a look at any value.
+
+Invariant: each stored anchor is either in `_live`, because the header under its collection's key names its generation,
+or in `garbage`. This does not depend on the order in which the entries arrive.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from zkv.core.keys import is_anchor
+from zkv.core.keys import anchor_of, is_anchor, member_prefix
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
+from zkv.core.node.storage.sizes import add_to
+from zkv.core.protocol.collections import header_of
 
-ANCHOR_BYTES: Final = 320
+ANCHOR_BYTES: Final = 480
 """Memory with which one generation is tracked here."""
 
 Key = str | bytes
 
 
 class Registry:
-    """The collections of one node. Only `Store` changes it, except that the collector removes suspects."""
+    """The collections of one node. Only `Store` changes it. Shards without collections are not listed anywhere."""
 
-    __slots__ = ("_names", "anchors", "members", "suspects")
+    __slots__ = ("_live", "_names", "_sizes", "_value_of", "anchors", "garbage", "garbage_bytes", "members")
 
-    def __init__(self) -> None:
+    def __init__(self, value_of: Callable[[int, Key], Any]) -> None:
+        """`value_of(shard, key)` returns the stored value of a key."""
+        self._value_of = value_of
         self.members = OrderedIndex()
-        self.anchors: dict[int, dict[Key, list[bytes]]] = {}
-        """Shard -> key of a collection -> the anchors of its generations. Shards without any are not listed."""
-        self.suspects: dict[int, dict[Key, None]] = {}
-        """Shard -> the keys in `anchors` that were written since the collector last found no garbage under them."""
+        self.anchors: dict[int, dict[Key, int]] = {}
+        """Shard -> key of a collection -> the number of its anchors."""
+        self.garbage: dict[int, dict[bytes, None]] = {}
+        """Shard -> the anchors of the generations that no header names."""
+        self.garbage_bytes: dict[int, int] = {}
+        """Shard -> the size of those generations."""
+        self._live: dict[tuple[int, Key], bytes] = {}
+        """(shard, key of a collection) -> the anchor of the generation that its header names."""
         self._names: dict[bytes, Key] = {}
         """Anchor -> the key of its collection."""
+        self._sizes: dict[int, dict[bytes, int]] = {}
+        """Shard -> anchor -> the memory of the generation's members. During a backfill, the anchor may be missing."""
 
-    def update_member(self, shard: int, key: bytes, *, exists: bool, anchor_value: Any) -> int:
-        """Record the new entry of a member, and return the change in the memory used here."""
+    def size_of(self, shard: int, name: Key) -> int:
+        """Return the memory of the members of the collection under a key, or 0 if there is none."""
+        anchor = self._live.get((shard, name))
+        return 0 if anchor is None else self._sizes[shard][anchor]
+
+    def update_member(self, shard: int, key: bytes, grown_bytes: int, *, exists: bool) -> int:
+        """Record the new entry of a member, which is `grown_bytes` larger. Return the growth of this registry."""
         change = self.members.update(shard, key, exists=exists)
-        if not change or not is_anchor(key):
-            return KEY_BYTES * change
-        if exists:
-            self._names[key] = anchor_value
-            self.anchors.setdefault(shard, {}).setdefault(anchor_value, []).append(key)
-            self.suspects.setdefault(shard, {})[anchor_value] = None
-        else:
-            name, anchors = self._names.pop(key), self.anchors[shard]
-            anchors[name].remove(key)
-            if not anchors[name]:
-                del anchors[name]
-                self.acquit(shard, name)
-            if not anchors:
-                del self.anchors[shard]
-        return (KEY_BYTES + ANCHOR_BYTES) * change
+        changes_anchor = change != 0 and is_anchor(key)
+        overhead = change * (KEY_BYTES + ANCHOR_BYTES if changes_anchor else KEY_BYTES)
+        self.resize(shard, key, grown_bytes + overhead)
+        if changes_anchor:
+            (self._add_anchor if exists else self._remove_anchor)(shard, key)
+        return overhead
+
+    def resize(self, shard: int, member: bytes, grown_bytes: int) -> None:
+        """Record that a member uses `grown_bytes` more."""
+        anchor, sizes = anchor_of(member), self._sizes.setdefault(shard, {})
+        add_to(sizes, anchor, grown_bytes)
+        if not sizes:
+            del self._sizes[shard]
+        if anchor in self.garbage.get(shard, ()):
+            add_to(self.garbage_bytes, shard, grown_bytes)
 
     def record_writes(self, shards: Sequence[int], keys: Sequence[Key]) -> None:
         """Record that these keys were written, which may have replaced or deleted headers."""
         anchors = self.anchors
         for shard, key in zip(shards, keys, strict=True):
             if shard in anchors and key in anchors[shard]:
-                self.suspects.setdefault(shard, {})[key] = None
+                self._follow_header(shard, key)
 
-    def acquit(self, shard: int, name: Key) -> None:
-        """Record that there is no garbage under a key."""
-        suspects = self.suspects.get(shard, {})
-        suspects.pop(name, None)
-        if not suspects:
-            self.suspects.pop(shard, None)
+    def _follow_header(self, shard: int, name: Key) -> None:
+        """Make the generation that the header under `name` names the live one, and any other garbage."""
+        header = header_of(self._value_of(shard, name))
+        named = None if header is None else member_prefix(shard, header.generation)
+        former = self._live.get((shard, name))
+        if named == former:
+            return
+        if former is not None:
+            del self._live[shard, name]
+            self._list_as_garbage(shard, former)
+        if named is not None and self._names.get(named) == name:
+            self._live[shard, name] = named
+            self._unlist_as_garbage(shard, named)
+
+    def _add_anchor(self, shard: int, anchor: bytes) -> None:
+        name = self._names[anchor] = self._value_of(shard, anchor)
+        add_to(self.anchors.setdefault(shard, {}), name, 1)
+        self._list_as_garbage(shard, anchor)
+        self._follow_header(shard, name)
+
+    def _remove_anchor(self, shard: int, anchor: bytes) -> None:
+        name = self._names.pop(anchor)
+        if self._live.get((shard, name)) == anchor:
+            del self._live[shard, name]
+        else:
+            self._unlist_as_garbage(shard, anchor)
+        add_to(self.anchors[shard], name, -1)
+        if not self.anchors[shard]:
+            del self.anchors[shard]
+
+    def _list_as_garbage(self, shard: int, anchor: bytes) -> None:
+        self.garbage.setdefault(shard, {})[anchor] = None
+        add_to(self.garbage_bytes, shard, self._sizes.get(shard, {}).get(anchor, 0))
+
+    def _unlist_as_garbage(self, shard: int, anchor: bytes) -> None:
+        del self.garbage[shard][anchor]
+        if not self.garbage[shard]:
+            del self.garbage[shard]
+        add_to(self.garbage_bytes, shard, -self._sizes.get(shard, {}).get(anchor, 0))
 
     def clear(self, shard: int) -> int:
         """Forget a shard whose copy is cleared, and return the memory that was used for it."""
-        self.suspects.pop(shard, None)
-        anchors = [anchor for some in self.anchors.pop(shard, {}).values() for anchor in some]
+        names = self.anchors.pop(shard, {})
+        anchors = [*self.garbage.pop(shard, ()), *filter(None, (self._live.pop((shard, name), None) for name in names))]
         for anchor in anchors:
             del self._names[anchor]
+        self._sizes.pop(shard, None)
+        self.garbage_bytes.pop(shard, None)
         return KEY_BYTES * self.members.clear(shard) + ANCHOR_BYTES * len(anchors)

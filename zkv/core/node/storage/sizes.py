@@ -50,3 +50,11 @@ def size_of_all(items: Sequence[Any]) -> int:
     if kinds == {str} and all(map(str.isascii, items)):
         return TEXT_HEAD * len(items) + sum(map(len, items))
     return sum(map(size_of, items))
+
+
+def add_to(totals: dict[Any, int], name: Any, amount: int) -> None:
+    """Add `amount` to the total of `name`. A total of 0 is not listed."""
+    if total := totals.get(name, 0) + amount:
+        totals[name] = total
+    else:
+        totals.pop(name, None)

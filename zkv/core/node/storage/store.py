@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, Final
 
-from zkv.core.keys import PREFIX, any_special, is_anchor, is_internal, is_member, is_tuple
+from zkv.core.keys import PREFIX, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.collections.registry import Registry
 from zkv.core.node.storage.entries import (
     ABSENT,
@@ -35,7 +35,7 @@ from zkv.core.node.storage.entries import (
 )
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
-from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
+from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol.messages import Row
 
@@ -62,6 +62,7 @@ class Store:
         "positions",
         "spilled_bytes",
         "tables",
+        "tombstone_bytes",
     )
 
     def __init__(self, shards: int) -> None:
@@ -71,14 +72,19 @@ class Store:
         self.bytes = 0
         self.spilled_bytes = 0
         """The total length of the values that are spilled to disk (see `overflow`)."""
+        self.tombstone_bytes: dict[int, int] = {}
+        """Shard -> the part of `bytes` that its tombstones use. Shards without any are not listed."""
         self.expiry = TimingWheel(self._expiry_of)
         self.index = OrderedIndex()
-        self.collections = Registry()
+        self.collections = Registry(self._value_of)
         self.locks = Locks()
         """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
 
     def _expiry_of(self, shard: int, key: str | bytes) -> int:
         return expires_ms_of(self.tables[shard].get(key, ABSENT))
+
+    def _value_of(self, shard: int, key: str | bytes) -> Any:
+        return unpack_entry(self.tables[shard].get(key, ABSENT))[1]
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -109,6 +115,7 @@ class Store:
         fresh: list[Any] = []
         former: list[StoredEntry] = []
         entries = pack_entries(versions, values, expiries)
+        replaced = self._replaced_by(shards, keys, values)
         if expiries is None and not self.expiry.count:
             for shard, key, entry in zip(shards, keys, entries, strict=True):
                 table = tables[shard]
@@ -132,16 +139,30 @@ class Store:
                 if expires_ms:
                     self.expiry.add(shard, key, expires_ms)
                     self.bytes += EXPIRY_BYTES
+        for (shard, key), known in replaced.items():
+            self._derive(shard, key, known)
         if self.collections.anchors:
             self.collections.record_writes(shards, keys)
-        if any_special(keys):
-            for shard, key in zip(shards, keys, strict=True):
-                self._derive(shard, key)
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
         size = size_of_all_stored(entries)
         self.bytes += size - size_of_all_stored(former) + size_of_all(fresh) + ENTRY_BYTES * len(fresh)
         return size
+
+    def _replaced_by(
+        self, shards: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
+    ) -> dict[tuple[int, Any], StoredEntry | None]:
+        """Return the entries that writes are about to replace, for those writes that may need `_derive`."""
+        tables = self.tables
+        if any_special(keys) or None in values:
+            return {(shard, key): tables[shard].get(key) for shard, key in zip(shards, keys, strict=True)}
+        if not self.tombstone_bytes:
+            return {}
+        return {
+            (shard, key): known
+            for shard, key in zip(shards, keys, strict=True)
+            if (known := tables[shard].get(key)) is not None and is_tombstone(known)
+        }
 
     def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int) -> int:
         entry, table = pack_entry(version, value, expires_ms), self.tables[shard]
@@ -149,8 +170,8 @@ class Store:
         self.positions[shard] = version
         if self.collections.anchors:
             self.collections.record_writes((shard,), (key,))
-        if type(key) is bytes and key.startswith(PREFIX):
-            self._derive(shard, key)
+        if value is None or shard in self.tombstone_bytes or (type(key) is bytes and key.startswith(PREFIX)):
+            self._derive(shard, key, known)
         size = size_of_stored(entry)
         if known is None:
             self.bytes += size + size_of(key) + ENTRY_BYTES
@@ -165,14 +186,20 @@ class Store:
             self.bytes += EXPIRY_BYTES
         return size
 
-    def _derive(self, shard: int, key: Any) -> None:
-        """Update an index or the locks after the entry of `key` has changed, if it is a tuple or internal key."""
+    def _derive(self, shard: int, key: Any, former: StoredEntry | None) -> None:
+        """Update the indexes, the locks and the size of the tombstones after `former` was replaced under `key`."""
         entry = self.tables[shard][key]
+        exists, was_tombstone = not is_tombstone(entry), former is not None and is_tombstone(former)
+        if exists == was_tombstone:
+            size = self.size_of_entry(key, ABSENT)
+            add_to(self.tombstone_bytes, shard, -size if exists else size)
         if is_tuple(key):
-            self.bytes += KEY_BYTES * self.index.update(shard, key, exists=not is_tombstone(entry))
+            self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
         elif is_member(key):
-            name = unpack_entry(entry)[1] if is_anchor(key) else None
-            self.bytes += self.collections.update_member(shard, key, exists=not is_tombstone(entry), anchor_value=name)
+            grown_bytes = self.size_of_entry(key, entry) if exists else 0
+            if former is not None and not was_tombstone:
+                grown_bytes -= self.size_of_entry(key, former)
+            self.bytes += self.collections.update_member(shard, key, grown_bytes, exists=exists)
         elif is_internal(key):
             self.locks.update(shard, key, *unpack_entry(entry)[:2])
 
@@ -184,16 +211,22 @@ class Store:
     def _set(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
         """Replace one entry."""
         table = self.tables[shard]
-        self._account(shard, key, table.get(key), -1)
+        known = table.get(key)
+        self._account(shard, key, known, -1)
         table[key] = entry
         self._account(shard, key, entry, 1)
         self.collections.record_writes((shard,), (key,))
-        self._derive(shard, key)
+        self._derive(shard, key, known)
 
     def size_of_entry(self, key: str | bytes, entry: StoredEntry) -> int:
         """Return the memory used by an entry and its key."""
         size = ENTRY_BYTES + size_of(key) + size_of_stored(entry)
         return size + EXPIRY_BYTES if expires_ms_of(entry) else size
+
+    def size_of_key(self, shard: int, key: str | bytes) -> int:
+        """Return the memory used by a key and its value, which for a collection includes its members."""
+        entry = self.tables[shard].get(key)
+        return 0 if entry is None else self.size_of_entry(key, entry) + self.collections.size_of(shard, key)
 
     def _account(self, shard: int, key: str | bytes, entry: StoredEntry | None, sign: int) -> None:
         """Add an entry to `bytes` and to the timing wheel (`sign` 1), or remove it from them (-1)."""
@@ -209,7 +242,10 @@ class Store:
         """Replace an entry with another form of itself, when its value is spilled or read back."""
         table = self.tables[shard]
         known, table[key] = table[key], entry
-        self.bytes += size_of_stored(entry) - size_of_stored(known)
+        grown_bytes = size_of_stored(entry) - size_of_stored(known)
+        self.bytes += grown_bytes
+        if isinstance(key, bytes) and is_member(key):
+            self.collections.resize(shard, key, grown_bytes)
         self.spilled_bytes += spilled_length(entry) - spilled_length(known)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
@@ -228,7 +264,9 @@ class Store:
         tombstone = pack_entry(version, None, 0)
         if table.get(key) == tombstone:
             del table[key]
-            self.bytes -= self.size_of_entry(key, tombstone)
+            size = self.size_of_entry(key, tombstone)
+            self.bytes -= size
+            add_to(self.tombstone_bytes, shard, -size)
 
     def apply_chunk(
         self, shard: int, keys: Sequence[Any], versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int]
@@ -256,6 +294,7 @@ class Store:
                 self._forget_expiry(shard, key, expires_ms_of(entry))
         self.bytes -= KEY_BYTES * self.index.clear(shard) + self.collections.clear(shard)
         self.locks.clear(shard)
+        self.tombstone_bytes.pop(shard, None)
         self.tables[shard] = {}
         self.positions[shard] = 0
         self.committed[shard] = 0
