@@ -31,6 +31,7 @@ USED: Final = (
     "failover",
     "recovery",
     "memory",
+    "full_cache",
     "idle",
     "scale",
 )
@@ -250,6 +251,32 @@ def memory() -> str:
     return table(["value, bytes", "zkv, bytes per key", "Redis, bytes per key"], rows)
 
 
+def full_cache() -> str:
+    """Return the whole section with its heading, or "" if the experiment has not been recorded."""
+    if not (lines := recorded("full_cache")):
+        return ""
+    line = lines[-1]
+    rows = [
+        (name, f"{side['hit_rate']:.1%}", number(side["longest_ms"]), len(side["errors"]))
+        for name, side in line["sides"].items()
+    ]
+    least, greatest = (line[name] / line["limit_bytes"] for name in ("least_bytes", "greatest_bytes"))
+    down = f"is marked as down {line['marked_down']} times" if line["marked_down"] else "is never marked as down"
+    return (
+        "\n## A full cache\n\n"
+        "One node with `--eviction lru` and one Redis server with `allkeys-lru` each have a limit of "
+        f"{line['limit_bytes'] // 10**6} MB. Once both are\nfull, they take turns at the same "
+        f"{line['sides']['zkv']['requests']:,} requests for {line['seconds']} s. A request reads a whole value, hash, "
+        f"deque or\nsorted set, and writes it if it is missing. The {line['keys']:,} keys hold up to "
+        f"{max(shape['items'] for shape in line['shapes']):,} items or "
+        f"{max(shape['items'] * shape['item_bytes'] for shape in line['shapes']) // 1000} kB each, and their\n"
+        f"popularity follows Zipf's law with an exponent of {line['exponent']}.\n\n"
+        f"{table(['', 'hit rate', 'longest call, ms', 'errors'], rows)}\n\n"
+        f"The node uses between {least:.0%} and {greatest:.0%} of its limit, and {down}. Redis counts all its\n"
+        "memory against the limit, and zkv only that of its entries.\n"
+    )
+
+
 def idle() -> str:
     line = recorded("idle")[-1]
     return f"An idle cluster of {line['nodes']} nodes uses {number(line['total_ms_per_s'] / 10)}% of one core in total."
@@ -295,6 +322,7 @@ def page() -> str:
         recovery,
         durability,
         memory,
+        full_cache,
         idle,
         scale,
     )

@@ -23,6 +23,7 @@ EXTENDED = (
     "tests/docs/test_examples.py",
     "tests/docs/test_site.py",
     "tests/docs/test_traces.py",
+    "tests/experiments/test_full_cache.py::test_short_run",
     "tests/experiments/test_notebooks.py",
     "tests/process/bench/",
     "tests/process/cli/",

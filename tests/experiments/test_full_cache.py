@@ -1,0 +1,56 @@
+"""A short run of `experiments/memory/full_cache.py`, its verdict, and its section of the benchmarks page."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from experiments import benchmarks_page
+from experiments.memory import full_cache
+from experiments.shared import record
+from tests.process.support import WAIT_S, environment
+
+
+@pytest.mark.process
+def test_short_run_reads_correct_data_and_yields_a_section(tmp_path, monkeypatch) -> None:
+    done = subprocess.run(
+        [sys.executable, full_cache.__file__, "--seconds", "1", "--limit-mb", "8", "--no-record"],
+        env=environment(),
+        text=True,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=4 * WAIT_S,
+        check=False,
+    )
+    assert done.stdout, done.stderr
+    figures = json.loads(done.stdout)
+    assert done.returncode == bool(full_cache.problems(figures)), done.stderr  # a busy machine makes calls long
+    sides = figures["sides"]
+    assert len({side["requests"] for side in sides.values()}) == 1
+    (tmp_path / "full_cache.jsonl").write_text(done.stdout)
+    monkeypatch.setattr(record, "RESULTS", tmp_path)
+    section = benchmarks_page.full_cache()
+    for name, side in sides.items():
+        assert side["errors"] == []
+        assert 0 < side["hit_rate"] < 1
+        assert f"| {name} | {side['hit_rate']:.1%} |" in section
+
+
+@pytest.mark.parametrize(
+    ("change", "count"),
+    [
+        ({}, 0),
+        ({"longest_ms": 251}, 1),
+        ({"errors": ["timed out"]}, 1),
+        ({"marked_down": 1}, 1),
+        ({"least_bytes": 79}, 1),
+        ({"greatest_bytes": 101}, 1),
+    ],
+)
+def test_each_missed_requirement_is_a_problem(change, count) -> None:
+    ours = {"longest_ms": 250, "longest_call": "read", "errors": []}
+    node = {"limit_bytes": 100, "least_bytes": 80, "greatest_bytes": 100, "marked_down": 0}
+    assert len(full_cache.problems(node | change | {"sides": {"zkv": ours | change}})) == count
