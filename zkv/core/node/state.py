@@ -37,7 +37,7 @@ class NodeState(NodeContext):
         self.timer = TickTimer()
         self.stats = NodeStats()
         self.wal = WalBuffer(exists=has_wal)
-        self.storage = Storage(self, self.wal, limit_bytes)
+        self.storage = Storage(self, self.wal, self.timer, limit_bytes)
         self.outbox = Outbox(self, self.wal, self.stats)
         self.peers = Peers(self, self.outbox, self.wal)
 
@@ -46,7 +46,7 @@ class NodeState(NodeContext):
         self.settings, self.map = settings, ShardMap.empty(cluster)
         if not keep_clock:
             self.clock = ClusterClock(settings.drift_margin)
-        self.storage = Storage(self, self.wal, self._limit_bytes)
+        self.storage = Storage(self, self.wal, self.timer, self._limit_bytes)
         self.stats.reset()
         self.peers.reset()
         self.timer.request()

@@ -194,7 +194,7 @@ def rule_08_surveys_before_commit(patch: Patch) -> None:
 @mutation
 def rule_10_tombstones_dropped_early(patch: Patch) -> None:
     """A primary drops an old tombstone although the delete is not committed."""
-    patch.edit(TombstoneCollector, "_drop_from", "group_of_committed(shard, version)", "group_of_committed(shard, 0)")
+    patch.edit(TombstoneCollector, "_may_drop", "group_of_committed(shard, version)", "group_of_committed(shard, 0)")
 
 
 @mutation
@@ -333,17 +333,7 @@ def rule_20_shards_that_left_count_as_sent(patch: Patch) -> None:
 @mutation
 def rule_20_tombstones_dropped_while_filling(patch: Patch) -> None:
     """A primary drops tombstones that a learner of the shard has not received yet."""
-    original = patch.set(TombstoneCollector, "drop", None)
-
-    def drop(self: TombstoneCollector, **kwargs: Any) -> None:
-        learners = {group: group.learners for group in self.primary.groups}
-        for group in learners:
-            group.learners = ()
-        original(self, **kwargs)
-        for group, saved in learners.items():
-            group.learners = saved
-
-    patch.set(TombstoneCollector, "drop", drop)
+    patch.edit(TombstoneCollector, "_may_drop", "by_client and entry.learners", "False")
 
 
 @mutation

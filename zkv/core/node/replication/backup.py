@@ -259,13 +259,14 @@ class Backup:
         self.state.storage.prune_tails()
 
     def _drop_tombstones(self, header: wire.Header, part: DropPart) -> None:
-        """Drop tombstones that every replica has passed. If the maps differ, keep them, which is always safe.
+        """Drop the tombstones that their primary has dropped (SAFETY 10). `tombstone_gc` drops any that remain.
 
         While a shard has learners, its primary drops only the tombstones of expired and evicted entries (SAFETY 20).
         """
-        if header.map_version == self.state.map.version:
-            for shard, version, key in zip(*part, strict=True):
-                self.state.storage.store.drop_tombstone(shard, key, version)
+        entries, store = self.state.map.shards, self.state.storage.store
+        for shard, version, key in zip(*part, strict=True):
+            if entries[shard].primary == header.sender:
+                store.drop_tombstone(shard, key, version)
 
     # --- backfill -----------------------------------------------------------------------------------------------------
 

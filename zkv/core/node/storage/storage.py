@@ -19,7 +19,8 @@ from zkv.core.node.serving.watch_history import SYSTEM, History
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.suffixes import Chains
-from zkv.core.node.storage.tombstones import Tombstones
+from zkv.core.node.storage.tombstones import PRESSURE_MS, PRESSURE_THRESHOLD, Tombstones
+from zkv.core.node.tick_timer import TickTimer
 from zkv.core.node.wal.buffer import WalBuffer
 from zkv.core.node.wal.records import Entries, Positions, ShardsCleared
 from zkv.core.protocol import wire
@@ -35,12 +36,18 @@ from zkv.core.protocol.messages import (
 )
 
 
+def _pick(positions: Sequence[int], *columns: Sequence[Any]) -> list[Sequence[Any]]:
+    """Return the items of each column at `positions`, which must be increasing."""
+    return [column if len(positions) == len(column) else [column[at] for at in positions] for column in columns]
+
+
 class Storage:
     """The entries of all shards on one node, and the metadata that is replicated with them."""
 
-    def __init__(self, context: NodeContext, wal: WalBuffer, limit_bytes: int | None) -> None:
+    def __init__(self, context: NodeContext, wal: WalBuffer, timer: TickTimer, limit_bytes: int | None) -> None:
         self._context = context
         self._wal = wal
+        self._timer = timer
         settings = context.settings
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
@@ -68,6 +75,11 @@ class Storage:
         """The memory that counts against the limit."""
         return self.store.bytes + self.overflow.overhead_bytes
 
+    @property
+    def is_under_pressure(self) -> bool:
+        """Whether memory is so short that tombstones are dropped as soon as they are committed."""
+        return 0 < PRESSURE_THRESHOLD * self.limit_bytes < self.used_bytes
+
     def apply(self, part: WritesPart) -> None:
         """Apply writes to the store, the sessions and the watch history, and queue their WAL record. Used by all
         roles.
@@ -77,7 +89,10 @@ class Storage:
         self.history.prepare_append(store.positions)
         size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
         if None in part.values:
-            self._track_deletes(part)
+            if part.client == SYSTEM:
+                self._track_removals(part.shards, part.versions, part.keys)
+            else:
+                self._track_deletes(part.shards, part.versions, part.keys, part.values)
         if part.client != SYSTEM:
             self.sessions.remember(
                 part.client,
@@ -117,24 +132,31 @@ class Storage:
         """Load entries from the WAL into the store."""
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
         if None in record.values:
-            deletes = [row[:3] for row in zip(*record[:4], strict=True) if row[3] is None]
-            self.tombstones.add_deleted(self._context.now_ms, *zip(*deletes, strict=True))
+            self._track_deletes(record.shards, record.versions, record.keys, record.values)
 
-    def _track_deletes(self, part: WritesPart) -> None:
-        if part.client == SYSTEM:
-            self._track_removals(part)
-            return
-        deletes = [position for position, value in enumerate(part.values) if value is None]
-        if any_special(part.keys) and (internal := [at for at in deletes if is_internal(part.keys[at])]):
-            self._track_removals(part.pick(internal))  # no condition can refer to their tombstones
-            deletes = [at for at in deletes if not is_internal(part.keys[at])]
+    def _track_deletes(
+        self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
+    ) -> None:
+        """Queue the tombstones among these entries. Those of all but internal keys count as deletes by clients."""
+        deletes = [at for at, value in enumerate(values) if value is None]
+        if any_special(keys) and (internal := [at for at in deletes if is_internal(keys[at])]):
+            # No condition can refer to their tombstones.
+            self._track_removals(*_pick(internal, shards, versions, keys))
+            deletes = [at for at in deletes if not is_internal(keys[at])]
         if deletes:
-            deleted = part if len(deletes) == len(part.values) else part.pick(deletes)
-            self.tombstones.add_deleted(self._context.now_ms, deleted.shards, deleted.versions, deleted.keys)
+            self.tombstones.add_deleted(self._context.now_ms, *_pick(deletes, shards, versions, keys))
+            self._schedule_drop()
 
-    def _track_removals(self, part: WritesPart) -> None:
-        ours = self._context.map.shards[part.shards[0]].primary == self._context.boot
-        self.tombstones.add_removed(self._context.now_ms, part, here=ours)
+    def _track_removals(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
+        entries = self._context.map.shards  # empty while replay has not reached a map
+        ours = bool(entries) and entries[shards[0]].primary == self._context.boot
+        self.tombstones.add_removed(self._context.now_ms, shards, versions, keys, here=ours)
+        self._schedule_drop()
+
+    def _schedule_drop(self) -> None:
+        """Under memory pressure, make sure that a tick checks the tombstones that were just queued."""
+        if self.is_under_pressure:
+            self._timer.advance(self._context.now_ms + PRESSURE_MS)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> None:
         """Apply the rows of a tail received during a takeover, skipping those that are already here (SAFETY 16)."""
@@ -142,7 +164,9 @@ class Storage:
         fresh = self.store.adopt(shard, rows)
         if fresh:
             self._wal.add(AdoptPart([MissingRows(shard, self._context.map.shards[shard].epoch, fresh)]))
-        self._add_tombstones(shard, [(row.version, row.key) for row in fresh if row.value is None])
+        if deletes := [row for row in fresh if row.value is None]:
+            versions, keys = [row.version for row in deletes], [row.key for row in deletes]
+            self._track_deletes([shard] * len(keys), versions, keys, [None] * len(keys))
         for row in fresh:
             if row.client != SYSTEM:
                 self._remember_adopted(shard, row)
@@ -153,13 +177,8 @@ class Storage:
         """Apply a chunk of a backfill (SAFETY 21)."""
         self._wal.add(part)
         taken = self.store.apply_chunk(part.shard, part.keys, part.versions, part.values, part.expiries)
-        self._add_tombstones(
-            part.shard, [(part.versions[at], part.keys[at]) for at in taken if part.values[at] is None]
-        )
-
-    def _add_tombstones(self, shard: int, deletes: list[tuple[int, Any]]) -> None:
-        if deletes:
-            self.tombstones.add_deleted(self._context.now_ms, [shard] * len(deletes), *zip(*deletes, strict=True))
+        if None in part.values:
+            self._track_deletes([part.shard] * len(taken), *_pick(taken, part.versions, part.keys, part.values))
 
     def clear_shards(self, shards: AbstractSet[int]) -> None:
         """Clear the copies of `shards`: their entries, tombstones, session results and tails (SAFETY 20)."""
@@ -170,6 +189,7 @@ class Storage:
         self.sessions.forget(shards)
         self.chains.forget(shards)
         self.tails.forget(shards)
+        self.tombstones.forget(shards)
 
     def advance_position(self, shard: int, position: int) -> None:
         """Raise a shard's position to the point from which a new copy continues its history (SAFETY 21)."""

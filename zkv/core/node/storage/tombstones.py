@@ -1,20 +1,25 @@
 """Track tombstones by age, so that `tombstone_gc` can drop the old ones (SAFETY 10, 20, 21).
 
-A delete leaves a *tombstone*, a version without a value, so that an older entry cannot reappear under its key.
-Tombstones are queued as the columns in which they arrived, oldest first.
+A delete leaves a *tombstone*, a version without a value, so that an older entry cannot reappear under its key. Every
+tombstone in the store is listed here, however it arrived. Tombstones are queued as the columns in which they arrived,
+oldest first. Those that are old enough but cannot be dropped yet are *postponed*, and then kept by shard.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from heapq import heappush
 from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import WritesPart
 
-DROPPED_AT_ONCE: Final = 512
-"""Minimum number of tombstones checked per drop. This is about half a millisecond of work."""
+BATCH_TOMBSTONES: Final = 512
+"""Maximum number of tombstones in a batch. Checking them is about half a millisecond of work."""
+PRESSURE_THRESHOLD: Final = 0.8
+"""Above this fraction of the memory limit, tombstones of all kinds are dropped as soon as they are committed."""
+PRESSURE_MS: Final = 2.0
+"""Under memory pressure, the age at which a tombstone is first checked, and the interval between drops."""
 
 
 class TombstoneBatch(NamedTuple):
@@ -30,6 +35,16 @@ class TombstoneBatch(NamedTuple):
         return cls(at_ms, wire.pack(list(map(list, columns))))
 
 
+class Recheck(NamedTuple):
+    """The next check of a shard's postponed tombstones of one kind."""
+
+    due_ms: float
+    delay_ms: float
+    """The time between the previous check and this one."""
+    shard: int
+    by_client: bool
+
+
 class Tombstones:
     """The tombstones of one node."""
 
@@ -37,19 +52,46 @@ class Tombstones:
         """Create empty queues. `keep_ms` is how long the tombstones of client deletes are kept."""
         self.keep_ms = keep_ms
         self.deleted: deque[TombstoneBatch] = deque()
-        """The tombstones of client deletes."""
+        """The tombstones of client deletes, and those whose cause is not known."""
         self.removed: deque[TombstoneBatch] = deque()
-        """The tombstones of the entries that this node has expired or evicted as a primary."""
+        """The tombstones of internal keys and of expired or evicted entries that this node has created as a primary."""
         self.removed_at_backup: deque[TombstoneBatch] = deque()
-        """The tombstones of the entries that other primaries have expired or evicted."""
+        """Such tombstones that other primaries have created."""
+        self.postponed: dict[tuple[int, bool], deque[tuple[int, TombstoneBatch]]] = {}
+        """(shard, whether from `deleted`) -> batches of postponed tombstones, each with its newest version."""
+        self.rechecks: list[Recheck] = []
+        """A heap with one item for each key of `postponed`."""
 
     def add_deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
         """Queue the tombstones of client deletes."""
-        for first in range(0, len(keys), DROPPED_AT_ONCE):
-            last = first + DROPPED_AT_ONCE
-            self.deleted.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
+        _add(self.deleted, now_ms, shards, versions, keys)
 
-    def add_removed(self, now_ms: float, part: WritesPart, *, here: bool) -> None:
-        """Queue the tombstones of expired or evicted entries. `here` means that this node is their primary."""
-        batch = TombstoneBatch.of(now_ms, part.shards, part.versions, part.keys)
-        (self.removed if here else self.removed_at_backup).append(batch)
+    def add_removed(
+        self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], *, here: bool
+    ) -> None:
+        """Queue tombstones to which no condition can refer. `here` means that this node is their primary."""
+        _add(self.removed if here else self.removed_at_backup, now_ms, shards, versions, keys)
+
+    def postpone(self, now_ms: float, shard: int, rows: Sequence[tuple[int, int, Any]], *, by_client: bool) -> None:
+        """Set aside the (shard, version, key) of tombstones of `shard` that cannot be dropped yet."""
+        batches = self.postponed.get((shard, by_client))
+        if batches is None:
+            batches = self.postponed[shard, by_client] = deque()
+            heappush(self.rechecks, Recheck(now_ms + PRESSURE_MS, PRESSURE_MS, shard, by_client))
+        shards, versions, keys = zip(*rows, strict=True)
+        batches.append((max(versions), TombstoneBatch.of(now_ms, shards, versions, keys)))
+
+    def forget(self, shards: Iterable[int]) -> None:
+        """Forget the postponed tombstones of `shards`, which are being cleared. Their versions may never commit."""
+        for shard in shards:
+            for by_client in (False, True):
+                if batches := self.postponed.get((shard, by_client)):
+                    batches.clear()
+
+
+def _add(
+    queue: deque[TombstoneBatch], now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]
+) -> None:
+    for first in range(0, len(keys), BATCH_TOMBSTONES):
+        last = first + BATCH_TOMBSTONES
+        queue.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
