@@ -247,7 +247,8 @@ class LocalCluster:
         """Wait until the cluster is healthy and all replicas are in place, and return the result of `health`.
 
         After `pause` or `partition`, this also waits until the manager has marked the unreachable nodes as down. After
-        `resume` or `reconnect`, it waits until they are members again. Raises TimedOut or ManagerUnreachable.
+        `resume` or `reconnect`, it waits until they are members again. It does not wait for free memory, so the result
+        says "degraded" if a full node refuses writes. Raises TimedOut or ManagerUnreachable.
         """
         return self._wait(seconds(timeout_s), healthy=True)
 

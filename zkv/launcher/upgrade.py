@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 from zkv import __version__
 from zkv.core.features import UNANNOUNCED_VERSION
+from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.shardmap import UP
 from zkv.errors import LaunchError, ManagerUnreachable
 from zkv.launcher.control.channel import call
@@ -169,7 +170,8 @@ class RollingUpgrade:
         deadline_ms = now_ms() + 1000 * self._timeout_s
         for status in poll_until_settled(self._link, lambda: self._launcher_status()["nodes"], healthy=True):
             # Before the first restart, these states will not resolve themselves. Later, a node is about to rejoin.
-            is_stuck = not self.restarted and not self.current and status["health"] in ("degraded", "unavailable")
+            health = health_apart_from_memory(status)
+            is_stuck = not self.restarted and not self.current and health in ("degraded", "unavailable")
             if is_stuck or now_ms() >= deadline_ms:
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
                 raise LaunchError(f"the cluster is {status['health']}{waited}; `zkv-admin status` shows why")

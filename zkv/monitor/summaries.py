@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
 
@@ -135,6 +136,10 @@ class Summarizer:
             ]
             parts += [f"out of memory: {', '.join(full[:3])}"] * bool(full and status["eviction"] == "none")
             return "; ".join(parts + ["rebalancing"] * bool(status["moving"]["shards"] and len(parts) == 1))
+        refusing = [node["name"] for node in status["memory"].get("refusing", ())]
+        refusals = [f"out of memory, writes are refused: {', '.join(refusing[:3])}"] * bool(refusing)
+        if health_apart_from_memory(status) == "healthy":
+            return "; ".join(refusals + ["rebalancing"] * bool(status["moving"]["shards"]))
         failed = [*self._failures.values()]
         parts = [
             f"{one.node} {_FAILURES[one.kind]} {format_duration(max(1000, now_ms - one.time_ms))} ago"
@@ -151,6 +156,7 @@ class Summarizer:
                 "takeover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
         parts += [describe(one["name"], one["disk_trouble"]) for one in status["nodes"] if one.get("disk_trouble")][:2]
+        parts += refusals
         if health == "degraded" and status["short_shards"]:
             parts.append(f"{counted(status['short_shards'], 'shard')} under-replicated until a node is added")
             parts += ["only ONE node is left"] * (sum(one["state"] == "up" for one in status["nodes"]) == 1)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.text import one_line
 from zkv.errors import UsageError
 from zkv.text.next_steps import next_steps
@@ -65,7 +66,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{_shards(lost)} LOST: no replica is up (zkv-admin map shows the last replicas)")
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
         lines.append(f"{_shards(withheld)} withheld: the shard map file assigns no node")
-    if inactive > 0 and status["health"] != "healthy":  # in a healthy cluster they are only being handed over
+    if inactive > 0 and health_apart_from_memory(status) != "healthy":  # otherwise they are only being handed over
         lines.append(f"{_shards(inactive)} currently not served")
     if short > 0:
         lines.append(f"{_shards(short)} under-replicated")
@@ -164,10 +165,13 @@ def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]
 
 
 def _memory(status: Mapping[str, Any]) -> list[str]:
-    """List the nodes over their memory limit. If all have a limit, add whether the data fits without the largest."""
+    """List the nodes that are over their memory limit or refuse writes. If all nodes have a limit, add whether the data
+    fits without the largest.
+    """
     memory = status["memory"]
     held = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
     lines = [f"{name} is OVER its memory limit: {_memory_usage(held[name])}" for name in memory["over"] if name in held]
+    lines += [_refusal(full, held[full["name"]]) for full in memory.get("refusing", ())[:REASONS_SHOWN]]
     if memory["limit_bytes"]:
         used = f"memory: {byte_count(memory['bytes'])} of {byte_count(memory['limit_bytes'])}"
         if memory["fits_after_loss"] is None:
@@ -177,6 +181,16 @@ def _memory(status: Mapping[str, Any]) -> list[str]:
         else:
             lines.append(f"{used}; the replicas would NOT fit after the loss of the largest node, {memory['largest']}")
     return lines
+
+
+def _refusal(full: Mapping[str, Any], node: Mapping[str, Any]) -> str:
+    """Describe a node that refuses writes, and what uses its memory."""
+    parts = [f"{node['name']} REFUSES writes for lack of memory: {_memory_usage(node)}"]
+    if full["cause"] == "shard":
+        parts.append(f"shard {full['heavy_shard']} uses about {byte_count(full['heavy_shard_bytes'])}")
+    if full["largest_key"] is not None:
+        parts.append(f"its largest key is {full['largest_key']} ({byte_count(full['largest_key_bytes'])})")
+    return "; ".join(parts)
 
 
 def _disk(status: Mapping[str, Any]) -> list[str]:
@@ -438,7 +452,9 @@ def advice_text(reply: Mapping[str, Any]) -> str:
     """Format the manager's scaling advice and its reason."""
     advice = {"add": "add a node", "drain": f"drain {reply['node']}"}.get(reply["advice"], "nothing to change")
     figures = reply["figures"]
-    lines = [f"{advice}: {reply['reason']}"]
+    if "full_node" in figures:
+        advice = "keep the number of nodes"
+    lines = [one_line(f"{advice}: {reply['reason']}")]
     if "busy_permille" in figures:
         held = f"{figures['nodes']} nodes hold {byte_count(figures['bytes'])}, with {figures['replicas']} replicas"
         lines.append(f"{held}; {figures['busy_permille'] / 10:g} % busy on average")

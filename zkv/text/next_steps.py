@@ -12,6 +12,7 @@ _DISK_STEPS: Final = {
     "failed": "repair the disk of {names}, or move the data away with `zkv-admin drain NAME`",
     "rewriting": "wait until the WAL of {names} has been rewritten",
 }
+_REMEDIES_SHOWN: Final = 5
 _WATCH: Final = "`zkv-admin status --watch` shows the progress"
 
 
@@ -19,7 +20,9 @@ def next_steps(status: Mapping[str, Any]) -> list[str]:
     """Return at least one line of advice, or none if the cluster is healthy."""
     if status["health"] == "healthy":
         return []
-    steps = [*_shard_steps(status), *_disk_steps(status)] or ["look for the cause in `zkv-admin events`"]
+    steps = [*_shard_steps(status), *_disk_steps(status), *_memory_steps(status)] or [
+        "look for the cause in `zkv-admin events`"
+    ]
     return [f"what to do: {step}" for step in steps]
 
 
@@ -82,6 +85,23 @@ def _replacement_step(status: Mapping[str, Any]) -> str:
 def _argument(names: list[str]) -> str:
     """Return the argument of a command that takes one of these nodes at a time."""
     return names[0] if len(names) == 1 else "NAME"
+
+
+def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the remedies for nodes that refuse writes. The replicas of one large key share a remedy."""
+    from zkv.core.manager.admin.full_nodes import describe_remedy
+    from zkv.core.manager.event_log import join_names
+
+    refusing = status["memory"].get("refusing", ())
+    remedies = dict.fromkeys(describe_remedy(full) for full in refusing if full["cause"] != "data")
+    yield from list(remedies)[:_REMEDIES_SHOWN]
+    if names := [full["name"] for full in refusing if full["cause"] == "data"]:
+        moves = (
+            f"give {join_names(names)} fewer shards in the shard map file"
+            if status["layout"]
+            else f"add a node with `zkv-launch add`; shards move off {join_names(names)} if other nodes have room"
+        )
+        yield f"delete keys, raise --memory-limit, or {moves}"
 
 
 def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:

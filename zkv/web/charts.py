@@ -25,7 +25,7 @@ ICONS: Final = {
     **dict.fromkeys(("healthy", "healed", "up", "formed", "regained"), ("✓", "good")),
     **dict.fromkeys(("join", "back"), ("+", "good")),
     **dict.fromkeys(("healing", "forming", "takeover"), ("↻", "warn")),
-    **dict.fromkeys(("degraded", "suspect", "memory", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
+    **dict.fromkeys(("degraded", "suspect", "memory", "full", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
     **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset"), ("✕", "bad")),
     **dict.fromkeys(("fill", "draining", "drain", "drained"), ("→", "plain")),
 }

@@ -18,6 +18,7 @@ from typing import Any, Final
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import Report
 from zkv.client import Client
+from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.errors import LaunchError, TimedOut, Unavailable, UsageError
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
@@ -156,15 +157,18 @@ def run_drill(
                 link, lambda status: status["health"] != "healing", HEAL_TIMEOUT_S, "the cluster has not healed"
             )
             healed_s = time.monotonic()
-        if needed_node := status["health"] != "healthy":
+        if needed_node := health_apart_from_memory(status) != "healthy":
             _wait_for_status(
                 link,
-                lambda status: status["health"] in ("healing", "healthy"),
+                lambda status: health_apart_from_memory(status) in ("healing", "healthy"),
                 DETECT_TIMEOUT_S,
                 "no node has returned",
             )
             _wait_for_status(
-                link, lambda status: status["health"] == "healthy", HEAL_TIMEOUT_S, "the cluster has not healed"
+                link,
+                lambda status: health_apart_from_memory(status) == "healthy",
+                HEAL_TIMEOUT_S,
+                "the cluster has not healed",
             )
             healed_s = time.monotonic()
         time.sleep(BASELINE_S)

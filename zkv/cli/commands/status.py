@@ -39,14 +39,16 @@ Health is one of:
 
   healthy       every shard is served and has all its replicas
   healing       replicas or primaries are being replaced
-  degraded      replicas are missing and no node can take them, or a node's disk is full or has failed
+  degraded      replicas are missing and no node can take them, a node's disk is full or has failed,
+                or a node has refused writes for lack of memory in the last 10 seconds
   unavailable   a shard has no replica that is up, or is withheld by the shard map file
   forming       the cluster is waiting for its nodes to join
 
 Unless the cluster is healthy, lines that start with "what to do" give the next steps.
 
-The status lists the nodes that exceed their memory limit. If every node has a limit, it also says whether all
-replicas would still fit after the loss of the largest node ("fits_after_loss" in JSON; null if unknown).
+The status lists the nodes that exceed their memory limit, and those that refuse writes with their largest key. If
+every node has a limit, it also says whether all replicas would still fit after the loss of the largest node
+("fits_after_loss" in JSON; null if unknown).
 
 Examples:
 
@@ -148,12 +150,16 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ig
     """Check that the cluster is healthy.
 
     If NAME is given, also check that this node is up and not being drained. The exit status is 3 if a check fails, so
-    the command can serve as a readiness probe.
+    the command can serve as a readiness probe. A cluster whose memory is full is ready, because it serves the reads and
+    deletes that make room.
     """
+    from zkv.core.manager.admin.health import health_apart_from_memory
+
     with open_admin_link(manager, timeout) as link:
         found = link.status()
-    only_disks = found["health"] == "degraded" and not found["short_shards"]
-    why = "" if found["health"] == "healthy" or (ignore_disks and only_disks) else f"the cluster is {found['health']}"
+    health = health_apart_from_memory(found)
+    only_disks = health == "degraded" and not found["short_shards"]
+    why = "" if health == "healthy" or (ignore_disks and only_disks) else f"the cluster is {health}"
     if name and not any((one["name"], one["state"], one["draining"]) == (name, "up", False) for one in found["nodes"]):
         why = f"{name} is not up, or is being drained"
     echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")

@@ -13,6 +13,7 @@ from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import StoredState, count_resets
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.idle_mode import IdleMode
+from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import Liveness, Roster
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.lost_shards import LostShards
@@ -63,7 +64,8 @@ class ClusterState:
         self.placement = PlacementSource(layout_file, stored.layout, settings, log)
         self.scheduler = Scheduler(settings)
         self.scheduler.layout = self.placement.layout
-        self.pressure = MemoryPressure(settings, log, stored.factors, stored.events)
+        self.memory = MemoryReports(log)
+        self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
         self.lost_shards = LostShards(settings, log)
         self.disk_rejoin = DiskRejoin()
         self.preview = PlanPreview()
@@ -114,6 +116,7 @@ class ClusterState:
 
     def update_pressure(self) -> dict[str, float] | None:
         """Check for nodes that are short of memory, and return the weight factors if they have changed."""
+        self.memory.update(self.roster.members, self.roster.load, self.roster.awake_ms)
         if not self.recovery.is_done or not self.map.version:
             return None
         busy = self.placement.layout is not None or self.scheduler.is_planning or self.health().moving > 0
@@ -178,6 +181,8 @@ class ClusterState:
             special=SpecialMembers(on_probation, draining, roster.forced),
             excluded=roster.excluded,
             separated=roster.separated_pairs(),
+            heavy=self.pressure.pinned.keys(),
+            relocation=self.pressure.relocation,
         )
 
     def check_invariants(self) -> None:

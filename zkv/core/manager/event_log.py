@@ -28,6 +28,7 @@ KINDS: Final = frozenset(
         "move",
         "handover",
         "memory",
+        "full",
         "reset",  # lost shards were recreated empty
         "regained",  # lost shards were restored from disk
         "lost",

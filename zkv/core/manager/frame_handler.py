@@ -134,7 +134,7 @@ class FrameHandler:
                 self._on_join(state, route, header, read(Join, frame))
             case wire.HELLO:
                 if boot in roster.members:
-                    self._record_announcement(roster.members[boot], frame)
+                    self._record_announcement(state, roster.members[boot], frame)
                 if header.map_version or not state.map.version or outbox.allow_repeat((route, boot), state.now_ms):
                     self._welcome(state, route, header, header.map_version)
             case wire.LEADER_PULL:
@@ -190,14 +190,15 @@ class FrameHandler:
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header)
 
-    def _record_announcement(self, member: Member, frame: bytes) -> None:
-        """Record the release and the disk state in a member's HELLO. zkv 0.1 sends only a number."""
+    def _record_announcement(self, state: ClusterState, member: Member, frame: bytes) -> None:
+        """Record the release and the state of disk and memory in a member's HELLO. zkv 0.1 sends only a number."""
         if type(wire.decode_body(frame)) is not list:
             self._features.record(member.boot, Release.announced(None, None))
             return
-        version, supported, disk_trouble, enabled = read(Announcement, frame)
+        version, supported, disk_trouble, enabled, memory = read(Announcement, frame)
         self._features.record(member.boot, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
+        state.memory.record(member.boot, memory)
 
     def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:
         """Queue a WELCOME, and also the map unless the peer has that version or gets its maps from a relay."""

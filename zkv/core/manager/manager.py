@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkv.core import features
+from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.status import NodeReports, status
 from zkv.core.manager.beacons import Beacons
@@ -239,7 +240,9 @@ class Manager:
         """Return the body of STATUS."""
         state = self.state
         roster, members = state.roster, state.roster.members
-        reports = NodeReports(roster.load, self._features.version_of, self._disks.troubles(members))
+        full = explain_full_nodes(state.map, members, roster.load, state.memory) if state.memory.refusing else {}
+        refusing = [why for boot, why in full.items() if boot in state.memory.refusing]
+        reports = NodeReports(roster.load, self._features.version_of, self._disks.troubles(members), refusing)
         weighted = state.pressure.weighted(members.values())
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
         waiting = state.recovery.describe_wait(members) if state.map.version else self._foreign.describe_conflict()

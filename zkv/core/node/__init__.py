@@ -9,6 +9,7 @@
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
 - `cluster_clock`: this node's estimate of cluster time.
 - `latency_stats`: latency histograms and the slowest recent requests.
+- `memory_survey`: the largest shards and the largest key of a node that is nearly full.
 - `invariants`: the checks that the simulator runs after every step.
 - `serving/`: client requests, from validation and deduplication to the reply.
 - `replication/`: primary, backup, leases, takeover and backfill.

@@ -15,6 +15,7 @@ from typing import Final
 
 from zkv import __version__
 from zkv.core import features
+from zkv.core.node.memory_survey import MemorySurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
@@ -81,6 +82,7 @@ class ManagerLink:
         """When the next heartbeat is due. In idle mode, heartbeats are sent only in reply to REST."""
         self._load = Load()
         """The most recent measurement of this node's load."""
+        self._survey = MemorySurvey()
         self.last_request_ms = float("-inf")
         """When the last client request arrived."""
         self._foreign_seen_ms = float("-inf"), float("-inf")
@@ -126,6 +128,7 @@ class ManagerLink:
                 self._beacon_ms = now_ms - BEACON_LOST_MS / 2
         if self._joined and (self.is_idle or now_ms >= self._heartbeat_ms):
             self._load = state.load()
+            self._survey.advance(state.storage, state.stats.refused, now_ms)
             if not self.is_idle:
                 self._heartbeat_ms = now_ms + state.settings.heartbeat_ms
                 self._send_heartbeat(state)
@@ -139,10 +142,11 @@ class ManagerLink:
         return min(joins_ms, self._heartbeat_ms) if self._joined and not self.is_idle else joins_ms
 
     def _announce(self, state: NodeState) -> None:
-        """Send a HELLO that reports this node's release and disk state and requests the time and enabled features."""
+        """Send a HELLO that reports this node's release, disk and memory, and requests the time and the features."""
         self._announced_trouble = state.wal.disk.trouble
         supported, enabled = self.join_template.features or (), sorted(self._ever_enabled)
-        state.outbox.send(MANAGER, Announcement(__version__, supported, state.wal.disk.trouble, enabled))
+        memory = self._survey.report(state.storage.store)
+        state.outbox.send(MANAGER, Announcement(__version__, supported, state.wal.disk.trouble, enabled, memory))
         state.clock.record_request(state.now_ms)
 
     def request_rejoin(self) -> None:
@@ -242,6 +246,7 @@ class ManagerLink:
         """Forget the current cluster, for which this node holds no data, so that it can join the manager's cluster."""
         self._joined = self._was_member = self._draining = False
         self._ever_enabled = frozenset()
+        self._survey = MemorySurvey()
 
     def on_refused(self, code: int, text: str, now_ms: float) -> None:
         """Handle a refused JOIN. A name in use may become free shortly, when the manager detects its owner's crash."""

@@ -141,11 +141,19 @@ def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
     return RecordCodec(lambda one: fields_of(one)[0], lambda body: record_of([body]))
 
 
-def open_ended(record: type[tuple[Any, ...]]) -> RecordCodec:
-    """Return the codec of a record that is sent as an array to which later releases may append fields."""
+def open_ended(record: type[tuple[Any, ...]], appended: int = 0) -> RecordCodec:
+    """Return the codec of a record that is sent as an array to which later releases may append fields.
+
+    Earlier releases omit the last `appended` fields, which are then None.
+    """
     length = len(record._fields)  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
-    return RecordCodec(fields_of, lambda body: record_of(_as_list(body)[:length]))
+    return RecordCodec(fields_of, lambda body: record_of((_as_list(body) + [None] * appended)[:length]))
+
+
+def nested(record: type[tuple[Any, ...]]) -> Codec:
+    """Return the codec of a field that is an `open_ended` record."""
+    return Codec(*open_ended(record))
 
 
 def as_nil(record: type[tuple[Any, ...]]) -> RecordCodec:

@@ -38,6 +38,7 @@ from zkv.core.protocol.codegen import (
     as_map,
     as_nil,
     as_single_field,
+    nested,
     number_up_to,
     open_ended,
 )
@@ -352,7 +353,33 @@ class Join(NamedTuple):
     """The features that the node supports (`zkv.core.features`)."""
 
 
-@_body(wire.HELLO, open_ended)
+NEARLY_FULL: Final = 0.7
+"""A node sends a `MemoryReport` while data that it cannot spill uses this fraction of its memory limit."""
+REPORTED_SHARDS: Final = 10
+REPORTED_KEY_CHARS: Final = 100
+_ReportedCounts = Annotated[
+    Sequence[int],
+    Codec(
+        list,
+        test=f"type({{0}}) is list and len({{0}}) <= {REPORTED_SHARDS} "
+        f"and all(type(n) is int and 0 <= n <= {MAX_COUNT} for n in {{0}})",
+        is_column=True,
+    ),
+]
+
+
+class MemoryReport(NamedTuple):
+    """The largest shards and the largest key that a nearly full node has found among its copies."""
+
+    shards: _ReportedCounts = ()
+    shard_bytes: _ReportedCounts = ()
+    key: Annotated[str, Codec(test=f"type({{0}}) is str and len({{0}}) <= {REPORTED_KEY_CHARS}")] = ""
+    """The key as text for display."""
+    key_bytes: _Count = 0
+    """The memory of the key, including the members of its collection, or 0 if no key was found."""
+
+
+@_body(wire.HELLO, partial(open_ended, appended=1))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member regularly sends to its manager. A manager of zkv 0.1 ignores it."""
 
@@ -362,6 +389,7 @@ class Announcement(NamedTuple):
     """The problem with the node's disk, or "" if there is none."""
     enabled: Texts
     """The features that a manager of this cluster has told the node are enabled."""
+    memory: Annotated[MemoryReport, nested(MemoryReport)] | None = None
 
 
 @_body(wire.HEARTBEAT)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
 from zkv.errors import Unavailable
@@ -31,13 +32,13 @@ def poll_until_settled(link: AdminLink, processes: Processes, *, healthy: bool =
     """Yield the cluster's status until the cluster has settled. The last status yielded is the settled one.
 
     A cluster has settled when the manager knows the state of all `processes` and all shards are placed as well as
-    possible. With `healthy`, it must also be healthy. Raises ManagerUnreachable if the manager does not reply (see
-    `with_retries`).
+    possible. With `healthy`, it must also be healthy, but may be full. Raises ManagerUnreachable if the manager does
+    not reply (see `with_retries`).
     """
     while True:
         status = with_retries(link.status)
         yield status
-        well = status["health"] == "healthy" or not healthy
+        well = health_apart_from_memory(status) == "healthy" or not healthy
         if well and _matches_processes(status, processes()) and _is_settled(link, status):
             return
         time.sleep(POLL_S)

@@ -3,6 +3,7 @@
 - `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
 - `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.
+- `full_nodes`: whether one key, one shard or all of its data fills a node.
 - `health`: whether the cluster is healthy, healing, degraded or unavailable.
 - `capacity`: memory use against limits, and whether the data fits on fewer nodes.
 - `failure_impact`: what the loss of a host or a zone would cost.

@@ -10,14 +10,16 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
+from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.manager.admin.status import count_copies
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.manager.membership.roster import label
+from zkv.core.manager.shards.heavy_shards import rearrange_around
 from zkv.core.manager.shards.lost_shards import possible_survivors, remedy
 from zkv.core.manager.shards.scheduler import candidates
-from zkv.core.placement.rearrange import Bound, rearrange_in_slices
+from zkv.core.placement.rearrange import Bound
 from zkv.core.protocol.messages import Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import DEAD, UP, Member, is_large
@@ -114,9 +116,8 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
         raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
     eligible = state.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
-    for plan in rearrange_in_slices(
-        candidates(eligible), current, state.settings.replicas, state.settings.scatter_width
-    ):
+    pressure, replicas, width = state.pressure, state.settings.replicas, state.settings.scatter_width
+    for plan in rearrange_around(pressure.pinned, pressure.relocation, candidates(eligible), current, replicas, width):
         if plan is not None and plan.is_final:
             yield _describe_moves(state, plan.sets, plan.bound)
         elif is_large(len(eligible), len(current)):
@@ -162,7 +163,8 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Recommend adding or removing a node."""
     _require_formed(state)
     eligible, copies = state.roster.eligible_members(on_probation=True), count_copies(state.map)[1]
-    reply = advise(eligible, state.roster.load, copies, state.settings.replicas)
+    full = explain_full_nodes(state.map, state.roster.members, state.roster.load, state.memory)
+    reply = advise(eligible, state.roster.load, copies, state.settings.replicas, full)
     if state.placement.layout is not None and reply["advice"] != "none":
         suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
         reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"

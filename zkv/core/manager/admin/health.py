@@ -3,16 +3,16 @@
 - *unavailable*: a shard has no replica that is up, or the placement file assigns it to no node.
 - *healing*: a shard's primary does not serve it yet, or a shard has too few copies and can get more.
 - *degraded*: a shard has too few copies and no node could take another. STATUS also reports this state while a node has
-  a disk problem.
+  a disk problem or refuses writes for lack of memory.
 - *healthy*: none of the above. Shards may still be moving for balance, which interrupts each briefly but does not
   reduce its number of copies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from zkv.core.placement.layout import Layout
 from zkv.core.shardmap import UP, Member, ShardMap
@@ -81,6 +81,18 @@ def assess_health(
     elif short:
         health = "healing" if repairing else "degraded"
     return HealthReport(health, inactive, lost, withheld, short, moving)
+
+
+def health_apart_from_memory(status: Mapping[str, Any]) -> str:
+    """Return the health in a STATUS as it would be if no node refused writes for lack of memory.
+
+    Use this to wait for repairs or to decide whether a node may stop. A full cluster has all its replicas, and stays
+    full for as long as its clients keep it so.
+    """
+    health: str = status["health"]
+    if health != "degraded" or status["short_shards"] or not status["memory"].get("refusing"):
+        return health
+    return health if any(node.get("disk_trouble") for node in status["nodes"]) else "healthy"
 
 
 def make_repair_check(eligible: Collection[Member], layout: Layout | None) -> RepairCheck:

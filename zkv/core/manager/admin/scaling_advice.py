@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from operator import itemgetter
 from typing import Any, Final
 
+from zkv.core.manager.admin.full_nodes import describe_remedy
 from zkv.core.placement.initial import natural_order
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import Member
@@ -25,12 +27,16 @@ MIN_FREE_FRACTION: Final = 0.15
 
 
 def advise(
-    nodes: Sequence[Member], loads: Mapping[int, Load], copies: Mapping[int, int], replicas: int
+    nodes: Sequence[Member],
+    loads: Mapping[int, Load],
+    copies: Mapping[int, int],
+    replicas: int,
+    full: Mapping[int, Mapping[str, Any]] | None = None,
 ) -> dict[str, Any]:
     """Return the reply to the "advise" command.
 
     `nodes` are those that may hold shards, `copies` gives the number that each holds, and `replicas` is the configured
-    number of copies per shard.
+    number of copies per shard. `full` is the result of `explain_full_nodes`.
     """
     reported = [(node, loads[node.boot]) for node in nodes if node.boot in loads]
     if not reported or len(reported) < len(nodes):
@@ -49,12 +55,17 @@ def advise(
     }
     if busy > BUSY_PERMILLE:
         return _advice("add", None, f"the nodes are {busy / 10:g} % busy on average", figures)
-    tight = min(reported, key=lambda one: _free_fraction(one[1]))
-    free = max(0.0, _free_fraction(tight[1]))
-    figures["least_free_permille"] = round(1000 * free)
-    if free < MIN_FREE_FRACTION:
-        part = f"only {100 * free:.0f} % of the memory available to {tight[0].name} is free"
-        return _advice("add", None, part, figures)
+    by_free = sorted(((max(0.0, _free_fraction(load)), node) for node, load in reported), key=itemgetter(0))
+    figures["least_free_permille"] = round(1000 * by_free[0][0])
+    undividable = {boot: why for boot, why in (full or {}).items() if why["cause"] != "data"}
+    # A node that one shard fills is considered last, because a new node may still relieve the others.
+    for free, node in sorted(by_free, key=lambda pair: pair[1].boot in undividable):
+        if free < MIN_FREE_FRACTION:
+            reason = f"only {100 * free:.0f} % of the memory available to {node.name} is free"
+            if node.boot in undividable:
+                figures["full_node"] = undividable[node.boot]
+                return _advice("none", None, f"{reason}: {describe_remedy(undividable[node.boot])}", figures)
+            return _advice("add", None, reason, figures)
     held = Counter({node.boot: copies.get(node.boot, 0) for node in nodes})
     least = min((node for node, _ in reported), key=lambda node: (held[node.boot], natural_order(node.name)))
     idle = (

@@ -24,6 +24,8 @@ class NodeReports(NamedTuple):
     load: Mapping[int, Load]
     version_of: Callable[[int], str | None]
     disk_troubles: Mapping[int, str]
+    refusing: Sequence[Mapping[str, Any]]
+    """The nodes that refuse writes for lack of memory, as described by `explain_full_nodes`."""
 
 
 def status(
@@ -92,7 +94,9 @@ def status(
         )
     loads = load.values()
     return {
-        "health": "degraded" if health.health == "healthy" and reports.disk_troubles else health.health,
+        "health": "degraded"
+        if health.health == "healthy" and (reports.disk_troubles or reports.refusing)
+        else health.health,
         "map_version": map.version,
         "shards": settings.shards,
         "replicas": settings.replicas,
@@ -112,7 +116,7 @@ def status(
         "on_loss": settings.on_loss,
         "eviction": settings.eviction,
         "overflow": settings.overflow,
-        "memory": memory_status(map, members, load, settings.replicas),
+        "memory": memory_status(map, members, load, settings.replicas) | {"refusing": list(reports.refusing)},
         "stakes": failure_impact(map, members, load),
         "balance": balance(map, weighted),
         "nodes": nodes,

@@ -11,4 +11,5 @@
 - `foreign_nodes`: nodes whose map the manager does not know.
 - `feature_negotiation`: the members' releases, and the enabled features.
 - `disk_reports`: the disk problems that members report.
+- `memory_reports`: the nodes that refuse writes, and their largest shards and keys.
 """

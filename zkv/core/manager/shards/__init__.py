@@ -6,6 +6,7 @@
 - `primary_reports`: the activations and finished backfills that primaries have reported.
 - `placement_source`: the operator's placement file, if one is in use.
 - `memory_pressure`: weight factors that move copies off nodes that are short of memory.
+- `heavy_shards`: shards that are much larger than the others, and stay in place while those move.
 - `lost_shards`: shards without a replica that is up, and their reset.
 - `disk_rejoin`: the recovery of lost shards from the disks of restarted nodes.
 """

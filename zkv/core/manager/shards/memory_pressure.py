@@ -16,7 +16,9 @@ These rules prevent oscillation:
 - A decision fixes each node's number of copies, in the form of factors, even if the amount of data changes. It is
   durable, so a restarted manager does not undo it.
 - The factors are dropped only after minutes in which every node would have been far below its limit without them
-  (`LOW_USAGE`).
+  (`LOW_USAGE`). That period doubles each time, in case the shortage is periodic.
+- A heavy shard (see `heavy_shards`) stays, and the other shards leave. It moves only if it shares its node with a
+  larger one, or to a node with a higher limit, and only if that node has room for it.
 
 A node without a limit is never short of memory and always has room. Zones may constrain placement more than the
 calculation here assumes, so the resulting shares are computed first, and the factors are discarded if they would make
@@ -33,6 +35,14 @@ from typing import Final
 from zkv.core.manager.admin.capacity import is_over_limit
 from zkv.core.manager.effects import Event
 from zkv.core.manager.event_log import EventLog
+from zkv.core.manager.membership.memory_reports import MemoryReports
+from zkv.core.manager.shards.heavy_shards import (
+    DOMINANT_FRACTION,
+    Relocation,
+    can_replace,
+    find_heavy_shards,
+    heavy_shards_on,
+)
 from zkv.core.placement.initial import Candidate, natural_order, shares
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
@@ -50,10 +60,10 @@ STABLE_MS: Final = 5000.0
 """No decision is made until the map has been unchanged for this long."""
 HOLD_MS: Final = 3000.0
 """A shortage must last this long before copies are moved."""
-REFUSED_MS: Final = 10_000.0
-"""A node counts as short of memory for this long after it refuses a write."""
 LOW_USAGE_MS: Final = 120_000.0
-"""The factors are dropped after this long below `LOW_USAGE`."""
+"""The factors are dropped after this long below `LOW_USAGE`, the first time."""
+MAX_LOW_USAGE_MS: Final = 32 * LOW_USAGE_MS
+MAX_FORMERLY_HEAVY: Final = 64
 
 
 class MemoryPressure:
@@ -62,24 +72,35 @@ class MemoryPressure:
     """
 
     def __init__(
-        self, settings: ClusterSettings, log: EventLog, factors: Mapping[str, float], events: Iterable[Event]
+        self,
+        settings: ClusterSettings,
+        log: EventLog,
+        reports: MemoryReports,
+        factors: Mapping[str, float],
+        events: Iterable[Event],
     ) -> None:
         """Resume with the `factors` and `events` of the stored state."""
         self._settings = settings
         self._log = log
+        self._reports = reports
         self.factors: dict[str, float] = dict(factors)
         """Weight factors by node name; the default is 1. They are part of the stored state."""
         reported = {str(event.data["node"]): event.data["over"] for event in events if event.kind == "memory"}
         self._reported = {name for name, over in reported.items() if over}
         """Names of the nodes that the event log shows as over their limit."""
-        self._refused: dict[int, tuple[int, float]] = {}
-        """By boot id, the number of writes refused for lack of memory, and when it last grew."""
+        self._heavy: dict[int, int] = {}
+        """The size in bytes of each heavy shard."""
+        self.pinned: dict[int, None] = {}
+        """The shards that were heavy most recently. A node stops reporting a heavy shard once it has some room."""
+        self.relocation: Relocation | None = None
+        """The move of a heavy shard that is in progress."""
         self._short_ms: dict[int, float] = {}
         """By boot id, when the node became short of memory."""
         self._stable: tuple[int, float] = (-1, 0.0)
         """The map's version, and when the map last changed or shards were last moving."""
         self._low_usage_ms: float | None = None
         """Since when no node has needed the factors."""
+        self._low_usage_wait_ms = LOW_USAGE_MS
 
     def weighted(self, members: Iterable[Member]) -> list[Member]:
         """Return `members` with their weights multiplied by the factors."""
@@ -96,6 +117,7 @@ class MemoryPressure:
         load by boot id. `busy` says whether shards are moving or a placement file is in use.
         """
         self._log_changes(nodes, load)
+        self._track_heavy_shards(map, nodes, load)
         if map.version != self._stable[0] or busy:
             self._stable = (map.version, now_ms)
         self._track_shortages(nodes, load, now_ms)
@@ -104,37 +126,41 @@ class MemoryPressure:
             return False
         is_stable = now_ms - self._stable[1] >= STABLE_MS
         overloaded = [boot for boot, since_ms in self._short_ms.items() if now_ms - since_ms >= HOLD_MS]
-        distribution = _Distribution(map, nodes, load, self._settings.replicas)
+        distribution = _Distribution(map, nodes, load, self._heavy, self._settings.replicas)
         if not self.factors or not distribution.is_usage_low():
             self._low_usage_ms = None
         elif self._low_usage_ms is None:
             self._low_usage_ms = now_ms
-        if not is_stable or not distribution.is_complete:
+        if not is_stable or not distribution.is_complete or self.relocation is not None:
             return False
         if self._low_usage_ms is not None:
             return self._drop_factors(now_ms)
         return bool(overloaded) and self._relieve(distribution, overloaded, now_ms)
 
+    def _track_heavy_shards(self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load]) -> None:
+        """Update the heavy shards, and end the relocation if it is complete or one of its nodes has failed."""
+        self._heavy = find_heavy_shards(map, load, self._reports.largest)
+        if not self._heavy.keys() <= self.pinned.keys():
+            former = [shard for shard in self.pinned if shard not in self._heavy]
+            self.pinned = dict.fromkeys([*former[-MAX_FORMERLY_HEAVY:], *self._heavy])
+        if self.relocation is not None:
+            shard, donor, receiver = self.relocation
+            replicas = map.shards[shard].replicas
+            if receiver in replicas or donor not in replicas or not {donor, receiver} <= {node.boot for node in nodes}:
+                self.relocation = None
+
     def _track_shortages(self, nodes: Sequence[Member], load: Mapping[int, Load], now_ms: float) -> None:
         """Record which nodes are over their limit or have recently refused writes."""
-        short = []
-        known, self._refused = self._refused, {}
-        for one in nodes:
-            held = load.get(one.boot, Load())
-            if not held.limit_bytes:
-                continue
-            count, at_ms = known.get(one.boot, (held.refused, float("-inf")))
-            self._refused[one.boot] = (held.refused, now_ms if held.refused > count else at_ms)
-            at_ms = self._refused[one.boot][1]
-            # Ignore refusals from before the last moves finished, because those moves may have helped.
-            if is_over_limit(held) or (now_ms - at_ms < REFUSED_MS and at_ms >= self._stable[1]):
-                short.append(one.boot)
+        # Ignore refusals from before the last moves finished, because those moves may have helped.
+        refusing = {boot for boot, at_ms in self._reports.refusing.items() if at_ms >= self._stable[1]}
+        short = [node.boot for node in nodes if node.boot in refusing or is_over_limit(load.get(node.boot, Load()))]
         self._short_ms = {boot: self._short_ms.get(boot, now_ms) for boot in short}
 
     def _drop_factors(self, now_ms: float) -> bool:
-        if self._low_usage_ms is None or now_ms - self._low_usage_ms < LOW_USAGE_MS:
+        if self._low_usage_ms is None or now_ms - self._low_usage_ms < self._low_usage_wait_ms:
             return False
         self.factors, self._low_usage_ms = {}, None
+        self._low_usage_wait_ms = min(2 * self._low_usage_wait_ms, MAX_LOW_USAGE_MS)
         self._log.add("move", "the memory shortage is over: placement uses the configured node weights again")
         return True
 
@@ -155,6 +181,14 @@ class MemoryPressure:
                 self._log.add("memory", f"{one.name} no longer has a memory limit", over=False, **data)
 
     def _relieve(self, distribution: _Distribution, overloaded: Sequence[int], now_ms: float) -> bool:
+        self.relocation = distribution.relocate(overloaded)
+        if self.relocation is not None:
+            self._stable = (-1, now_ms)
+            shard, donor, receiver = self.relocation
+            source, target = distribution.members[donor].name, distribution.members[receiver].name
+            text = f"moving the large shard {shard} from {source} (short of memory) to {target}"
+            self._log.add("move", text, nodes={source: 1})
+            return False
         shed = distribution.shed(overloaded)
         if shed is None:
             return False
@@ -166,10 +200,18 @@ class MemoryPressure:
         return True
 
 
+def _limit_of(load: Load) -> float:
+    return load.limit_bytes or math.inf
+
+
 class _Distribution:
     """The number and size of the copies on each node, from which new factors are computed."""
 
-    def __init__(self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], replicas: int) -> None:
+    def __init__(
+        self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], heavy: Mapping[int, int], replicas: int
+    ) -> None:
+        self._map = map
+        self.members = {node.boot: node for node in nodes}
         self._nodes = sorted(nodes, key=lambda one: natural_order(one.name))
         self._shards = len(map.shards)
         self._replicas = min(replicas, len(nodes))
@@ -177,8 +219,11 @@ class _Distribution:
         self._copies = {one.boot: counts[one.boot] for one in nodes}
         self._load = load
         total = sum(self._copies.values())
-        self._mean_bytes = sum(load[one.boot].bytes for one in nodes) / total if total else 0.0
-        """The average size of a copy."""
+        self._heavy = {boot: heavy_shards_on(boot, map, heavy) for boot in self.members}
+        self._light_copies = {boot: self._copies[boot] - len(held) for boot, held in self._heavy.items()}
+        self._light_bytes = {boot: max(0, load[boot].bytes - sum(held.values())) for boot, held in self._heavy.items()}
+        self._mean_bytes = sum(self._light_bytes.values()) / max(1, sum(self._light_copies.values()))
+        """The average size of a copy that is not heavy."""
         self.is_complete = total == sum(counts.values()) == self._shards * self._replicas
         """Whether every shard has all its copies, and all of them are on `nodes`."""
 
@@ -186,10 +231,35 @@ class _Distribution:
         """Return whether every node would be far below its limit without the factors."""
         plain = self._placed({one.boot: one.weight for one in self._nodes})
         return all(
-            plain[one.boot] * self._mean_bytes <= LOW_USAGE * limit
-            for one in self._nodes
-            if (limit := self._load[one.boot].limit_bytes)
+            self._bytes_with(boot, copies) <= LOW_USAGE * limit
+            for boot, copies in plain.items()
+            if (limit := self._load[boot].limit_bytes)
         )
+
+    def _bytes_with(self, boot: int, copies: float) -> float:
+        """Return the memory that a node would use with `copies` copies in total."""
+        return self._load[boot].bytes + (copies - self._copies[boot]) * self._mean_bytes
+
+    def relocate(self, overloaded: Sequence[int]) -> Relocation | None:
+        """Return a move of a heavy shard that relieves one of the `overloaded` nodes, or None if there is none."""
+        load = self._load
+        for donor in overloaded:
+            sizes, limit = self._heavy[donor], load[donor].limit_bytes
+            for rank, shard in reversed(list(enumerate(sorted(sizes, key=sizes.__getitem__, reverse=True)))):
+                if rank == 0 and sizes[shard] < DOMINANT_FRACTION * limit:
+                    continue
+                receivers = [
+                    boot
+                    for boot in self.members
+                    if load[boot].bytes + sizes[shard] <= RECEIVER_MAX * _limit_of(load[boot])
+                    and (rank > 0 or _limit_of(load[boot]) > limit)
+                    and boot not in overloaded
+                    and can_replace(self._map.shards[shard].replicas, donor, boot, self.members)
+                ]
+                if receivers:
+                    roomiest = max(receivers, key=lambda boot: _limit_of(load[boot]) - load[boot].bytes)
+                    return Relocation(shard, donor, roomiest)
+        return None
 
     def shed(self, overloaded: Sequence[int]) -> tuple[dict[str, float], dict[str, int]] | None:
         """Return factors that take copies from the `overloaded` nodes, and how many each loses; or None if no move
@@ -219,7 +289,7 @@ class _Distribution:
         """
         wanted = dict(self._copies)
         load = self._load
-        own = {boot: load[boot].bytes / max(1, self._copies[boot]) for boot in overloaded}
+        own = {boot: self._light_bytes[boot] / max(1, self._light_copies[boot]) for boot in overloaded}
         goal = {boot: RELIEF_TARGET * min(1.0, load[boot].bytes / load[boot].limit_bytes) for boot in overloaded}
 
         def filled(boot: int) -> float:
@@ -228,7 +298,11 @@ class _Distribution:
             return left / load[boot].limit_bytes
 
         for _ in range(sum(self._copies.values())):
-            donors = [boot for boot in overloaded if wanted[boot] > 1 and filled(boot) > goal[boot]]
+            donors = [
+                boot
+                for boot in overloaded
+                if wanted[boot] > max(1, len(self._heavy[boot])) and filled(boot) > goal[boot]
+            ]
             free = [one for one in receivers if self._has_room(one.boot, wanted[one.boot] + 1)]
             if not donors or not free:
                 break
@@ -238,9 +312,7 @@ class _Distribution:
 
     def _has_room(self, boot: int, copies: float) -> bool:
         """Return whether a node has room for `copies` copies in total."""
-        held = self._load[boot]
-        after = held.bytes + (copies - self._copies[boot]) * self._mean_bytes
-        return copies <= self._shards and (not held.limit_bytes or after <= RECEIVER_MAX * held.limit_bytes)
+        return copies <= self._shards and self._bytes_with(boot, copies) <= RECEIVER_MAX * _limit_of(self._load[boot])
 
     def _causes_no_shortage(self, made: Mapping[int, float], overloaded: Sequence[int]) -> bool:
         """Return whether every node that gains copies has room for them, ignoring rounding, and no `overloaded` node

@@ -17,11 +17,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
+from zkv.core.manager.shards.heavy_shards import Relocation, rearrange_around
 from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
-from zkv.core.placement.rearrange import Arrangement, Bound, rearrange_in_slices
+from zkv.core.placement.rearrange import Arrangement, Bound
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap, is_large
 
@@ -63,6 +64,9 @@ class ClusterView(NamedTuple):
     """Members that should not be primary if another replica can be."""
     separated: AbstractSet[tuple[int, int]]
     """Pairs of members that should share no shard."""
+    heavy: AbstractSet[int]
+    """Shards that should not move for balance."""
+    relocation: Relocation | None
 
 
 class Scheduler:
@@ -77,7 +81,7 @@ class Scheduler:
         self._base_target: list[tuple[int, ...]] = []
         """The target before excluded members are moved out of the primary position."""
         self._inputs: object = None
-        """The nodes, placement file and separated pairs for which the latest computation was started."""
+        """The nodes, placement file, separated pairs and relocation for which the latest computation was started."""
         self._slices: Iterator[Arrangement | None] = iter(())
         """The remaining slices of that computation."""
         self.is_planning = False
@@ -107,7 +111,7 @@ class Scheduler:
         With `at_once`, do not return until there is a usable target.
         """
         eligible = sorted(view.eligible, key=lambda member: natural_order(member.name))
-        inputs = ([(one.boot, one.zone, one.weight) for one in eligible], self.layout, view.separated)
+        inputs = ([(one.boot, one.zone, one.weight) for one in eligible], self.layout, view.separated, view.relocation)
         if inputs != self._inputs:
             self._inputs = inputs
             self._slices = self._start_planning(view, eligible)
@@ -134,7 +138,8 @@ class Scheduler:
             sets = [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
             return iter([Arrangement(sets, Bound())])
         current = self._expected_replicas(view.map, frozenset(member.boot for member in eligible))
-        return rearrange_in_slices(candidates(eligible), current, self._settings.replicas, self._settings.scatter_width)
+        replicas, width = self._settings.replicas, self._settings.scatter_width
+        return rearrange_around(view.heavy, view.relocation, candidates(eligible), current, replicas, width)
 
     def _expected_replicas(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
         """Return where the copies are or are about to be. Backfills in progress count as finished, and moves that have

@@ -1,0 +1,126 @@
+"""Identify the shards that are much larger than the others, and keep them in place when copies are rearranged.
+
+Placement counts copies and assumes that they are equally large. One collection or partition can make a single shard as
+large as a node. Moving such a *heavy* shard for balance would only fill another node, so an ordinary shard moves in its
+place. A heavy shard moves when its node leaves, or when `memory_pressure` has chosen a node that has room for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from zkv.core.placement.initial import Candidate
+from zkv.core.placement.rearrange import Arrangement, rearrange_in_slices
+from zkv.core.protocol.messages import Load, MemoryReport
+from zkv.core.shardmap import Member, ShardMap
+
+HEAVY_FRACTION: Final = 0.1
+"""A heavy shard uses at least this fraction of the limit of the node that reports it."""
+HEAVY_FACTOR: Final = 4
+"""A heavy shard is also this many times as large as the average of the small ones, or dominates its node."""
+DOMINANT_FRACTION: Final = 2 / 3
+"""A shard dominates a node if it makes up this fraction of the node's data."""
+
+
+class Relocation(NamedTuple):
+    """The decision to move one copy of a heavy shard. The nodes are given by boot id."""
+
+    shard: int
+    donor: int
+    receiver: int
+
+
+def find_heavy_shards(map: ShardMap, load: Mapping[int, Load], reports: Mapping[int, MemoryReport]) -> dict[int, int]:
+    """Return the size in bytes of each heavy shard. `load` and `reports` are by boot id."""
+    large: dict[int, int] = {}
+    dominant = set()
+    for boot, report in reports.items():
+        held = load.get(boot, Load())
+        for shard, reported_bytes in zip(report.shards, report.shard_bytes, strict=True):
+            size = min(reported_bytes, held.bytes)
+            is_held = shard < len(map.shards) and boot in map.shards[shard].replicas
+            if is_held and size >= HEAVY_FRACTION * held.limit_bytes > 0:
+                large[shard] = max(size, large.get(shard, 0))
+                if size >= DOMINANT_FRACTION * held.bytes:
+                    dominant.add(shard)
+    if not large:
+        return {}
+    small_copies = sum(len(entry.replicas) for shard, entry in enumerate(map.shards) if shard not in large)
+    large_bytes = sum(size * len(map.shards[shard].replicas) for shard, size in large.items())
+    small_bytes = sum(held.bytes for held in load.values()) - large_bytes
+    threshold = HEAVY_FACTOR * small_bytes / small_copies if small_copies else float("inf")
+    return {shard: size for shard, size in sorted(large.items()) if size > threshold or shard in dominant}
+
+
+def heavy_shards_on(boot: int, map: ShardMap, heavy: Mapping[int, int]) -> dict[int, int]:
+    """Return the part of `heavy` of which a node holds a copy."""
+    return {shard: size for shard, size in heavy.items() if boot in map.shards[shard].replicas}
+
+
+def can_replace(replicas: Sequence[int], donor: int, receiver: int, nodes: Mapping[int, Candidate | Member]) -> bool:
+    """Return whether `receiver` can take the copy of `donor` without putting the shard in fewer zones or hosts."""
+    if donor not in replicas or receiver in replicas:
+        return False
+
+    def crowding(boot: int) -> tuple[int, int]:
+        """Return how many of the other copies are in the zone and on the host of a node."""
+        node, others = nodes[boot], [nodes[other] for other in replicas if other != donor]
+        same_zone = [other for other in others if other.zone == node.zone]
+        return len(same_zone), sum(bool(node.host) and other.host == node.host for other in same_zone)
+
+    return all(after <= before for after, before in zip(crowding(receiver), crowding(donor), strict=True))
+
+
+def _replaced(replicas: tuple[int, ...], donor: int, receiver: int) -> tuple[int, ...]:
+    return tuple(receiver if boot == donor else boot for boot in replicas)
+
+
+def rearrange_around(
+    heavy: Collection[int],
+    relocation: Relocation | None,
+    nodes: Sequence[Candidate],
+    current: Sequence[tuple[int, ...]],
+    replicas: int,
+    scatter_width: int,
+) -> Iterator[Arrangement | None]:
+    """Do the work of `rearrange_in_slices`, but carry out `relocation` and otherwise avoid moving `heavy` shards."""
+    start = list(current)
+    if relocation is not None:
+        shard, donor, receiver = relocation
+        start[shard] = tuple(dict.fromkeys(_replaced(start[shard], donor, receiver)))
+    for plan in rearrange_in_slices(nodes, start, replicas, scatter_width):
+        if plan is not None and plan.is_final and _take_back(plan.sets, heavy, start, nodes):
+            yield plan._replace(is_final=False)
+            # The numbers of copies are unchanged, so this only balances the primaries again.
+            yield from rearrange_in_slices(nodes, plan.sets, replicas, scatter_width)
+        else:
+            yield plan
+
+
+def _take_back(
+    target: list[tuple[int, ...]], heavy: Collection[int], start: Sequence[tuple[int, ...]], nodes: Sequence[Candidate]
+) -> bool:
+    """Change `target` so that ordinary shards make the moves that it plans for heavy ones. Return whether it changed.
+
+    A move stays if the donor has no ordinary shard that can go to the same receiver.
+    """
+    by_boot = {node.boot: node for node in nodes}
+    changed = False
+    for shard in sorted(heavy):
+        donors = [boot for boot in start[shard] if boot in by_boot and boot not in target[shard]]
+        for donor in donors:
+            receivers = [boot for boot in target[shard] if boot not in start[shard]]
+            exchanges = (
+                (other, receiver)
+                for receiver in receivers
+                if can_replace(target[shard], receiver, donor, by_boot)
+                for other, holders in enumerate(target)
+                if donor in holders and other not in heavy and can_replace(holders, donor, receiver, by_boot)
+            )
+            if (exchange := next(exchanges, None)) is not None:
+                other, receiver = exchange
+                target[shard] = _replaced(target[shard], receiver, donor)
+                target[other] = _replaced(target[other], donor, receiver)
+                changed = True
+    return changed
