@@ -79,7 +79,7 @@ CASES = {
         "refused_attempts": {".state.storage.sessions.refused_attempts": {(CLIENT, 9): None}},
         "session.records": {"batch": 5},
         "admission_status": {"batch": 2},
-        "_has_room": {".state.storage.limit_bytes": 1, ".fast_path._has_room": lambda: False},
+        "has_room": {".state.storage.limit_bytes": 1, ".memory.has_room": lambda growth: False},
         "SPILLED": {"op": ops.GETSET, "before": "spilled"},
         "not changes": {"op": ops.INCR, "values": [1]},
     },

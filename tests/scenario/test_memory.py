@@ -8,8 +8,8 @@ import pytest
 
 from tests.scenario.harness import S2, S3, Ask, Bench, S, T
 from zkv.core import operations
+from zkv.core.node.eviction import evictor
 from zkv.core.node.replication import streams
-from zkv.core.node.storage import memory_limit
 from zkv.core.node.storage.memory_limit import WRITE_THRESHOLD
 from zkv.core.node.storage.sizes import EXPIRY_BYTES
 from zkv.core.node.storage.tombstone_gc import REMOVED_MS
@@ -271,9 +271,9 @@ def test_lru_that_finds_nothing_to_evict_does_not_repeat_its_sweep(monkeypatch: 
     bench = bench_with_limit("lru")
     bench.put("P", S, "x" * (LIMIT // 2))
     memory, sweeps = bench.node("P").memory, []
-    sweep = memory._sweep
-    monkeypatch.setattr(memory, "_sweep", lambda: sweeps.append(1) or sweep())
-    assert not memory.make_room([LIMIT // 2], [S])
+    monkeypatch.setattr(memory.evictor.sweep, "_on_begin", lambda: sweeps.append(1))
+    memory.evict_for([LIMIT // 2], [S])
+    assert not memory.has_room(LIMIT // 2)
     assert len(sweeps) == 2
 
 
@@ -356,10 +356,10 @@ def test_lru_tracking_of_missing_keys_is_bounded() -> None:
     local = bench.node("P").state
     for number in range(200):
         bench.get("P", [f"missing {number} {place}" for place in range(50)])
-    noted = bench.node("P").memory
+    noted = bench.node("P").memory.evictor
     assert (
         len(noted._recent) + len(noted._former)
-        <= 2 * max(memory_limit.MIN_GENERATION_KEYS, 2 * local.storage.store.count()) + 50
+        <= 2 * max(evictor.MIN_GENERATION_KEYS, 2 * local.storage.store.count()) + 50
     )
 
 

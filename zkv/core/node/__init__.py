@@ -16,6 +16,7 @@
 - `transactions/`: the steps of transactions, the requests that wait for locks, and the cleanup after dead clients.
 - `collections/`: hashes, deques, sorted sets and work queues.
 - `storage/`: entries, expiration and the memory limit.
+- `eviction/`: the choice of the entries to evict.
 - `wal/`: WAL records, recovery, compaction, and the interface to the runtime that writes the files.
 
 A write passes through these modules in order:

@@ -37,8 +37,8 @@ from zkv.core.shardmap import shard_of
 
 _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
-_WRITES: Final = operations.WRITES - {operations.APPEND} - operations.PACKED
-"""The writes of the fast path. None of them makes an entry larger than its request."""
+_WRITES: Final = operations.WRITES - {operations.APPEND, operations.RENEW} - operations.PACKED
+"""The writes of the fast path. None of them makes an entry larger than its request, or protects it from eviction."""
 
 
 class FastPath:
@@ -52,12 +52,15 @@ class FastPath:
         self.state = admission.state
         self.primary = admission.primary
         self.admission = admission
+        self.memory = admission.memory
         self.backup = backup
         self.expiration = expiration
         self.manager_link = manager_link
         settings = self.state.settings
         self._max_frame_bytes = min(wire.SMALL_BYTES, settings.value_limit_bytes)
         """Largest frame that may use the fast path. No value in such a frame can exceed the value limit."""
+        self._max_growth = 4 * self._max_frame_bytes + MAX_ENTRY_OVERHEAD
+        """The memory that a write in such a frame may need. A character takes up to 4 bytes."""
         self._max_key_chars = settings.key_limit_bytes // 4
         """A key of this many characters cannot exceed the key limit in UTF-8."""
         self._max_timeout_ms = 2 * settings.timeout_limit_ms
@@ -122,7 +125,7 @@ class FastPath:
         ):
             return False
         if storage.limit_bytes:
-            self.admission.memory.record_access(shards, keys)
+            self.memory.record_access(shards, keys)
         self.manager_link.last_request_ms = now_ms
         state.stats.operations += 1
         self.admission.deferred.record_request(client)
@@ -167,7 +170,7 @@ class FastPath:
             or (client, batch) in storage.sessions.refused_attempts
             or batch in session.records
             or admission_status(session, batch)
-            or ((storage.limit_bytes or state.wal.disk.is_full) and not self._has_room())
+            or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
         ):
             return False
         results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
@@ -202,10 +205,6 @@ class FastPath:
             state.outbox.send_packed(source, wire.REPLY, wire.pack(fields))
             state.stats.latency.replied.append((op, 1, keys[0], state.now_ms, state.now_ms, None))
         return True
-
-    def _has_room(self) -> bool:
-        """Return whether the largest write of the fast path fits the memory limit. A character takes up to 4 bytes."""
-        return self.admission.memory.fits(4 * self._max_frame_bytes + MAX_ENTRY_OVERHEAD)
 
     # --- replication -----------------------------------------------------------------------------------------------
 

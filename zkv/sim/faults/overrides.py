@@ -49,7 +49,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (scan, "MAX_SCANS", rng.choice((1, 256))),
         (multi_shard_scan, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
         (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
-        (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 4096))),
+        (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 2048))),
         (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
         (sessions, "RESULTS_BYTES", rng.choice((100, 2**20, 2**20))),
         (map_sync, "STASH_LIMIT", rng.choice((2, 1024))),

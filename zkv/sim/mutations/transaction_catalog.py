@@ -6,13 +6,13 @@ from typing import Final
 
 from zkv.client.transactions.commit import Attempt
 from zkv.client.transactions.coordinator import Coordinator
+from zkv.core.node.eviction.evictor import Evictor
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.serving import executor, ranges
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Locks
-from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.storage.store import Store
 from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.resolver import Resolver
@@ -213,13 +213,13 @@ def rule_44_expired_entries_read(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_locked_entries_evicted(patch: Patch) -> None:
     """Eviction takes entries that are locked."""
-    patch.edit(MemoryLimit, "_evict", " or state.storage.store.locks.is_pinned(shard, key)", "")
+    patch.edit(Evictor, "evict", "store.locks.is_pinned(shard, key)", "False")
 
 
 @transaction_mutation
 def rule_44_records_evicted(patch: Patch) -> None:
     """Eviction takes records and intents."""
-    patch.edit(MemoryLimit, "_evict", " or is_internal(key)", "")
+    patch.edit(Evictor, "_is_evictable", "is_internal(key)", "False")
 
 
 @transaction_mutation

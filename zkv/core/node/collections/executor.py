@@ -15,6 +15,7 @@ from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
 from zkv.core.node.serving.validation import Request
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, version_of
 from zkv.core.node.storage.locks import Key
+from zkv.core.node.transactions.room import admit_writes
 from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.node.transactions.step_executor import StepExecutor, Writer
 from zkv.core.protocol import wire
@@ -81,7 +82,7 @@ class CollectionExecutor:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
         if staging.pops and not self.state.storage.sessions.has_room_for_pop():
             raise Failed(wire.BUSY)
-        staging.check_room([key], is_prepared=False)
+        admit_writes(steps.memory, staging, [key])
         writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
 

@@ -24,7 +24,7 @@ Key = str | bytes
 
 
 class Registry:
-    """The collections of one node. Only `Store` changes it. Shards without collections are not listed anywhere."""
+    """The collections of one node. Only `Store` changes its contents. Shards without collections are not listed."""
 
     __slots__ = ("_live", "_names", "_sizes", "_value_of", "anchors", "garbage", "garbage_bytes", "members")
 

@@ -91,7 +91,7 @@ class Executor:
         has_room = True
         if self.memory.limited:
             self.memory.record_access(shards, request.keys)
-            has_room = not chosen or self._ensure_room(request)
+            has_room = self.memory.has_room(self._evict_for(request, shards, chosen))
         if whole and op == operations.PUT and has_room:
             assert request.values is not None
             versions = reply.versions = self.primary.next_versions(shards)
@@ -236,14 +236,16 @@ class Executor:
             until_ms = expiries[position] if expiries else 0
             arguments = Arguments(given[position] if given else None, operand, until_ms, limit_bytes, cluster_ms)
             outcome = operations.EVALUATIONS[op](*entry, arguments)
+            if op == operations.RENEW:
+                self.memory.evictor.protected.record_renewal(key, until_ms)
             if op not in operations.BLIND_WRITES:
                 reply.seen[position] = version
             if outcome.changes and self.memory.limited:
-                growth = self.memory.growth(key, entry, outcome)
-                outcome = (
-                    outcome if self.memory.fits(grown + growth) or growth <= 0 else Outcome(self.memory.refusal(growth))
-                )
-                grown += growth if outcome.changes else 0
+                growth = self.memory.growth(shard, key, entry[1:], (outcome.value, outcome.expires_ms))
+                if refusal := self.memory.admit(growth, unapplied=grown):
+                    outcome = Outcome(refusal)
+                else:
+                    grown += growth
             if outcome.changes:
                 if op == operations.APPEND and self._has_short_form(entry[1]):
                     suffixes[len(done)] = version, arguments.value
@@ -313,16 +315,22 @@ class Executor:
         """Return the entry that an operation sees. `fresh` holds the entries written earlier in the same request."""
         return fresh.get(key) or unpack_entry(self.state.storage.store.tables[shard].get(key, ABSENT))
 
-    def _ensure_room(self, request: Request) -> bool:
-        """Evict entries if necessary, and return whether the request is certain to fit within the memory limit."""
-        keys, values = request.keys, request.values
-        if not request.writes or (values is None and request.expiries is None):
-            return True
-        self.memory.is_evicting = False
+    def _evict_for(self, request: Request, shards: Sequence[int], chosen: Sequence[int]) -> int:
+        """Evict entries if the chosen operations need room. Return an upper bound on the growth of their puts."""
+        keys, values, memory = request.keys, request.values, self.memory
+        if not (chosen and request.writes) or (values is None and request.expiries is None):
+            return 0
         values, expiries = values or [None] * len(keys), request.expiries or [0] * len(keys)
-        if self.memory.fits(size_of_all(values) + size_of_all(keys) + MAX_ENTRY_OVERHEAD * len(keys)):
-            return True
-        return self.memory.make_room(list(map(self.memory.size_of_new, keys, values, expiries)), keys)
+        bound = size_of_all(values) + size_of_all(keys) + MAX_ENTRY_OVERHEAD * len(keys)
+        if memory.has_room(bound):
+            return bound
+        olds = [self._current_entry(shards[at], keys[at], {})[1:] for at in chosen]
+        growths = [
+            memory.growth(shards[at], keys[at], old, (values[at], expiries[at]))
+            for at, old in zip(chosen, olds, strict=True)
+        ]
+        memory.evict_for(growths, keys)
+        return sum(growth for growth in growths if growth > 0)
 
     def _replicate(
         self,

@@ -10,8 +10,7 @@
 - `tombstones` tracks the tombstones of deleted keys, and `tombstone_gc` drops them.
 - `expiration`: deletes entries whose TTL has passed.
 - `timing_wheel`: the index of entries by expiry time.
-- `memory_limit`: refuses writes or evicts entries at the memory limit.
-- `key_filter`: the approximate set of recently used keys for LRU eviction.
+- `memory_limit`: admits, delays or refuses writes at the memory limit.
 - `overflow`: spills cold values to the WAL and reads them back.
 - `memory_port`: the runtime's view of the memory in use.
 """

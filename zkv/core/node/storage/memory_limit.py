@@ -1,54 +1,31 @@
-"""Keep a node within its memory limit, by refusing writes or by evicting entries.
+"""Keep a node within its memory limit. `MemoryLimit.admit` decides whether a write is executed, waits or is refused.
 
-If values may be spilled to disk (see `overflow`), spilling comes first, and this module acts only when the data that
-cannot be spilled exceeds the limit.
+The limit restricts a node only as a primary. Backups refuse nothing, so a tenth of the limit is kept for the writes of
+other primaries. Values that can be spilled to disk (see `overflow`) do not count. These rules hold:
 
-The limit restricts a node only as a primary. Backups refuse nothing, so a tenth of the limit is reserved for the writes
-of other primaries. Above nine tenths, a write that needs memory is refused (policy *none*), or entries of this node's
-own shards are evicted. Some entries are also evicted ahead of need at the end of a step.
+1. A write whose *growth* is not positive is never refused. Growth is the change in the memory of the entries that
+   exist, so it includes the members of a collection that is replaced, and excludes tombstones.
+2. Some memory is *transient*: tombstones, the members of deleted collections, and the intents of transactions. A write
+   may add transient memory to a full node while there is less of it than a *reserve*, and otherwise waits.
+3. A write that grows must fit into nine tenths of the limit. If it will, once transient memory has been freed and
+   entries have been evicted, it waits. Otherwise it is refused.
 
-Evictions are replicated like deletes, and their tombstones are dropped as soon as they commit. Until then the
-tombstones use memory. They count as free when the node decides how much more to evict, but a write that needs their
-space is refused as BUSY.
-
-Policy *lru* is the second-chance algorithm (CLOCK; Corbató, 1968) with two generations. A hand sweeps the shards in
-order and evicts the keys that no operation has accessed since the previous sweep. Accessed keys are recorded in one
-filter for the current sweep and one for the previous sweep (see `key_filter`), so an access does not modify the tables.
-Only the primary has these filters, and they are empty after a failover. If the hand finds only accessed keys, a write
-that needs room evicts those, the older generation first.
-
-Policy *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots. It never evicts an entry
-without a TTL.
+A write waits at its client, which gets the status BUSY and tries again.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
-from itertools import filterfalse, islice
+from collections.abc import Container, Iterable, Sequence
 from math import inf
 from typing import Any, Final
 
-from zkv.core.keys import is_internal
+from zkv.core.node.eviction.evictor import Evictor
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import (
-    ABSENT,
-    SPILLED,
-    SPILLED_ENTRY_BYTES,
-    Entry,
-    is_large,
-    is_tombstone,
-    pack_entry,
-    size_of_stored,
-    unpack_entry,
-)
-from zkv.core.node.storage.key_filter import KeyFilter
+from zkv.core.node.storage.entries import SPILLED, SPILLED_ENTRY_BYTES, is_large, pack_entry, size_of_stored
 from zkv.core.node.storage.overflow import spillable_bytes_in
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.storage.timing_wheel import Key
-from zkv.core.node.storage.tombstone_gc import REMOVED_MS
-from zkv.core.operations import Outcome
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import header_of
 
@@ -58,16 +35,17 @@ EVICT_AHEAD_THRESHOLD: Final = 0.88
 """Above this fraction of the limit, entries are evicted ahead of need."""
 TRACK_ACCESS_THRESHOLD: Final = 0.7
 """Above this fraction of the limit, key accesses are recorded. Below it, no eviction is imminent."""
-EVICTED_AT_ONCE: Final = 4096
-"""Maximum number of entries evicted for one request. For each, up to `CANDIDATES_PER_VICTIM` entries are examined."""
-CANDIDATES_PER_VICTIM: Final = 8
-MAX_NEW_SWEEPS: Final = 2
-"""Sweeps that one search for victims may begin. The second finds both filters empty, so it offers every key."""
-MIN_GENERATION_KEYS: Final = 1024
-ITEM_BYTES: Final = 200
-"""Approximate memory of an item of a collection that has a small value."""
-TOMBSTONE_LIFETIME_MS: Final = 2 * REMOVED_MS
+RESERVE: Final = 0.05
+"""The fraction of the limit that transient memory may use on a full node."""
+EVICTED_AT_ONCE: Final = 2048
+"""Maximum number of entries evicted for one request."""
+WANTED_MS: Final = 500.0
+"""How long a node makes room for a write that it has told to wait."""
+EVICTED_TOMBSTONE_MS: Final = 200.0
 """The time after which the tombstones of evicted entries are assumed to have been dropped."""
+SEARCH_MS: Final = 100.0
+"""Interval between searches for victims after a sweep has found none."""
+_LARGEST_NUMBER: Final = 2**63
 
 
 class MemoryLimit:
@@ -76,18 +54,8 @@ class MemoryLimit:
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
         self.primary = primary
-        self.policy = state.settings.eviction
-        self._recent = KeyFilter()
-        self._former = KeyFilter()
-        """The keys accessed during the previous sweep. `_recent` holds those of the current sweep."""
-        self.is_evicting = False
-        """Whether more room is expected, because the last `make_room` evicted entries or tombstones will soon be
-        dropped.
-        """
-        self._tombstone_bytes: deque[tuple[float, int]] = deque()
-        """(time, bytes) of the tombstones left by recent evictions."""
-        self._hand: Iterator[tuple[int, Key]] = iter(())
-        """The (shard, key) of the entries that the current LRU sweep has not visited yet."""
+        self.evictor = Evictor(primary)
+        self._wanted_until_ms = self._evicted_ms = self._searched_ms = -inf
 
     @property
     def limited(self) -> bool:
@@ -104,18 +72,47 @@ class MemoryLimit:
         """The memory use above which writes are refused or cause evictions."""
         return WRITE_THRESHOLD * self.state.storage.limit_bytes
 
-    def fits(self, more_bytes: int) -> bool:
-        """Return whether a write may use an additional `more_bytes`."""
-        if not self.limited or more_bytes <= 0:
-            return True
-        return not self.state.wal.disk.is_full and self._bytes_over(self.max_bytes - more_bytes) <= 0
+    @property
+    def reserve_bytes(self) -> float:
+        """The transient memory above which a full node takes no more of it."""
+        return RESERVE * self.state.storage.limit_bytes
 
-    def refusal(self, growth: int) -> int:
-        """Return the status of a write that needs `growth` more bytes, which do not fit."""
-        if self.is_evicting and growth <= self.max_bytes:
-            return wire.BUSY  # eviction is incremental, so the next attempt finds more room
-        self.state.stats.refused += 1
-        return wire.NO_ROOM
+    # --- admission ----------------------------------------------------------------------------------------------------
+
+    def admit(self, growth: int, *, unapplied: int = 0, transient: int = 0, own_intents: int = 0) -> int:
+        """Return OK if a write may be executed, BUSY if it must wait, and NO_ROOM if it is refused.
+
+        `unapplied` is the growth of admitted writes that are not in the store yet. `transient` is the memory that the
+        write needs for a moment besides its growth, and `own_intents` is that which its transaction already uses.
+        """
+        if growth > 0 and not self.has_room(unapplied + growth):
+            if self.state.wal.disk.is_full or not self._will_have_room(growth, unapplied):
+                self.state.stats.refused += 1
+                return wire.NO_ROOM
+            self.state.storage.wanted_bytes = max(self.state.storage.wanted_bytes, growth)
+            self._wanted_until_ms = self.state.now_ms + WANTED_MS
+            self.state.timer.request()
+            return wire.BUSY
+        peak = max(growth, 0) + transient
+        if transient and self.state.storage.limit_bytes and self._bytes_over(self.max_bytes - peak) > 0:
+            others = self.state.storage.store.locks.size - own_intents + self._leaving_bytes()
+            return wire.BUSY if others > self.reserve_bytes else wire.OK
+        return wire.OK
+
+    def has_room(self, growth: int) -> bool:
+        """Return whether `admit` would accept writes that grow by at most `growth`, which the caller then executes."""
+        if growth <= 0 or not self.limited:
+            return True
+        if self.state.wal.disk.is_full or self._bytes_over(self.max_bytes - growth) > 0:
+            return False
+        if growth >= self.state.storage.wanted_bytes:
+            self.state.storage.wanted_bytes = 0
+        return True
+
+    def _will_have_room(self, growth: int, unapplied: int) -> bool:
+        if growth > self.max_bytes:
+            return False
+        return self.evictor.has_victims or self._lasting_excess(self.max_bytes - growth - unapplied) <= 0
 
     def _bytes_over(self, max_bytes: float) -> float:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
@@ -128,151 +125,94 @@ class MemoryLimit:
         excess -= overflow.spillable_bytes + overflow.overhead_bytes
         return excess if excess <= 0 else excess - spillable_bytes_in(state.wal.records)
 
-    def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
-        """Return the memory that a new entry would still use after its value has been spilled, if it can be."""
-        leaves = value is SPILLED or (self.state.storage.overflow.max_bytes and is_large(value))
-        size = (
-            ENTRY_BYTES
-            + size_of(key)
-            + (SPILLED_ENTRY_BYTES if leaves else size_of_stored(pack_entry(0, value, expires_ms)))
-        )
-        return size + EXPIRY_BYTES if expires_ms else size
+    def _lasting_excess(self, max_bytes: float) -> float:
+        """Return `_bytes_over` without the memory that is about to be freed."""
+        excess = self._bytes_over(max_bytes)
+        return excess if excess <= 0 else excess - self._leaving_bytes()
 
-    def growth(self, key: Key, entry: Entry, outcome: Outcome) -> int:
-        """Return how much more room the new entry in `outcome` needs than the old `entry`."""
-        size = self.size_of_new(key, outcome.value, outcome.expires_ms)
-        if entry[0] and not self.state.wal.disk.is_full:  # on disk, the old entry remains until compaction
-            return size - self.size_of_new(key, *entry[1:])
-        return 0 if outcome.value is None else size
+    def _leaving_bytes(self) -> int:
+        """Return the memory of the garbage, and of the tombstones that a node drops when it is short of memory."""
+        store, shards = self.state.storage.store, self.state.map.shards
+        # During a backfill, only the tombstones of expired and evicted entries are dropped (SAFETY 21).
+        has_evicted = self.state.now_ms < self._evicted_ms + EVICTED_TOMBSTONE_MS
+        tombstones = [size for at, size in store.tombstone_bytes.items() if has_evicted or not shards[at].learners]
+        return sum(tombstones) + sum(store.collections.garbage_bytes.values())
+
+    # --- sizes --------------------------------------------------------------------------------------------------------
+
+    def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
+        """Return the memory that an entry will still use after its value has been spilled, if it can be.
+
+        All numbers count alike, so that a counter can be incremented on a full node.
+        """
+        if value is None:
+            return 0
+        if value is SPILLED or (self.state.storage.overflow.max_bytes and is_large(value)):
+            size = SPILLED_ENTRY_BYTES
+        else:
+            size = size_of_stored(pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms))
+        return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
+
+    def growth(self, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
+        """Return the growth of replacing the (value, expiry) `old` by `new`."""
+        size = self.size_of_new(key, *new)
+        if self.state.wal.disk.is_full:
+            return size  # on disk, the old entry remains until compaction
+        if ends_collection(old[0], new[0]):
+            size -= self.state.storage.store.collections.size_of(shard, key)
+        return size - self.size_of_new(key, *old)
+
+    # --- eviction -----------------------------------------------------------------------------------------------------
 
     def record_access(self, shards: Iterable[int], keys: Sequence[Key]) -> None:
         """Record that operations have accessed `keys`."""
-        state = self.state
-        if state.storage.overflow.max_bytes:
-            state.storage.overflow.record_access(zip(shards, keys, strict=False))
-        if self.policy == "lru" and state.storage.used_bytes > TRACK_ACCESS_THRESHOLD * state.storage.limit_bytes > 0:
-            entries = state.storage.store.count()
-            self._recent.update(keys, entries)
-            if len(self._recent) > max(MIN_GENERATION_KEYS, 2 * entries) or self._recent.is_full:
-                self._rotate_filters()  # the filter is saturated, or lists many keys that no longer exist
+        storage = self.state.storage
+        if storage.overflow.max_bytes:
+            storage.overflow.record_access(zip(shards, keys, strict=False))
+        is_lru = self.state.settings.eviction == "lru"
+        if is_lru and storage.used_bytes > TRACK_ACCESS_THRESHOLD * storage.limit_bytes > 0:
+            self.evictor.record_access(keys)
 
-    def make_room(self, sizes: Sequence[int], keys: Collection[Key]) -> bool:
-        """Evict other entries to make room for writes of `sizes` bytes to `keys`. Return whether all the writes fit."""
-        self.is_evicting = False
-        need, max_bytes = sum(sizes), self.max_bytes
-        if self.fits(need) or self.policy == "none" or self.state.wal.disk.is_full:
-            return self.fits(need)
-        possible = [size for size in sizes if size <= max_bytes]
-        if possible:
-            # One request must not evict everything. The client retries the writes that do not fit.
-            need = min(sum(possible), max(*possible, int(max_bytes / 4)))
-            excess = self._excess(need, max_bytes)
-            self.is_evicting = excess <= 0 or self._evict(excess, EVICTED_AT_ONCE, set(keys), include_recent=True) > 0
-        return self.fits(sum(sizes))
+    def evict_for(self, growths: Sequence[int], spared: Iterable[Key]) -> None:
+        """Evict entries other than `spared`, if the policy allows it, so that writes with these growths are admitted.
 
-    def _excess(self, more_bytes: int, max_bytes: float) -> float:
-        """Return the bytes that remain to be evicted, counting the tombstones of recent evictions as free."""
-        leaving = self._tombstone_bytes
-        while leaving and leaving[0][0] <= self.state.now_ms - TOMBSTONE_LIFETIME_MS:
-            leaving.popleft()
-        return self._bytes_over(max_bytes - more_bytes) - sum(size for _, size in leaving)
+        Evictions take versions, so this must precede the allocation of the writes' versions.
+        """
+        if self.state.settings.eviction == "none" or self.state.wal.disk.is_full:
+            return
+        if possible := [growth for growth in growths if 0 < growth <= self.max_bytes]:
+            # One request must not evict much at once. The client retries the writes that do not fit.
+            need = min(sum(possible), max(*possible, self.reserve_bytes))
+            if (excess := self._lasting_excess(self.max_bytes - need)) > 0:
+                limit = EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8
+                self._evict(excess, limit, set(spared), include_recent=True)
 
     def tick(self) -> float:
-        """Evict entries ahead of need. Return the time of the next tick."""
+        """Evict entries ahead of need, and for the writes that wait. Return the time of the next tick."""
         state = self.state
-        if not state.storage.limit_bytes or self.policy == "none":
+        if state.now_ms >= self._wanted_until_ms:
+            state.storage.wanted_bytes = 0
+        if not state.storage.limit_bytes or state.settings.eviction == "none":
             return inf
         state.timer.request()  # any write may need room
-        excess = self._excess(0, EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes)
-        return state.now_ms if excess > 0 and self._evict(excess, EVICTED_AT_ONCE // 8) else inf
+        wanted = state.storage.wanted_bytes
+        excess = self._lasting_excess(EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted)
+        if excess <= 0:
+            self.evictor.sweep.restart()
+        elif self.evictor.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
+            self._evict(excess, EVICTED_AT_ONCE // 4, (), include_recent=wanted > 0)
+            return state.now_ms if self.evictor.has_victims else inf
+        return inf
 
-    def _evict(
-        self, excess_bytes: float, limit: int, spared: Container[Key] = (), *, include_recent: bool = False
-    ) -> int:
-        """Evict up to `limit` entries, other than `spared`, to free `excess_bytes`. Return the number evicted.
+    def _evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool) -> None:
+        self._searched_ms = self.state.now_ms
+        if self.evictor.evict(excess_bytes, limit, spared, include_recent=include_recent):
+            self._evicted_ms = self.state.now_ms
 
-        If `include_recent` is true, recently accessed keys are evicted when there are no others.
-        """
-        state, tables = self.state, self.state.storage.store.tables
-        victims: dict[tuple[int, Key], None] = {}
-        freed = tombstones = 0
-        anchors = state.storage.store.collections.anchors
-        open_shards = self._open_shards()
-        candidates = (
-            self._lru_candidates(limit * CANDIDATES_PER_VICTIM, include_recent)
-            if self.policy == "lru"
-            else self._ttl_candidates(limit * CANDIDATES_PER_VICTIM)
-        )
-        for shard, key in candidates:
-            entry = tables[shard].get(key)
-            if entry is None or is_tombstone(entry) or shard not in open_shards or key in spared:
-                continue
-            if (shard, key) in victims or is_internal(key) or state.storage.store.locks.is_pinned(shard, key):
-                continue
-            victims[shard, key] = None
-            freed += state.storage.store.size_of_entry(key, entry)
-            tombstones += state.storage.store.size_of_entry(key, ABSENT)
-            if key in anchors.get(shard, ()) and (header := header_of(unpack_entry(entry)[1])):
-                freed += ITEM_BYTES * header.length  # the collector frees its members shortly
-                tombstones += ITEM_BYTES * header.length
-            if freed >= excess_bytes or len(victims) >= limit:
-                break
-        if victims:
-            self.primary.remove(list(victims), wire.EVICT_EVENT)
-            self._tombstone_bytes.append((state.now_ms, tombstones))
-            state.stats.evicted += len(victims)
-            state.counters["entries evicted"] += len(victims)
-        return len(victims)
 
-    def _open_shards(self) -> set[int]:
-        """Return the active shards for which no receiver's stream is full."""
-        outgoing = self.state.peers.outgoing
-        full = {peer for peer, stream in outgoing.items() if stream.full}
-        if not full:
-            return self.primary.active
-        groups = [group for group in self.primary.groups if full.isdisjoint(group.receivers)]
-        return {shard for group in groups for shard in group.shards} & self.primary.active
-
-    def _ttl_candidates(self, limit: int) -> Iterator[tuple[int, Key]]:
-        """Return the entries of active shards that have a TTL, soonest expiry first."""
-        active = self.primary.active
-        ours = ((shard, key) for shard, key in self.state.storage.store.expiry.soonest() if shard in active)
-        return islice(ours, limit)
-
-    def _lru_candidates(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
-        """Advance the hand and yield the entries not accessed in the last sweep, then the others if
-        `include_recent`.
-        """
-        accessed: list[tuple[int, Key]] = []
-        sweeps = 0
-        for _ in range(limit):
-            under_hand = next(self._hand, None)
-            if under_hand is None:  # the sweep is complete
-                if (sweeps := sweeps + 1) > MAX_NEW_SWEEPS:
-                    break
-                self._rotate_filters()
-                self._hand = self._sweep()
-                under_hand = next(self._hand, None)
-                if under_hand is None:
-                    return
-            if under_hand[1] not in self._recent and under_hand[1] not in self._former:
-                yield under_hand
-            elif include_recent:
-                accessed.append(under_hand)
-        recent = self._recent
-        yield from (name for name in accessed if name[1] not in recent)
-        yield from (name for name in accessed if name[1] in recent)
-
-    def _rotate_filters(self) -> None:
-        """Start a new generation of accessed keys."""
-        self._former, self._recent = self._recent, KeyFilter()
-
-    def _sweep(self) -> Iterator[tuple[int, Key]]:
-        """Yield all entries of the active shards."""
-        tables, active = self.state.storage.store.tables, self.primary.active
-        for shard in sorted(active):
-            has_members = shard in self.state.storage.store.collections.anchors
-            for key in list(filterfalse(is_internal, tables[shard]) if has_members else tables[shard]):
-                if shard not in active:
-                    break
-                yield shard, key
+def ends_collection(old: Any, new: Any) -> bool:
+    """Return whether the value `old` is the header of a generation that the value `new` does not name."""
+    if (before := header_of(old)) is None:
+        return False
+    after = header_of(new)
+    return after is None or after.generation != before.generation

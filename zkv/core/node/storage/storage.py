@@ -58,6 +58,8 @@ class Storage:
         self.overflow = Overflow(self.store)
         self.chains = Chains(self.store)
         self._own_limit_bytes = limit_bytes
+        self.wanted_bytes = 0
+        """The growth of the largest write that waits for room. `MemoryLimit` sets it."""
         self.limit_bytes = 0
         """Memory limit for entries, or 0 for none. It restricts this node only as a primary; a backup accepts
         everything that it is sent.
@@ -78,7 +80,7 @@ class Storage:
     @property
     def is_under_pressure(self) -> bool:
         """Whether memory is so short that tombstones are dropped as soon as they are committed."""
-        return 0 < PRESSURE_THRESHOLD * self.limit_bytes < self.used_bytes
+        return 0 < PRESSURE_THRESHOLD * self.limit_bytes < self.used_bytes + self.wanted_bytes
 
     def apply(self, part: WritesPart) -> None:
         """Apply writes to the store, the sessions and the watch history, and queue their WAL record. Used by all

@@ -2,6 +2,7 @@
 
 - `step_executor`: validates, evaluates and applies the steps that clients send.
 - `staging`: evaluates operations into the entries that they would write.
+- `room`: has the memory limit admit those entries.
 - `lock_queue`: holds the requests that wait for a lock.
 - `resolver`: aborts or finishes the transactions that clients have left.
 - `dump_barrier`: keeps transactions out of a running dump.

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 from zkv.core import operations
+from zkv.core.keys import member_prefix
 from zkv.core.limits import MIB
 from zkv.core.node.collections import deques, hashes, queues, sorted_sets
 from zkv.core.node.collections.collection import CallFailed, Collection
@@ -13,7 +14,7 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.validation import is_too_large, limit_details
 from zkv.core.node.storage.entries import ABSENT, SPILLED, Entry, unpack_entry
 from zkv.core.node.storage.locks import Key
-from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.memory_limit import MemoryLimit, ends_collection
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import collections, wire
@@ -72,8 +73,9 @@ class Staging:
         """The size of the results and new values that the request did not contain."""
         self.work_bytes = 0
         """The sum of `Collection.work_bytes`, including that of a call that has failed."""
+        self.may_grow = False
+        """False if the operations only pop, delete or move items. These work even if the disk is full."""
         self._is_dry = is_dry
-        self._may_grow = False
         self._entries: dict[Key, Entry] = {}
         """The staged entry of each written key. Its version is -n if it is the nth row."""
         self._collections: dict[int, Collection] = {}
@@ -122,9 +124,9 @@ class Staging:
             return Outcome(wire.BUSY)
         if value is not None and is_too_large(settings, key, value):
             return operations.TOO_LARGE
-        self._may_grow = True
         arguments = Arguments(value, operand, ttl_ms and cluster_ms + ttl_ms, settings.value_limit_bytes, cluster_ms)
         outcome = operations.EVALUATIONS[op](*entry, arguments)
+        self.may_grow |= outcome.changes and outcome.value is not None
         self.copied_bytes += size_of(outcome.result) + (0 if outcome.value is value else size_of(outcome.value))
         return outcome
 
@@ -158,7 +160,7 @@ class Staging:
             return Outcome(changes=True, result=result)
         if not changed or (header is None and not collection.length):
             return Outcome(result=result)
-        self._may_grow |= verb.effect == collections.GROWS
+        self.may_grow |= verb.effect == collections.GROWS
         self.pops |= verb.effect == collections.POPS
         prefix = collection.prefix
         self.rows += [(prefix + suffix, value, 0) for suffix, value in changed.items()]
@@ -173,17 +175,21 @@ class Staging:
         """Return a number that no other generation of the shard has or will have: a version that no entry gets."""
         return 1 + self._evaluated if self._is_dry else self._primary.next_versions((self._shard,))[0]
 
-    def check_room(self, spared: Sequence[Key], *, is_prepared: bool) -> None:
-        """Raise `Failed` unless all writes fit, after evicting entries other than `spared` if that is allowed.
-
-        Prepared writes need room beside the entries that they replace.
-        """
-        memory = self._memory
-        if not (memory.limited and self._may_grow):
-            return
-        growth = 0
-        for key, outcome in {key: Outcome(value=value, expires_ms=at) for key, value, at in self.rows}.items():
-            replaced = unpack_entry(ABSENT if is_prepared else self._table.get(key, ABSENT))
-            growth += memory.growth(key, replaced, outcome)
-        if not memory.make_room([growth], spared):
-            raise Failed(memory.refusal(growth), [0, memory.limit_details])
+    def growth(self) -> tuple[int, int]:
+        """Return the growth of the staged writes, and the transient memory that they need besides (`MemoryLimit`)."""
+        if not self._memory.limited:
+            return 0, 0
+        writes = {key: (value, expires_ms) for key, value, expires_ms in self.rows}
+        olds = {key: unpack_entry(self._table.get(key, ABSENT))[1:] for key in writes}
+        # The growth of a header includes the members of a generation that it ends, so these must not count again.
+        ended = tuple(
+            member_prefix(self._shard, header.generation)
+            for key, (old, _) in olds.items()
+            if (header := header_of(old)) and ends_collection(old, writes[key][0])
+        )
+        net = added = 0
+        for key, new in writes.items():
+            growth = self._memory.growth(self._shard, key, olds[key], new)
+            added += max(growth, 0)
+            net += 0 if isinstance(key, bytes) and key.startswith(ended) else growth
+        return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)

@@ -1,8 +1,8 @@
 """Execute the steps of transactions at a primary (SAFETY 42, 43, 46).
 
 A step is first evaluated without changing anything. If it succeeds, its writes and the new state of its record or
-intent are applied and replicated as one part. COMMIT and FINISH only apply what PREPARE has evaluated and found room
-for, so they cannot fail for the lack of anything.
+intent are applied and replicated as one part. COMMIT and FINISH only apply what PREPARE has evaluated. FINISH follows
+the decision, so it cannot fail for the lack of anything.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from zkv.core.node.storage.entries import ABSENT, is_tombstone, version_of
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
 from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.transactions import room
 from zkv.core.node.transactions.dump_barrier import DumpBarrier
 from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.staging import Failed, Row, Staging
@@ -113,12 +114,16 @@ class StepExecutor:
         staging = Staging(self.primary, self.memory, shard)
         rows, results = staging.rows, self._evaluate(staging, step.ops)
         if op == operations.PREPARE:
-            staging.check_room(used, is_prepared=True)
-            stored = key, wire.pack(intent._replace(state=PREPARED, rows=rows)), 0
-            return self.apply(
+            packed, growth = wire.pack(intent._replace(state=PREPARED, rows=rows)), staging.growth()[0]
+            is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, used)
+            stored = key, packed, 0
+            result = self.apply(
                 writer, shard, [*self.dumps.before_prepare(shard), stored], wire.pack(StepResult(0, results))
             )
-        staging.check_room(used, is_prepared=False)
+            if prepared := self.state.storage.store.locks.find(shard, key):
+                prepared.growth, prepared.is_postponed = growth, is_postponed
+            return result
+        room.admit_writes(self.memory, staging, used)
         self.state.stats.commits += 1
         result = wire.pack(StepResult(self._next_version(shard), results))
         if own is not None or (claim.writes and not rows):
@@ -195,6 +200,7 @@ class StepExecutor:
     def _commit(self, writer: Writer, shard: int, key: bytes, own: OpenTransaction | None, version: int) -> Any:
         if own is None or own.version != version or own.intent.state != PREPARED or own.intent.home != shard:
             raise Failed(wire.CONFLICT)
+        room.admit_commit(self.memory, key, own)
         self.state.stats.commits += 1
         record = key, wire.pack(Intent(COMMITTED, shard, own.intent.participants)), 0
         return self.apply(writer, shard, [*own.intent.rows, record], self._next_version(shard))

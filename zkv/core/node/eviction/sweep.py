@@ -1,0 +1,87 @@
+"""Visit the keys of the active shards in turn, like the hand of a clock, without ever copying a table.
+
+A dict cannot be iterated while it changes. The hand therefore takes a few keys from the front of a table and moves them
+to its back, so that the order of the table is the position of the hand.
+
+The members of collections share the tables with the keys, and can outnumber them by millions. A sweep takes the keys of
+collections from the registry, and looks at only a part of a table that consists mostly of members. The next sweep
+continues there. If a sweep finds nothing, the next one looks at everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, Final
+
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.storage.locks import Key
+
+SLICE_KEYS: Final = 128
+ENTRIES_PER_KEY: Final = 32
+"""Entries of a table that a sweep looks at, for each that is neither a member nor the key of a collection."""
+MAX_NEW_SWEEPS: Final = 2
+"""Sweeps that one call of `advance` may begin. After two, LRU regards no key as recently used."""
+
+
+class Sweep:
+    """The hand of one node. It yields the keys that `is_wanted`, and calls `on_begin` before each sweep."""
+
+    def __init__(self, primary: Primary, is_wanted: Callable[[int, Key], bool], on_begin: Callable[[], None]) -> None:
+        self._primary = primary
+        self._is_wanted = is_wanted
+        self._on_begin = on_begin
+        self._hand: Iterator[tuple[int, Key]] = iter(())
+        self._has_found = True
+        self._is_complete = False
+        """Whether the current sweep leaves out no entry."""
+        self.is_exhausted = False
+        """Whether a complete sweep has found no key, and none has been found since."""
+
+    def advance(self, limit: int) -> Iterator[tuple[int, Key]]:
+        """Look at the next `limit` entries, and yield the (shard, key) of the wanted ones."""
+        begun = 0
+        for _ in range(limit):
+            under_hand = next(self._hand, None)
+            if under_hand is None:
+                self.is_exhausted = self._is_complete and not self._has_found
+                if (begun := begun + 1) > MAX_NEW_SWEEPS:
+                    return
+                self._on_begin()
+                self._hand = self._sweep(may_skip=self._has_found)
+                self._has_found, self._is_complete = False, True
+            elif self._is_wanted(*under_hand):
+                self.restart()
+                yield under_hand
+
+    def restart(self) -> None:
+        """Forget that nothing was found, because there may be wanted keys now."""
+        self._has_found, self.is_exhausted = True, False
+
+    def _sweep(self, *, may_skip: bool) -> Iterator[tuple[int, Key]]:
+        for shard in sorted(self._primary.active):
+            store = self._primary.state.storage.store
+            entries, collections = len(store.tables[shard]), len(store.collections.anchors.get(shard, ()))
+            share = ENTRIES_PER_KEY * (entries - collections - store.collections.members.count_in(shard))
+            if may_skip and share < entries:
+                self._is_complete, entries = False, share
+                yield from self._rotate(shard, collections, of_collections=True)
+            yield from self._rotate(shard, entries, of_collections=False)
+
+    def _rotate(self, shard: int, count: int, *, of_collections: bool) -> Iterator[tuple[int, Key]]:
+        """Yield the next `count` keys of a shard's table, or of its collections."""
+        for left in range(count, 0, -SLICE_KEYS):
+            if shard not in self._primary.active:
+                return
+            store = self._primary.state.storage.store
+            table = store.collections.anchors.get(shard, {}) if of_collections else store.tables[shard]
+            for key in _move_to_back(table, min(left, SLICE_KEYS)):
+                yield shard, key
+
+
+def _move_to_back(table: dict[Key, Any], count: int) -> list[Key]:
+    """Move the first `count` keys of a table to its end, and return them."""
+    keys = list(islice(table, count))
+    for key in keys:
+        table[key] = table.pop(key)
+    return keys
