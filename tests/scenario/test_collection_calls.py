@@ -109,6 +109,7 @@ def test_rule_52_pops_are_refused_until_their_results_are_released(monkeypatch):
     push(bench, *["x" * 3000] * 3)
     pops = [send(bench, *POP) for _ in range(3)]
     assert [pop.status for pop in pops] == ["OK", "OK", "BUSY"]
+    assert pops[-1].value == sessions.TOO_MANY_POPPED
     bench.put("P", S3, 1, watermark=pops[-1].batch)
     assert call(bench, *POP) == "x" * 3000
 

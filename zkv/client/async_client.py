@@ -339,6 +339,8 @@ class AsyncClient(
         """
         try:
             await self._cleanups.finish()
+            if self._connection is not None:
+                await self._connection.release_results(self._user)
         finally:
             self._disconnect()
 

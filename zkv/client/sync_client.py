@@ -332,6 +332,8 @@ class Client(
     def close(self) -> None:
         """Close the client. Later calls, and calls in flight in other threads, raise ClosedError.
 
+        The nodes drop the results that they keep for retries. This waits for at most a quarter of a second.
+
         >>> kv = Client(cluster.manager)
         >>> kv.close()
         >>> kv.get("color")

@@ -4,7 +4,7 @@ client              `ClientCore`: the step, and the handling of replies and maps
 state               the state that the parts share
 calls               calls of the API, their batches and attempts, results and failures
 batches             queues small operations and splits large calls, to form batches
-routing             assigns operations to nodes and batches
+routing             assigns operations to nodes and batches, and releases the results of finished batches
 replica_selection   chooses the replica for a read, and budgets hedged reads
 sending             sends attempts, times them out and retries them
 retry_policy        backoff and the retry budget

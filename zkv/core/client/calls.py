@@ -230,6 +230,7 @@ class Batch:
         "ack",
         "any_replica",
         "attempts",
+        "busy_cause",
         "call",
         "calls",
         "in_doubt",
@@ -283,6 +284,8 @@ class Batch:
         """The batch to send after this one is done, to preserve the order of operations."""
         self.under_replicated = False
         """Whether an attempt was refused because a shard has too few in-sync replicas."""
+        self.busy_cause = ""
+        """Why the node refused operations as BUSY in its last reply, or "" if it refused none."""
         self.attempts = 0
         self.latest_attempt: dict[int, int] = {}
         """The latest attempt number by index, for operations that were attempted more than once."""

@@ -34,14 +34,14 @@ from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.liveness import CONTACT_MAX_MS, PULL_MS, REPORT_AFTER_MS, Liveness
 from zkv.core.client.pending_peers import Denial, PendingPeers
 from zkv.core.client.retry_policy import BACKOFF_MAX_MS
-from zkv.core.client.routing import Router
+from zkv.core.client.routing import Releases, Router
 from zkv.core.client.sending import Sender
 from zkv.core.client.state import ClientState
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
-from zkv.core.protocol.messages import HelloAck, Refused, Reply, Welcome, read
+from zkv.core.protocol.messages import HelloAck, Refused, Reply, Welcome, read, released_watermark
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import UP, ShardMap, shard_of
 from zkv.core.transport.direct import DIRECT_PAUSE_MS
@@ -73,6 +73,7 @@ class ClientCore:
         self.liveness = Liveness(self.state)
         self.router = self.router_class(self.state, rng, sticky=sticky)
         self.unanswered = Unanswered(self.state, self.router)
+        self.releases = Releases(self.state, self.router)
         self._fragments = Fragments()
         self.sender = self.sender_class(self.state, self.router, self.liveness, self._fragments, rng, hedging=hedging)
         self.calls: dict[Call, None] = {}
@@ -166,6 +167,17 @@ class ClientCore:
         for call in self.calls:
             self._deadline_ms = min(self._deadline_ms, call.deadline_ms)
         self.fast_path.hand_over()
+
+    def release_results(self, *, is_final: bool) -> list[tuple[int, bytes]]:
+        """Return the (node, frame) pairs that release the results of all finished writes.
+
+        With `is_final`, unfinished writes are released too, and the core must not be stepped again.
+        """
+        if is_final:
+            return self.releases.release_all(self.router.next_number)
+        if self.fast_path.in_flight is not None:
+            self._leave_fast_path()
+        return self.releases.release_all(self.router.watermark)
 
     def _route(self) -> None:
         """Route new calls, once there is a shard map."""
@@ -274,6 +286,8 @@ class ClientCore:
             self.sender.tick()
         if self._unrouted:
             self._route()
+        if self.releases.due:
+            self.releases.send_due()
         has_more = self.sender.send()
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
@@ -398,6 +412,8 @@ class ClientCore:
         if attempt.large:
             link.last_large = attempt.sent_ms, state.now_ms
         batch = attempt.batch
+        if batch.number and values is not None:
+            self.releases.on_results(header.sender, batch.number, len(frame))
         if statuses is not None and wire.LATE in statuses:
             link.assume_max_drift(state.now_ms)
         link.record_clock(attempt.sent_ms, node_ms, state.now_ms)
@@ -427,6 +443,8 @@ class ClientCore:
         """Handle a reply that covers only part of a batch, or in which some operation did not succeed."""
         batch = attempt.batch
         batch.under_replicated = wire.THIN in statuses
+        if wire.LATE not in statuses:  # the last attempt before the deadline says nothing about the cause
+            batch.busy_cause = failure_outcome.busy_cause(statuses, values)
         to_retry = batch.merge(attempt, sender, statuses, versions, values, self.finished)
         for status, text in RESULT_LOST.items():
             if status in statuses:
@@ -477,6 +495,9 @@ class ClientCore:
 
     def _on_hello_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         sent_ms, node_ms, _ = read(HelloAck, frame)
+        if released_watermark(sent_ms) is not None:
+            self.releases.on_frame(source, frame)
+            return
         if source == MANAGER and not self.map.version:
             self.state.map = ShardMap.empty()
             self.fail_all(ABSENT, "the endpoint belongs to a node, not to a manager")

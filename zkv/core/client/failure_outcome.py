@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 
 from zkv.core import operations
 from zkv.core.client.calls import NOT_FORMED, TIMED_OUT, UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
+from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, UP, ShardMap
 from zkv.errors import NOT_LISTENING
 
@@ -19,6 +20,14 @@ def in_doubt(batch: Batch, in_flight: Mapping[Batch, Set[int]]) -> Set[int]:
         return frozenset()  # reads change nothing
     maybe = batch.in_doubt | in_flight.get(batch, frozenset())
     return maybe if isinstance(batch.op, int) else {index for index in maybe if batch.op[index] in operations.WRITES}
+
+
+def busy_cause(statuses: bytes, values: Sequence[object] | None) -> str:
+    """Return why a reply refuses operations as BUSY, or "" if it refuses none."""
+    if wire.BUSY not in statuses:
+        return ""
+    cause = values[statuses.index(wire.BUSY)] if values else None
+    return cause[: wire.REASON_CHARS] if isinstance(cause, str) else "it is overloaded, or a transaction locks the key"
 
 
 def unrouted(call: Call, *, welcomed: bool, mapped: bool) -> Failure:
@@ -65,6 +74,8 @@ def expired(
         text = f"no reply {waited}: {name} {problem} at {endpoint} ({absence})"
     elif silent:
         text = f"{shard_map.name_of(entry.primary)} is not responding {waited}"
+    elif batch is not None and batch.busy_cause:
+        text = f"{shard_map.name_of(entry.primary)} still refuses the call {waited}, because {batch.busy_cause}"
     return located(kind, text, shard, batch, shard_map, unknown=unknown)
 
 

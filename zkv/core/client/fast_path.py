@@ -17,7 +17,7 @@ from msgpack import ExtType
 from zkv.core import operations
 from zkv.core.client.calls import Attempt, Batch, Call, OpResult
 from zkv.core.client.links import DirectRequest, Link
-from zkv.core.client.routing import Router
+from zkv.core.client.routing import LARGE_RESULTS_BYTES, Router
 from zkv.core.client.sending import ATTEMPT_MS, Sender
 from zkv.core.client.state import ClientState
 from zkv.core.keys import is_tuple
@@ -175,7 +175,7 @@ class FastPath:
     def receive(self, frame: bytes) -> OpResult | None:
         """Return the result if `frame` is the plain successful reply. If not, return None and leave it to `step`."""
         sent, shard_map = self.in_flight, self.state.map
-        if sent is None:
+        if sent is None or (sent.batch and len(frame) >= LARGE_RESULTS_BYTES):  # `step` releases a large result
             return None
         try:
             magic, protocol, kind, cluster, sender, _, map_version = HEADER.unpack_from(frame)

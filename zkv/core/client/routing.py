@@ -2,14 +2,15 @@
 
 A large call is split into *batches* by primary. Operations of small calls are queued by node and kind, and the next
 request takes a whole queue as one batch. A batch of writes has a number, and (client id, batch, index) identifies an
-operation permanently, so that nodes can deduplicate retries (SAFETY 24).
+operation permanently, so that nodes can deduplicate retries (SAFETY 24). `Releases` tells them which batches are over.
 """
 
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from zkv.core import operations
@@ -20,6 +21,8 @@ from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import ReplicaSelector
 from zkv.core.client.state import ClientState
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import Hello, HelloAck, encode, read, released_watermark
 from zkv.core.shardmap import UP, shard_of, shards_of
 
 BATCH_OPS: Final = 1536
@@ -32,6 +35,8 @@ BATCH_BYTES: Final = 1024 * 1024
 """Maximum size of the values in a batch, unless a single value is larger."""
 SMALL_OPS: Final = 64
 """Calls with at most this many operations share batches with other calls."""
+LARGE_RESULTS_BYTES: Final = 256 * 1024
+"""A node gets a release after it has returned this many bytes of results of writes."""
 
 
 class Router:
@@ -175,6 +180,16 @@ class Router:
         self._batches += 1
         return self._batches
 
+    @property
+    def next_number(self) -> int:
+        """The number that the next batch of writes will get."""
+        return self._batches + 1
+
+    @property
+    def watermark(self) -> int:
+        """The lowest batch that may still be sent. It is valid only while no operation is on the fast path."""
+        return next(iter(self.open_writes), self.next_number)
+
     def close(self, batch: Batch) -> None:
         """Retire a batch that is done, so that the watermark can rise, and queue its successor."""
         self.open_writes.pop(batch.number, None)
@@ -267,3 +282,62 @@ class Router:
 
     def _is_primary(self, boot: int, attempt: Attempt) -> bool:
         return all(self.primaries[attempt.batch.shards[index]] == boot for index in attempt.indices)
+
+
+class Releases:
+    """Decides when one client sends a release, and to which nodes (SAFETY 24).
+
+    Every write carries the client's watermark, but a client that is idle or closed sends no further write. A *release*
+    carries the watermark alone. It is sent after large results, and when the client closes. It is not repeated: if it
+    is lost, the results stay until the next write or release, or until the session expires.
+    """
+
+    def __init__(self, state: ClientState, router: Router) -> None:
+        self.state = state
+        self.router = router
+        self.due: dict[int, int] = {}
+        """Node -> the batch that the watermark must pass before that node gets a release."""
+        self.unconfirmed: dict[int, int] = {}
+        """Node -> the watermark of a release by `release_all` that it has not confirmed."""
+        self._result_bytes: Counter[int] = Counter()
+        """The size of the results that each node has returned since its last release."""
+        self._released = 1
+        """The watermark of the last `release_all`. Batches are numbered from 1."""
+
+    def on_results(self, boot: int, batch: int, size_bytes: int) -> None:
+        """Count a reply with results that the node keeps for retries of `batch`."""
+        self._result_bytes[boot] += size_bytes
+        if self._result_bytes[boot] >= LARGE_RESULTS_BYTES:
+            self.due[boot] = max(batch, self.due.get(boot, 0))
+
+    def send_due(self) -> None:
+        """Release the large results whose batches can no longer be retried."""
+        watermark = self.router.watermark
+        for boot in [boot for boot, batch in self.due.items() if batch < watermark]:
+            del self.due[boot], self._result_bytes[boot]
+            if state_of(self.state.map, boot) == UP:
+                self.state.out.append((boot, self._frame(boot, watermark)))
+
+    def release_all(self, watermark: int) -> list[tuple[int, bytes]]:
+        """Return (node, frame) of a release for each responsive node, or nothing if no write is left to release."""
+        if watermark <= self._released:
+            return []
+        self._released = watermark
+        self.unconfirmed = {
+            boot: watermark
+            for boot, link in self.state.links.items()
+            if not link.broken and state_of(self.state.map, boot) == UP
+        }
+        return [(boot, self._frame(boot, watermark)) for boot in self.unconfirmed]
+
+    def on_frame(self, source: Address, frame: bytes) -> None:
+        """Record the confirmation of a release, and ignore any other frame."""
+        with suppress(*wire.UNPARSABLE):
+            if isinstance(source, int) and wire.decode_header(frame).kind == wire.HELLO_ACK:
+                watermark = released_watermark(read(HelloAck, frame).echo)
+                if watermark == self.unconfirmed.get(source):
+                    self.unconfirmed.pop(source, None)
+
+    def _frame(self, boot: int, watermark: int) -> bytes:
+        state = self.state
+        return encode(Hello([wire.RELEASE_HELLO, watermark]), state.map.cluster, state.client, boot, state.map.version)

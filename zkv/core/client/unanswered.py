@@ -45,11 +45,11 @@ class Unanswered:
     def fail(self, call: Call, make_failure: FailureFactory) -> None:
         """Fail the unfinished operations of a call."""
         in_flight = self._in_flight(call.batches if len(call.batches) < 8 else set(call.batches))
-        known: dict[tuple[int, bool, int, bool], Failure] = {}
+        known: dict[tuple[object, ...], Failure] = {}
 
         def failure(shard: int, batch: Batch | None, unknown: bool) -> Failure:
-            # A failure depends only on these two properties of its batch, so equal failures can be shared.
-            name = shard, unknown, 0 if batch is None else batch.attempts, batch is not None and batch.under_replicated
+            # A failure depends only on these properties of its batch, so equal failures can be shared.
+            name = shard, unknown, batch and (batch.attempts, batch.under_replicated, batch.busy_cause)
             found = known.get(name)
             if found is None:
                 found = known[name] = make_failure(shard, batch, unknown)

@@ -208,6 +208,13 @@ class Hello(NamedTuple):
     """An opaque value that the reply echoes."""
 
 
+def released_watermark(sent: object) -> int | None:
+    """Return the watermark in the body of a HELLO that is a release, or else None. Raises `Malformed`."""
+    if type(sent) is list and len(sent) == 2 and sent[0] == wire.RELEASE_HELLO:
+        return wire.number(sent[1], 2**63 - 1)
+    return None
+
+
 @_body(wire.HELLO_ACK)
 class HelloAck(NamedTuple):
     """A node's reply to HELLO."""

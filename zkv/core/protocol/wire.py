@@ -146,6 +146,9 @@ LONG: Final = frozenset(
 )
 """Kinds whose frames may exceed `SHORT_BYTES`, because they list many shards, members or keys."""
 
+RELEASE_HELLO: Final = "release"
+"""A HELLO with the body `[RELEASE_HELLO, watermark]` releases a client's results. Older nodes only echo it."""
+
 # Values of `Request.ack`: when a write is acknowledged (SAFETY 27)
 ACK_DEFAULT: Final = 0
 """Use the cluster's `ack` setting."""

@@ -20,7 +20,7 @@ from zkv.core.client.calls import Call
 from zkv.core.protocol.addresses import Address, DirectPeer
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
 from zkv.runtime import timers
-from zkv.runtime.client.shared_connections import BaseConnection, ConnectionRetired, ConnectionUser
+from zkv.runtime.client.shared_connections import RELEASE_WAIT_MS, BaseConnection, ConnectionRetired, ConnectionUser
 from zkv.runtime.client.sync_connection import CALLS_LIMIT, TOO_MANY_CALLS
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport.direct_links import DirectLink
@@ -28,6 +28,8 @@ from zkv.runtime.transport.direct_links import DirectLink
 MAX_STEPS: Final = 8
 """Maximum number of consecutive steps while frames keep arriving, before the loop may run other tasks."""
 TIMER_MAX_MS: Final = 60_000.0
+BLOCKING_RELEASE_WAIT_MS: Final = 5.0
+"""How long `close` may block the loop to release the results that `release_results` has not released."""
 
 
 class AsyncPendingCall:
@@ -59,6 +61,8 @@ class AsyncConnection(BaseConnection):
         """Whether the timer was set while time was frozen, and therefore runs in a thread."""
         self._timer_ms = 0.0
         """When the timer fires."""
+        self._released: asyncio.Future[None] | None = None
+        """Completes when the nodes have confirmed the releases that `release_results` waits for."""
         self._closed = False
         """Whether the connection was closed, or left to the parent process after a fork."""
 
@@ -138,6 +142,20 @@ class AsyncConnection(BaseConnection):
             if not one.call.waiter.get_loop().is_closed():
                 one.call.waiter.cancel()
 
+    async def release_results(self, user: ConnectionUser) -> None:
+        """If `user` is the last user, release the results of finished writes and wait briefly for the confirmations."""
+        is_last = list(self.users) == [user]
+        if not is_last or self._closed or self.is_unusable or self._loop is not asyncio.get_running_loop():
+            return
+        try:
+            if not self._send_releases(is_final=False):
+                return
+        except zmq.ZMQError:
+            return  # the session expires by itself
+        self._released = self._loop.create_future()
+        self._schedule()  # sending may have consumed the edge of a socket's descriptor
+        await timers.wait_first({self._released}, RELEASE_WAIT_MS / 1000)
+
     def _check_loop(self) -> None:
         """Reject a call from another loop: raise UsageError, or ConnectionRetired if the original loop is closed."""
         if not self._loop.is_closed():
@@ -209,6 +227,8 @@ class AsyncConnection(BaseConnection):
                 return
         else:
             self._schedule()
+        if self._released is not None and not (self._released.done() or core.releases.unconfirmed):
+            self._released.set_result(None)
         self._update_readers()
         self._set_timer()
 
@@ -273,7 +293,7 @@ class AsyncConnection(BaseConnection):
         self._closed = True  # the loop's epoll set is shared with the parent, so the readers must stay in it
 
     def close(self) -> None:
-        """Close every socket."""
+        """Release the session and close every socket."""
         if self._closed:
             return
         self._closed = True
@@ -283,4 +303,7 @@ class AsyncConnection(BaseConnection):
             for descriptor in self._watched.values():
                 self._loop.remove_reader(descriptor)
         self._watched.clear()
-        super().close()
+        try:
+            self._release_session(BLOCKING_RELEASE_WAIT_MS)
+        finally:
+            super().close()

@@ -16,6 +16,7 @@ import random
 import weakref
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -37,6 +38,8 @@ MANY_CALLS: Final = 4
 """With this many concurrent calls or more, batching them is faster than sending each at once."""
 FRESH_MS: Final = 500.0
 """Probe results older than this are ignored."""
+RELEASE_WAIT_MS: Final = 250.0
+"""The longest time for which closing a client waits until the nodes confirm the release of its results."""
 NO_DESCRIPTORS: Final = (
     "cannot connect: this process has no file descriptors left; close unused files or raise the limit with `ulimit -n`"
 )
@@ -262,6 +265,36 @@ class BaseConnection:
     def close(self) -> None:
         """Close every socket."""
         self.links.close()
+
+    def _send_releases(self, *, is_final: bool) -> bool:
+        """Send the frames of `ClientCore.release_results`, and return whether a confirmation can be expected."""
+        releases = self.core.release_results(is_final=is_final)
+        for boot, frame in releases:
+            self.links.send(boot, frame)
+        for boot, _ in self.links.unconnected() if releases else ():
+            self.core.releases.unconfirmed.pop(boot, None)
+        return bool(releases and self.core.releases.unconfirmed)
+
+    def _release_session(self, wait_ms: float) -> None:
+        """Release all results just before the sockets are closed, which discards the frames that are still unsent.
+
+        Block for up to `wait_ms` until the nodes confirm. A forked child sends nothing, because the session is its
+        parent's.
+        """
+        releases, until_ms = self.core.releases, now_ms() + wait_ms
+        with suppress(zmq.ZMQError):  # the session then expires by itself
+            if self.is_unusable or not self._send_releases(is_final=True):
+                return
+            while releases.unconfirmed and (left_ms := until_ms - now_ms()) > 0:
+                events = self.links.poller.poll(int(left_ms) + 1)
+                if self.notice_fork():
+                    return
+                frames: list[tuple[Address, bytes]] = []
+                self.links.drain(events, frames)
+                for source, frame in frames:
+                    releases.on_frame(source, frame)
+                for boot in self.links.broken:
+                    releases.unconfirmed.pop(boot, None)
 
     def leave_to_parent(self) -> None:
         """Stop using the connection in a forked child.

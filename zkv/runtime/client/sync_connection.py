@@ -34,7 +34,13 @@ from zkv.core.client.fast_path import SingleOp
 from zkv.core.protocol.addresses import Address
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, TimedOut, Unavailable, UsageError
-from zkv.runtime.client.shared_connections import MANY_CALLS, BaseConnection, ConnectionRetired, ConnectionUser
+from zkv.runtime.client.shared_connections import (
+    MANY_CALLS,
+    RELEASE_WAIT_MS,
+    BaseConnection,
+    ConnectionRetired,
+    ConnectionUser,
+)
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams
 
@@ -504,14 +510,17 @@ class Connection(BaseConnection):
             self._leave(closer)
 
     def _close_sockets(self) -> None:
-        """Close the sockets. Only the leader calls this."""
+        """Release the session and close the sockets. Only the leader calls this."""
         if not self._sockets_closed:
             self._sockets_closed = True
             self._wake_leader()
             self.links.poller.unregister(self._wakeups_fd)  # the garbage collector may have closed the socket already
             self._wakeups.close()
             self._waker.close()
-            super().close()
+            try:
+                self._release_session(RELEASE_WAIT_MS)
+            finally:
+                super().close()
 
 
 def _has_writes(call: Call | None) -> bool:

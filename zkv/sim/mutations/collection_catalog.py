@@ -91,7 +91,7 @@ def rule_52_popped_item_dropped(patch: Patch) -> None:
 @transaction_mutation
 def rule_52_pops_never_refused(patch: Patch) -> None:
     """The results of pops grow without a limit."""
-    patch.set(Sessions, "has_room_for_pop", lambda self: True)
+    patch.set(Sessions, "has_room_for_pop", lambda self, client, batch: True)
 
 
 @transaction_mutation

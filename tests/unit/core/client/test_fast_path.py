@@ -14,6 +14,7 @@ from tests.unit.core.client.harness import CLUSTER, S2, A, B, ClientHarness, S, 
 from zkv.core import operations as ops
 from zkv.core.client.calls import Call
 from zkv.core.client.fast_path import CLOCK_MS, MAX_FAST_VALUE_BYTES, FastPath
+from zkv.core.client.routing import LARGE_RESULTS_BYTES
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer
@@ -46,6 +47,7 @@ CASES = {
     },
     "receive": {
         "sent is None": {"is_repeated": True},
+        "LARGE_RESULTS_BYTES": {"results": [bytes(LARGE_RESULTS_BYTES)]},
         "kind": {"kind": wire.REFUSED},
         "protocol": {"protocol": wire.PROTOCOL + 1},
         "magic": {"magic": b"??"},
@@ -84,8 +86,8 @@ def is_accepted(case):
         return False
     header = {"magic": wire.MAGIC, "protocol": wire.PROTOCOL, "kind": wire.REPLY, "cluster": CLUSTER, "sender": A}
     header |= {"target": 0, "map_version": 1}
-    body = [case.get("request", path.in_flight.request), 1, 0, case.get("statuses"), wire.pack_u64([2]), None]
-    frame = wire.HEADER.pack(*map(case.get, header, header.values())) + wire.pack(body)
+    body = [case.get("request", path.in_flight.request), 1, 0, case.get("statuses"), wire.pack_u64([2])]
+    frame = wire.HEADER.pack(*map(case.get, header, header.values())) + wire.pack([*body, case.get("results")])
     if case.get("is_repeated"):
         path.receive(frame)
     return path.receive(frame) is not None

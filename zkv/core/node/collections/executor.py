@@ -12,6 +12,7 @@ from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.node.collections.drafts import Draft, Drafts
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
+from zkv.core.node.serving.sessions import TOO_MANY_POPPED
 from zkv.core.node.serving.validation import Request
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, version_of
 from zkv.core.node.storage.locks import Key
@@ -50,7 +51,7 @@ class CollectionExecutor:
             try:
                 if key in busy or self._handled_bytes > MAX_REPLY_BYTES:
                     raise Failed(wire.BUSY)
-                reply.values[at], status = self._execute(shard, request, at), wire.OK
+                reply.values[at], status = self._execute(reply, request, at), wire.OK
             except Failed as failure:
                 reply.values[at], status = failure.result, failure.status
             reply.versions[at] = self._version(shard, key)
@@ -63,9 +64,10 @@ class CollectionExecutor:
             self.steps.primary.depend_on_shard(waits, shard)
         return waits
 
-    def _execute(self, shard: int, request: Request, at: int) -> Any:
+    def _execute(self, reply: Reply, request: Request, at: int) -> Any:
         """Execute one operation and return its packed result. Raises `Failed`."""
         assert request.values is not None
+        shard = reply.shards[at]
         steps, key, writes = self.steps, request.keys[at], request.op == operations.COLLECTION
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
@@ -80,7 +82,8 @@ class CollectionExecutor:
             return packed
         if not staging.rows:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
-        if staging.pops and not self.state.storage.sessions.has_room_for_pop():
+        if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
+            reply.busy_cause = TOO_MANY_POPPED
             raise Failed(wire.BUSY)
         admit_writes(steps.memory, staging, [key])
         writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))

@@ -203,7 +203,9 @@ class Backup:
         return part
 
     def _apply_results(self, stream: InStream, part: NoOpResultsPart) -> None:
-        """Store results for retries, except on shards whose entries were refused."""
+        """Store results for retries, except on shards whose entries were refused. A part without rows is a release."""
+        if not part.shards:
+            self.state.storage.release_results(part)
         kept = [index for index, shard in enumerate(part.shards) if shard not in stream.refused]
         if kept:
             self.state.storage.record_results(part.pick(kept))

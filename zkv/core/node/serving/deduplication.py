@@ -3,7 +3,7 @@
 A client numbers each batch of writes and each attempt to send it. `open_session` finds the client's session (see
 `sessions`) and detects a duplicate of an attempt. For a new attempt at a known batch, `replay_result` returns the
 stored result of each operation that has already been executed. This makes retries idempotent, also after a takeover,
-because sessions are replicated with the writes.
+because sessions are replicated with the writes. `release` forgets the results that a client has received.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from zkv.core.limits import NEW_SESSIONS
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import Reply
-from zkv.core.node.serving.sessions import BatchRecord, Session, admission_status
+from zkv.core.node.serving.sessions import TOO_MANY_SESSIONS, TOO_MANY_WRITES, BatchRecord, Session, admission_status
 from zkv.core.node.serving.validation import Request, limit_details
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.storage.sizes import size_of_all
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address, ReaderRoute
 from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
 from zkv.core.transport.token_bucket import TokenBuckets
 
@@ -58,8 +59,29 @@ class Deduplicator:
         status = wire.BUSY if session is None else admission_status(session, batch)
         if status == wire.BUSY:
             reply.busy_ms = SESSION_RETRY_MS if session is None else reply.busy_ms
+            reply.busy_cause = TOO_MANY_SESSIONS if session is None else TOO_MANY_WRITES
             status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
         return session, status
+
+    def release(self, source: Address, client: int, watermark: int) -> bool:
+        """Forget a client's results below `watermark`, here and on the replicas of this node's shards (SAFETY 24).
+
+        The session stays, so that its watermark refuses delayed duplicates. Return whether the release is new.
+        """
+        session = self.state.storage.sessions.find(client)
+        if session is None or watermark <= session.forwarded or type(source) is ReaderRoute:
+            return False
+        session.forwarded = watermark
+        part = NoOpResultsPart(client, 0, watermark, (), (), b"", (), ())
+        self.state.storage.release_results(part)
+        # Any replica may still hold results that are forgotten here, because it sees only the watermarks of its shards.
+        informed: set[int] = set()
+        for group in dict.fromkeys(self.primary.group_of):
+            if group is None or informed.issuperset(group.receivers) or self.primary.has_full_stream(group):
+                continue
+            informed.update(group.receivers)
+            self.primary.notify(group, part)
+        return True
 
     def is_duplicate(self, client: int, batch: int, attempt: int) -> bool:
         """Return whether this attempt at a batch, or a later attempt, has already been handled."""

@@ -38,6 +38,7 @@ class Reply:
     __slots__ = (
         "attempt",
         "blocked",
+        "busy_cause",
         "busy_ms",
         "deadline_ms",
         "entries",
@@ -76,6 +77,8 @@ class Reply:
         """The status of each operation, or None while all are OK."""
         self.busy_ms = BUSY_MS
         """The retry delay for operations refused as BUSY. It is sent in place of their versions."""
+        self.busy_cause = ""
+        """Why operations are refused as BUSY, for the client's error. It is sent as the value of the first of them."""
         self.pending = 0
         """The number of groups whose commit the reply is waiting for."""
         self.blocked: set[int] = set()
@@ -88,12 +91,15 @@ class Reply:
                 (self.request, self.attempt, int(now_ms), None, wire.ONE_U64.pack(*self.versions), self.values)
             )
         statuses = None if self.statuses is None else bytes(self.statuses)
-        versions = self.versions
+        versions, values = self.versions, self.values
         if statuses is not None and wire.BUSY in statuses:
             versions = [
                 self.busy_ms if one == wire.BUSY else version for one, version in zip(statuses, versions, strict=True)
             ]
-        body = packed(messages.Reply(self.request, self.attempt, int(now_ms), statuses, versions, self.values))
+            if self.busy_cause and self.entries is None:
+                values = list(values or [None] * len(versions))
+                values[statuses.index(wire.BUSY)] = self.busy_cause
+        body = packed(messages.Reply(self.request, self.attempt, int(now_ms), statuses, versions, values))
         # With `entries`, the values are None, so the body ends with a one-byte nil that can be replaced.
         assert self.entries is None or self.values is None
         return body if self.entries is None else body[:-1] + packed_values(self.entries)

@@ -4,8 +4,8 @@ A write is identified by (client id, batch, index). For each batch that a client
 the versions and other results of its operations. A batch takes one record, which refers to the lists that were
 replicated, so there is no cost per operation. `Deduplicator` finds the original result of a retry here.
 
-Each request carries the client's *watermark*, the lowest batch number that it may still retry. Batches below it are
-forgotten. The session of a silent client is forgotten after `ttl_ms`, which is longer than any request can live.
+Each request or release carries the client's *watermark*, the lowest batch number that it may still retry. Batches below
+it are forgotten. The session of a silent client is forgotten after `ttl_ms`, which is longer than any request can live.
 
 The design follows RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015), with one
 record per batch instead of one per operation.
@@ -36,12 +36,21 @@ MAX_REFUSED_ATTEMPTS: Final = 16_384
 RESULTS_BYTES: Final = 64 * 1024 * 1024
 """Memory limit for results other than versions, such as counter values and previous values. Beyond it the oldest
 results are dropped: the session still shows that those writes were executed, but not what they returned. Popped
-items are never dropped; further pops are refused instead.
+items are never dropped. Each client may leave this many bytes of them, and then its own pops are refused.
 """
+UNCOUNTED_POPPED_BYTES: Final = 64 * 1024 * 1024
+"""The popped items of all clients count against the node's memory limit as far as they exceed this size."""
 RESULTS_QUEUE_SLACK: Final = 1024
 """`Sessions._with_results` is pruned when it has grown to twice its last pruned length plus this many items."""
 SILENT_MS: Final = 5000.0
 """A client's records are packed after it has been silent for this long."""
+
+TOO_MANY_POPPED: Final = (
+    f"this client cannot acknowledge {RESULTS_BYTES >> 20} MiB of popped items until an earlier write of it has "
+    "finished: check that all nodes are up, or make fewer calls at once"
+)
+TOO_MANY_WRITES: Final = "this client has too many unacknowledged writes: make fewer calls at once"
+TOO_MANY_SESSIONS: Final = "too many new clients have written to it recently: reuse clients instead of creating more"
 
 
 class SessionPart(NamedTuple):
@@ -76,7 +85,7 @@ class SessionPart(NamedTuple):
 class BatchRecord:
     """The results of one batch's operations, as far as this replica has seen them."""
 
-    __slots__ = ("_by_index", "attempt", "count", "noop_results", "parts", "results_dropped")
+    __slots__ = ("_by_index", "attempt", "count", "noop_results", "parts", "popped_bytes", "results_dropped")
 
     def __init__(self) -> None:
         self.parts: list[SessionPart] = []
@@ -88,6 +97,8 @@ class BatchRecord:
         primary that evaluated it knows, or an operation followed by a write to the same key, which is replicated in a
         `NoOpResultsPart`.
         """
+        self.popped_bytes = 0
+        """The memory of the results that are popped items."""
         self.results_dropped = False
         """Whether results were dropped to save memory."""
         self.attempt = 0
@@ -129,6 +140,7 @@ class BatchRecord:
             elif rows := [row for row in part.rows() if row[1] not in shards]:
                 kept.append(SessionPart.of_rows(rows))
         self.parts = kept
+        self.popped_bytes = sum(_popped_bytes(part.results or ()) for part in kept)
         self._by_index = None
 
     def find(self, index: int) -> tuple[int, Any] | None:
@@ -140,15 +152,14 @@ class BatchRecord:
         return self._by_index.get(index)
 
     def results_bytes(self) -> int:
-        """Return the memory used by the results, excluding versions."""
+        """Return the memory used by the results, excluding versions and popped items."""
         of_writes = sum(sum(map(size_of, part.results)) for part in self.parts if part.results is not None)
-        return of_writes + sum(size_of(noop.result) for noop in self.noop_results.values())
+        return of_writes - self.popped_bytes + sum(size_of(noop.result) for noop in self.noop_results.values())
 
     @property
     def has_popped(self) -> bool:
         """Whether a result is an item that was removed from a collection, and so exists nowhere else."""
-        results = (result for part in self.parts for result in part.results or ())
-        return any(type(result) is ExtType and result.code == CODE_POPPED for result in results)
+        return self.popped_bytes > 0
 
     def drop_results(self) -> None:
         """Drop the results, but remember which writes were executed."""
@@ -161,7 +172,7 @@ class BatchRecord:
 class Session:
     """One client's batches at or above its watermark."""
 
-    __slots__ = ("count", "is_packed", "records", "seen_ms", "watermark")
+    __slots__ = ("count", "forwarded", "is_packed", "popped_bytes", "records", "seen_ms", "watermark")
 
     def __init__(self) -> None:
         self.watermark = 0
@@ -169,6 +180,10 @@ class Session:
         self.records: dict[int, BatchRecord] = {}
         self.count = 0
         """The number of operations in `records`."""
+        self.popped_bytes = 0
+        """The memory of the popped items in `records`."""
+        self.forwarded = 0
+        """The watermark of the last release that this node has passed on to other replicas."""
         self.seen_ms = 0.0
         self.is_packed = False
         """Whether the records have been packed since the session was last used."""
@@ -191,17 +206,19 @@ class Session:
         if watermark > self.watermark:
             self.watermark = watermark
             records = self.records
-            # Batches are inserted nearly in order, so stop at the first one that remains.
             for batch in list(records):
-                if batch >= watermark:
-                    break
-                self.count -= records.pop(batch).count
+                if batch < watermark:
+                    record = records.pop(batch)
+                    self.count -= record.count
+                    self.popped_bytes -= record.popped_bytes
+                elif not self.popped_bytes:
+                    break  # batches are inserted nearly in order, and only popped items must be forgotten promptly
 
 
 class Sessions:
     """The client sessions of one node. They are ordered by last use, so that expiry need not visit active ones."""
 
-    __slots__ = ("_prune_at", "_results_bytes", "_table", "_with_results", "refused_attempts", "ttl_ms")
+    __slots__ = ("_prune_at", "_results_bytes", "_table", "_with_results", "popped_bytes", "refused_attempts", "ttl_ms")
 
     def __init__(self, ttl_ms: float) -> None:
         self.ttl_ms = ttl_ms
@@ -210,10 +227,12 @@ class Sessions:
         """(client, batch) -> (newest attempt, expiry) for writes that were refused without a record. A duplicate of
         such an attempt must be refused as well, even if there is room by then (SAFETY 25).
         """
+        self.popped_bytes = 0
+        """The memory of the popped items in all sessions."""
         self._with_results: deque[tuple[int, int]] = deque()
         """(client, batch) of the records that hold results, oldest first. Some may no longer exist."""
         self._results_bytes = 0
-        """An upper bound on the memory used by those results."""
+        """An upper bound on the memory used by those results, apart from popped items."""
         self._prune_at = RESULTS_QUEUE_SLACK
         """The length of `_with_results` beyond which items for forgotten records are removed."""
 
@@ -228,7 +247,9 @@ class Sessions:
         self._table[client] = session
         session.seen_ms, session.is_packed = now_ms, False
         if watermark > session.watermark:
+            self.popped_bytes -= session.popped_bytes
             session.advance(watermark)
+            self.popped_bytes += session.popped_bytes
         return session
 
     def has_room(self, client: int) -> bool:
@@ -265,18 +286,23 @@ class Sessions:
         session = self.open(client, watermark, now_ms)
         if batch < session.watermark:
             return
-        session.record(batch).add(wire.new_tuple(SessionPart, (indices, shards, versions, results)))
+        record = session.record(batch)
+        record.add(wire.new_tuple(SessionPart, (indices, shards, versions, results)))
         session.count += len(versions)
         if results is not None:
-            self._count_results(client, batch, results)
+            popped_bytes = _popped_bytes(results)
+            record.popped_bytes += popped_bytes
+            session.popped_bytes += popped_bytes
+            self.popped_bytes += popped_bytes
+            self._count_results(client, batch, sum(map(size_of, results)) - popped_bytes)
 
     def record_results(self, part: NoOpResultsPart, now_ms: float) -> None:
         """Store the results of operations that changed nothing. Every replica calls this."""
         session = self.open(part.client, part.watermark, now_ms)
-        if part.batch >= session.watermark:
+        if part.batch >= session.watermark and part.shards:
             rows = map(NoOpResult, part.indices, part.statuses, part.versions, part.shards, part.results)
             session.record(part.batch).noop_results.update((noop.index, noop) for noop in rows)
-            self._count_results(part.client, part.batch, part.results)
+            self._count_results(part.client, part.batch, sum(map(size_of, part.results)))
 
     def noop_results_of(self, client: int, batch: int, shard: int) -> list[NoOpResult]:
         """Return the stored results of a batch's operations on `shard` that changed nothing."""
@@ -284,10 +310,10 @@ class Sessions:
         record = None if session is None else session.records.get(batch)
         return [] if record is None else [noop for noop in record.noop_results.values() if noop.shard == shard]
 
-    def _count_results(self, client: int, batch: int, results: Iterable[Any]) -> None:
+    def _count_results(self, client: int, batch: int, size_bytes: int) -> None:
         """Account for new results, and drop older ones if the total exceeds the limit."""
         self._with_results.append((client, batch))
-        self._results_bytes += sum(map(size_of, results))
+        self._results_bytes += size_bytes
         if self._results_bytes > RESULTS_BYTES or len(self._with_results) > self._prune_at:
             self._make_room()
 
@@ -313,11 +339,18 @@ class Sessions:
                 record.drop_results()
                 self._results_bytes -= size
 
-    def has_room_for_pop(self) -> bool:
-        """Return whether another result may be stored that is never dropped (SAFETY 52)."""
-        if self._results_bytes > RESULTS_BYTES:
-            self._make_room()
-        return self._results_bytes <= RESULTS_BYTES
+    def has_room_for_pop(self, client: int, batch: int) -> bool:
+        """Return whether a client may store another result that is never dropped (SAFETY 52).
+
+        Its lowest open batch always may, because the client can release nothing until that batch has finished.
+        """
+        session = self._table.get(client)
+        return session is None or session.popped_bytes <= RESULTS_BYTES or batch == session.watermark
+
+    @property
+    def excess_bytes(self) -> int:
+        """The memory of popped items that counts against the node's memory limit."""
+        return self.popped_bytes - UNCOUNTED_POPPED_BYTES if self.popped_bytes > UNCOUNTED_POPPED_BYTES else 0
 
     def clients(self) -> list[int]:
         """Return the ids of all clients that have a session."""
@@ -327,7 +360,7 @@ class Sessions:
         """Forget all sessions."""
         self._table.clear()
         self._with_results.clear()
-        self._results_bytes = 0
+        self._results_bytes = self.popped_bytes = 0
 
     def forget(self, shards: AbstractSet[int]) -> None:
         """Forget the results of operations on `shards`, whose copies are being cleared (SAFETY 20).
@@ -338,6 +371,10 @@ class Sessions:
         for session in self._table.values():
             for record in session.records.values():
                 record.forget(shards)
+            if session.popped_bytes:
+                self.popped_bytes -= session.popped_bytes
+                session.popped_bytes = sum(record.popped_bytes for record in session.records.values())
+                self.popped_bytes += session.popped_bytes
 
     def expire(self, now_ms: float) -> None:
         """Forget the clients that have been silent for `ttl_ms`, and pack the records of other silent clients."""
@@ -347,9 +384,14 @@ class Sessions:
             if silent_ms < min(SILENT_MS, self.ttl_ms):
                 break
             if silent_ms >= self.ttl_ms:
-                del self._table[client]
+                self.popped_bytes -= self._table.pop(client).popped_bytes
             elif not session.is_packed:
                 session.pack()
+
+
+def _popped_bytes(results: Iterable[Any]) -> int:
+    """Return the memory of those results that are popped items."""
+    return sum(size_of(result) for result in results if type(result) is ExtType and result.code == CODE_POPPED)
 
 
 def admission_status(session: Session, batch: int) -> int:

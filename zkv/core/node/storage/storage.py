@@ -75,7 +75,7 @@ class Storage:
     @property
     def used_bytes(self) -> int:
         """The memory that counts against the limit."""
-        return self.store.bytes + self.overflow.overhead_bytes
+        return self.store.bytes + self.overflow.overhead_bytes + self.sessions.excess_bytes
 
     @property
     def is_under_pressure(self) -> bool:
@@ -202,6 +202,13 @@ class Storage:
         """Store the results of operations that changed nothing, for their retries. Used by all roles."""
         self._wal.add(part)
         self.sessions.record_results(part, self._context.now_ms)
+
+    def release_results(self, part: NoOpResultsPart) -> None:
+        """Apply a release, which is a part without rows, if its client has a session here. Used by all roles."""
+        session = self.sessions.find(part.client)
+        if session is not None and part.watermark > session.watermark:
+            self._wal.add(part)
+            self.sessions.record_results(part, self._context.now_ms)
 
     def import_sessions(self, part: SessionsPart, ours: AbstractSet[int]) -> None:
         """Import the parts of another replica's sessions that concern the shards `ours` (SAFETY 23)."""
