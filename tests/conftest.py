@@ -38,6 +38,7 @@ EXTENDED = (
     "tests/process/integrations/",
     "tests/process/launcher/",
     "tests/process/runtime/",
+    "tests/scenario/test_full_node.py::test_under_every_policy",
 )
 """Process tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
 

@@ -1,0 +1,340 @@
+"""Every kind of write on nodes that are at their memory limit, in a seeded order.
+
+Each node holds every shard, so all of them are full. Before each write, other keys (the ballast) fill the nodes until
+they refuse even the smallest key, or until they evict.
+"""
+
+import random
+from itertools import count, product
+
+import pytest
+
+from tests.scenario.every_write import (
+    HOUR_MS,
+    MEMBER_BYTES,
+    SIZES,
+    TAKE_ALL,
+    addressed,
+    every_write,
+    plain,
+    verb,
+    verb_of,
+)
+from tests.scenario.managed_cluster import ManagedCluster
+from tests.scenario.parts import STATUS_NAMES
+from tests.scenario.transactions import Runner
+from zkv.client.plans import Many
+from zkv.client.transactions.commit import Conflict
+from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
+from zkv.core import operations
+from zkv.core.node.invariants import check_node
+from zkv.core.node.storage.overflow import SPILL_THRESHOLD
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.shardmap import UP, shard_of
+from zkv.errors import OutOfMemory, ZkvError
+from zkv.sim.processes import NodeProcess
+
+LIMIT_BYTES = 1_000_000
+"""The keys of one write take at most 4 % of this, so deleting them does not bring a node below `LEAST_BYTES`."""
+LEAST_BYTES = 0.8 * LIMIT_BYTES
+SHARDS = 4
+ANSWER_MS = 2000.0
+"""The timeout of each call, in virtual time."""
+MAX_FILLS = 2000
+CALLS = ("alone", "batch")
+TRANSACTIONS = ("one shard", "two shards", "two shards with locks")
+FORMS = CALLS + TRANSACTIONS
+"""How a write is sent."""
+KINDS = ("values", "hash", "deque", "sorted set")
+POLICIES = [("none", "none"), ("lru", "none"), ("ttl", "none"), ("none", "disk"), ("lru", "disk"), ("ttl", "disk")]
+
+
+class FullCluster(ManagedCluster):
+    """A cluster that records the least and the greatest memory use after any step of a node."""
+
+    def __init__(self, seed, eviction, overflow, replicas):
+        self.has_drives = overflow == "disk"
+        self.least_bytes, self.greatest_bytes = LIMIT_BYTES, 0
+        limits = {"memory_limit_bytes": LIMIT_BYTES, "eviction": eviction, "overflow": overflow}
+        super().__init__(seed, nodes=replicas, replicas=replicas, shards=SHARDS, **limits)
+        self.spill_bytes = SPILL_THRESHOLD * LIMIT_BYTES
+        self.looks_at_nodes = False
+        self.form()
+
+    def step_process(self, process):
+        super().step_process(process)
+        if isinstance(process, NodeProcess):
+            used_bytes = process.core.state.storage.used_bytes
+            self.least_bytes = min(self.least_bytes, used_bytes)
+            self.greatest_bytes = max(self.greatest_bytes, used_bytes)
+
+    def take_extremes(self):
+        """Return the least and the greatest memory use since the last call."""
+        extremes = self.least_bytes, self.greatest_bytes
+        self.least_bytes, self.greatest_bytes = LIMIT_BYTES, 0
+        return extremes
+
+    def evicted(self):
+        return sum(node.core.state.stats.evicted for node in self.nodes.values())
+
+
+class Writer(Runner):
+    """A production client core and coordinator. `send` and `commit` return the set of resulting statuses."""
+
+    def connect(self):
+        self.process = self.bench.client()
+        return self.process.core
+
+    def clock_ms(self):
+        return self.process.now_ms()
+
+    def submit(self, call):
+        self.process.start_call(call, (None, None))
+        while not call.done and self.clock_ms() < call.deadline_ms:
+            self.bench.advance(1)
+
+    def columns(self, ops):
+        """Send operations in one call, and return the columns of its results."""
+
+        def finish(call, _):
+            assert not call.failures, f"no answer to {ops[0].key}: {next(iter(call.failures.values())).text}"
+            return call.columns()
+
+        codes, keys, values, operands, ttls = map(list, zip(*ops, strict=True))
+        plan = Many(
+            codes[0] if len(set(codes)) == 1 else bytes(codes),
+            keys,
+            finish,
+            values=None if operations.TAKES_VALUE.isdisjoint(codes) else values,
+            operands=None if operations.COMPARING.isdisjoint(codes) else operands,
+            ttls=ttls if any(ttls) else None,
+            timeout_s=ANSWER_MS / 1000,
+        )
+        return self._run(plan)
+
+    def send(self, ops):
+        return {STATUS_NAMES[status] for status in self.columns(ops)[2]}
+
+    def versions(self, keys):
+        """Return the version of each key, or 0 if it is missing."""
+        versions, exist, *_ = self.columns([plain(operations.EXISTS)._replace(key=key) for key in keys])
+        return [version * exists for version, exists in zip(versions, exist, strict=True)]
+
+    def commit(self, ops, *, with_locks=False):
+        """Run a transaction. `with_locks` makes it conflict until it has taken locks, aborted, and taken them again."""
+        coordinator = Coordinator(self.manager, ANSWER_MS, self.clock_ms, self._rng)
+
+        def body(footprint, _):
+            for op in ops:
+                footprint.add_op(op)
+            if with_locks and coordinator.conflicts <= OPTIMISTIC_ATTEMPTS:
+                raise Conflict
+            yield from ()
+
+        try:
+            replies = self._run(coordinator.run(body)).replies
+        except OutOfMemory:
+            return {"NO_ROOM"}
+        except ZkvError as error:
+            return {repr(error)}
+        return {STATUS_NAMES[reply.status] for reply in replies}
+
+
+class Trial:
+    """A full cluster, its ballast, and the problems that writes have had."""
+
+    def __init__(self, seed, eviction, overflow, replicas, kinds=(*KINDS, "values", "values"), sizes=SIZES):
+        """`kinds` and `sizes` are those of the ballast."""
+        self.kinds, self.sizes = kinds, [SIZES[size] for size in sizes]
+        self.rng = random.Random(seed)
+        self.cluster = FullCluster(seed, eviction, overflow, replicas)
+        self.writer = Writer(self.cluster)
+        self.evicts = eviction != "none"
+        self.numbers = count()
+        self.ballast = []
+        self.problems = []
+        self.refusals = 0
+        self.writer.versions(["first"])  # the client fetches the map
+        self.fill(scale=8)
+        self.cluster.take_extremes()
+
+    def new_key(self, shard):
+        return next(key for number in self.numbers if shard_of(key := f"{number:07}", SHARDS) == shard)
+
+    def add_ballast(self, value, keys_per_shard):
+        keys = [self.new_key(shard) for shard in range(SHARDS) for _ in range(keys_per_shard)]
+        statuses = self.writer.columns([plain(operations.PUT, value)._replace(key=key) for key in keys])[2]
+        self.ballast += [key for key, status in zip(keys, statuses, strict=True) if not status]
+        return {STATUS_NAMES[status] for status in statuses}
+
+    def add_random_ballast(self, scale):
+        """Add values or a collection, which all have a time to live. `scale` multiplies the number of small values."""
+        size, kind = self.rng.choice(self.sizes), self.rng.choice(self.kinds)
+        value, names = b"b" * size.item_bytes, [b"%d" % number for number in range(size.items)]
+        if kind == "values":
+            return self.add_ballast(value, 5 * scale if size == SIZES["small"] else 1)
+        create = {
+            "hash": verb("hash.update", [(name, value) for name in names]),
+            "deque": verb("deque.push", [value] * size.items, False, None),
+            "sorted set": verb("sorted.update", [((name + value)[:MEMBER_BYTES], 1) for name in names]),
+        }[kind]
+        self.ballast.append(key := self.new_key(self.rng.randrange(SHARDS)))
+        return self.writer.commit([op._replace(key=key) for op in (create, plain(operations.TOUCH))])
+
+    def fill(self, scale=1):
+        """Add ballast until the nodes have evicted something, or until every shard refuses the smallest key."""
+        evicted, is_nearly_full = self.cluster.evicted(), False
+        for _ in range(MAX_FILLS):
+            statuses = self.add_ballast(b"", 8) if is_nearly_full else self.add_random_ballast(scale)
+            assert statuses <= ({"OK"} if self.evicts else {"OK", "NO_ROOM"}), f"ballast: {statuses}"
+            if self.cluster.evicted() > evicted or (is_nearly_full and statuses == {"NO_ROOM"}):
+                return
+            is_nearly_full |= "NO_ROOM" in statuses
+        raise AssertionError("the nodes do not become full")
+
+    def delete(self, keys):
+        statuses = self.writer.send([plain(operations.DELETE)._replace(key=key) for key in keys])
+        assert statuses <= {"OK", "UNMET"}, f"delete: {statuses}"
+
+    def prepare(self, key, write):
+        """Run the setup of a write, and return the claims that it needs."""
+        if write.setup:
+            self.create([op._replace(key=key) for op in write.setup])
+        if not write.needs_claims:
+            return {}
+        _, (jobs,), (status,), _ = self.writer.columns([TAKE_ALL._replace(key=key)])
+        assert status == wire.OK, f"take: {STATUS_NAMES[status]}"
+        return {name: claim for name, claim, *_ in wire.unpack(jobs)}
+
+    def create(self, ops):
+        """Commit operations. Nodes that do not evict lose the newest ballast until there is room."""
+        while (statuses := self.writer.commit(ops)) == {"NO_ROOM"} and self.ballast and not self.evicts:
+            self.delete(self.ballast[-16:])
+            del self.ballast[-16:]
+        assert statuses == {"OK"}, f"setup of {ops[0].key}: {statuses}"
+
+    def run(self, write, size, form):
+        """Send a write in one of the `FORMS` to full nodes, and record what is wrong."""
+        first, second = self.rng.sample(range(SHARDS), 2)
+        shards = {"alone": [first], "one shard": [first, first]}.get(form, [first, second])
+        keys = list(map(self.new_key, shards))
+        if self.evicts:
+            self.fill()  # afterwards, the ballast could displace the prepared keys
+        claims = [self.prepare(key, write) for key in keys]
+        if not self.evicts:
+            self.fill()
+        before = self.writer.versions(keys)
+        ops = [addressed(write, *subject) for subject in zip(keys, before, claims, strict=True)]
+        statuses = (
+            self.writer.commit(ops, with_locks="locks" in form) if form in TRANSACTIONS else self.writer.send(ops)
+        )
+        changed = {old != new for old, new in zip(before, self.writer.versions(keys), strict=True)}
+        self.delete(keys)
+        self.refusals += "NO_ROOM" in statuses
+        problems = list(self.check_nodes())
+        if not statuses <= ({"OK", "NO_ROOM"} if write.grows and not self.evicts else {"OK"}):
+            problems.append(f"ended with {sorted(statuses)}")
+        elif changed != {status == "OK" for status in statuses}:
+            problems.append(f"ended with {sorted(statuses)}, but changed its keys: {sorted(changed)}")
+        self.problems += [f"{write.name} ({size}, {form}): {problem}" for problem in problems]
+
+    def check_nodes(self):
+        """Yield the problems that the nodes have had since the last check."""
+        for node in self.cluster.nodes.values():
+            check_node(node.core)
+        least_bytes, greatest_bytes = self.cluster.take_extremes()
+        if greatest_bytes > LIMIT_BYTES or (self.evicts and least_bytes < LEAST_BYTES):
+            yield f"the nodes used {least_bytes / LIMIT_BYTES:.1%} to {greatest_bytes / LIMIT_BYTES:.1%} of the limit"
+        if any(member.state != UP for member in self.cluster.map.members.values()):
+            yield "a node is marked as down"
+
+    def run_all(self, cases):
+        """Run the cases in a random order, let the nodes complete their background work, and report all problems."""
+        for case in self.rng.sample(cases, len(cases)):
+            self.run(*case)
+        self.cluster.advance(5000)
+        assert self.cluster.clock.now_ms < HOUR_MS, "the ballast has expired"
+        self.problems += self.check_nodes()
+        if self.problems:
+            pytest.fail("\n".join([f"{len(self.problems)} problems:", *sorted(self.problems)]))
+        assert set(self.writer.sent) >= operations.STEPS
+        assert self.evicts or self.refusals
+        if self.cluster.has_drives:
+            assert all(node.core.state.storage.store.spilled_bytes for node in self.cluster.nodes.values())
+
+
+def test_examples_cover_every_writing_operation_and_verb():
+    for size in SIZES.values():
+        ops = [write.op for write in every_write(size)]
+        assert {op.op for op in ops} == operations.WRITES - operations.STEPS
+        assert set(map(verb_of, ops)) - {None} == {name for name, row in VERBS.items() if row.effect != READS}
+
+
+def run_each_write(trial, *rounds):
+    """Run each write in a form from each of `rounds`. It begins with a random size, which changes in each round."""
+    cases = []
+    for examples in zip(*map(every_write, SIZES.values()), strict=True):
+        sized = trial.rng.sample(list(zip(examples, SIZES, strict=True)), len(rounds))
+        cases += [(*write, trial.rng.choice(forms)) for write, forms in zip(sized, rounds, strict=True)]
+    trial.run_all(cases)
+
+
+@pytest.mark.parametrize(("eviction", "overflow", "replicas"), [("none", "none", 1), ("lru", "none", 2)])
+def test_each_write_works_on_a_full_node(eviction, overflow, replicas):
+    run_each_write(Trial(1, eviction, overflow, replicas), FORMS)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize(("eviction", "overflow"), POLICIES)
+def test_under_every_policy_each_write_works_in_both_sizes(eviction, overflow, replicas):
+    run_each_write(Trial(replicas + 1, eviction, overflow, replicas), CALLS, TRANSACTIONS)
+
+
+@pytest.mark.parametrize(("kind", "size"), list(product(KINDS, SIZES)))
+@pytest.mark.parametrize(("eviction", "replicas"), [("lru", 2), ("ttl", 1)])
+def test_under_every_policy_a_cache_of_a_single_kind_stays_nearly_full(eviction, replicas, kind, size):
+    trial = Trial(4, eviction, "none", replicas, kinds=[kind], sizes=[size])
+    for _ in range(30):
+        trial.fill()
+    trial.cluster.advance(5000)
+    assert not list(trial.check_nodes())
+
+
+@pytest.mark.parametrize(("eviction", "replicas"), [("lru", 1), ("ttl", 1)])
+def test_evicting_node_makes_room_for_a_third_of_its_limit(eviction, replicas):
+    trial = Trial(5, eviction, "none", replicas)
+    value = b"v" * (LIMIT_BYTES // 30)
+    for op in (plain(operations.PUT, 10 * value), verb("deque.push", [value] * 10, False, None)):
+        for write in (trial.writer.send, trial.writer.commit):
+            trial.fill(scale=8)
+            key = trial.new_key(0)
+            assert write([op._replace(key=key)]) == {"OK"}
+            trial.cluster.advance(1000)
+            assert trial.cluster.take_extremes()[1] <= LIMIT_BYTES
+            trial.cluster.advance(1000)  # the node had to go below 80 % before the write, but not afterwards
+            assert not list(trial.check_nodes())
+            trial.delete([key])
+
+
+@pytest.mark.parametrize("with_locks", [False, True])
+@pytest.mark.parametrize("result_shard", [0, 1, 3])
+def test_transaction_that_frees_more_than_it_adds_commits_on_a_full_node(result_shard, with_locks):
+    """The job is in shard 1, so the shard of its result is prepared before it, with it, or after it."""
+    trial = Trial(3, "none", "none", 1)
+    (done,) = (write for write in every_write(SIZES["large"]) if verb_of(write.op) == "queue.done")
+    claims = trial.prepare(queue := trial.new_key(1), done)
+    trial.fill()
+    result = plain(operations.PUT, b"r" * 1000)._replace(key=trial.new_key(result_shard))
+    assert trial.writer.send([result]) == {"NO_ROOM"}
+    assert trial.writer.commit([addressed(done, queue, 0, claims), result], with_locks=with_locks) == {"OK"}
+    assert not list(trial.check_nodes())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize(("eviction", "overflow"), POLICIES)
+def test_all_writes_in_all_sizes_and_forms_work_on_a_full_node(eviction, overflow, replicas):
+    trial = Trial(2, eviction, overflow, replicas)
+    cases = [(write, size, form) for size, form in product(SIZES, FORMS) for write in every_write(SIZES[size])]
+    trial.run_all(cases)
