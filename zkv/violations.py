@@ -63,6 +63,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     "unavailable": KindInfo("The cluster does not serve although no fault prevents it."),
     "no-convergence": KindInfo("Replicas, maps or watches do not catch up after all faults were healed."),
     "leftover-lock": KindInfo("A transaction stays open, or a key stays locked, after its client has gone."),
+    "leftover-tombstone": KindInfo("A replica keeps a tombstone that it no longer needs.", (10,)),
     "stuck-call": KindInfo("A client waits past a deadline, or for a dead node.", (26,)),
     "livelock": KindInfo("A simulation run exceeded its limit of processor time."),
     "crash": KindInfo("A process failed with an unexpected exception."),

@@ -18,6 +18,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.linearizability import COUNTER, EXPIRING, LOG, OK
 from zkv.sim.bandwidth import ThrottledNetwork
+from zkv.sim.checks.tombstones import check_tombstones_dropped
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
 from zkv.sim.faults.injector import FaultInjector
@@ -556,6 +557,7 @@ class SimRun:
         sim = self.sim
         if not self._wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms()):
             raise Violation("no-convergence", f"shards do not regain their replicas: {self._describe_cluster()}")
+        check_tombstones_dropped(sim, self._wait)  # before the writes below replace them
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards, needed = sim.map.shards, sim.settings.min_in_sync
         self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])

@@ -6,6 +6,7 @@
 - `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
 - `replies`: replies and client errors agree with the leases, and with what was applied and committed.
 - `connection_order`: no frame overtakes another by taking a direct connection, or by leaving one.
+- `tombstones`: no replica keeps a tombstone for good.
 - `write_ledger`: dumps are consistent snapshots.
 - `rule_coverage`: which safety rules a run has exercised.
 """

@@ -198,6 +198,18 @@ def rule_10_tombstones_dropped_early(patch: Patch) -> None:
 
 
 @mutation
+def rule_10_backups_drop_uncommitted_tombstones(patch: Patch) -> None:
+    """A backup drops an old tombstone although it does not know the delete to be committed."""
+    patch.edit(TombstoneCollector, "_may_drop", "is_committed(shard, version,", "is_committed(shard, 0,")
+
+
+@mutation
+def rule_10_backups_wait_for_the_primary(patch: Patch) -> None:
+    """A backup drops only the tombstones whose drop the primary announces."""
+    patch.edit(TombstoneCollector, "_may_drop", "boot not in entry.replicas and boot not in entry.learners", "True")
+
+
+@mutation
 def rule_11_leases_never_expire(patch: Patch) -> None:
     """A primary's leases never expire."""
     patch.edit(Leases, "record_grant", "sent_ms + self.lease_ms", "sent_ms + 1e9")

@@ -1,0 +1,39 @@
+"""Check after the faults have been healed that no replica keeps a tombstone for good (SAFETY 10)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from zkv.core.node.storage.entries import is_tombstone, version_of
+from zkv.violations import Violation
+
+if TYPE_CHECKING:
+    from zkv.sim.cluster import SimCluster
+
+DROP_LIMIT_MS: Final = 10_000.0
+"""Time limit for all replicas to drop a tombstone. A backup of an idle cluster learns of a commit only with the next
+request for a lease."""
+
+
+def check_tombstones_dropped(sim: SimCluster, wait: Callable[[Callable[[], bool], float], bool]) -> None:
+    """Raise `Violation` unless the replicas drop the tombstones that they have now. `wait` is `SimRun._wait`."""
+    for process in sim.nodes.values():
+        process.core.state.storage.tombstones.keep_ms = 0  # no run can afford to wait for the default `tombstone_ms`
+    present = set(_tombstones(sim))
+    sim.counters["tombstones awaited"] += len(present)
+    if not wait(lambda: present.isdisjoint(_tombstones(sim)), DROP_LIMIT_MS):
+        pid, shard, key, version = next(filter(present.__contains__, _tombstones(sim)))
+        raise Violation("leftover-tombstone", f"{pid} keeps the tombstone of {key!r} ({version}) in shard {shard}")
+
+
+def _tombstones(sim: SimCluster) -> Iterator[tuple[str, int, str | bytes, int]]:
+    """Yield the (node, shard, key, version) of the tombstones of shards that can commit and have no learners."""
+    for shard, entry in enumerate(sim.map.shards):
+        replicas = [sim.by_boot[boot] for boot in entry.replicas]
+        if entry.learners or entry.withheld or any(process.paused or not process.alive for process in replicas):
+            continue
+        for process in replicas:
+            for key, stored in process.core.state.storage.store.tables[shard].items():
+                if is_tombstone(stored):
+                    yield process.pid, shard, key, version_of(stored)
