@@ -28,6 +28,6 @@ def test_collection_that_fills_its_node_is_reported_and_left_alone_there() -> No
                 break
             assert time.monotonic() < deadline, text
         assert "\x1b" not in text
-        assert "another node would not help" in fill_and_run("advise")
+        assert "keep the number of nodes" in fill_and_run("advise")
         assert fill_and_run("ready") == "ready\n"
         assert cluster.wait_healthy()["short_shards"] == 0

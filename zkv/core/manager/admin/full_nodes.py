@@ -59,4 +59,4 @@ def describe_remedy(full: Mapping[str, Any]) -> str:
         remedy = f"shrink or delete the key {full['largest_key']}, split it into several keys"
     else:
         remedy = f"delete keys of shard {full['heavy_shard']}, spread its tuple keys over more partitions"
-    return f"{remedy}, or raise --memory-limit; another node would not help, because a {full['cause']} is never divided"
+    return f"{remedy}, or raise --memory-limit; adding a node gives this {full['cause']} no more room"

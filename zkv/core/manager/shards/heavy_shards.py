@@ -7,6 +7,7 @@ place. A heavy shard moves when its node leaves, or when `memory_pressure` has c
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -21,10 +22,12 @@ HEAVY_FACTOR: Final = 4
 """A heavy shard is also this many times as large as the average of the small ones, or dominates its node."""
 DOMINANT_FRACTION: Final = 2 / 3
 """A shard dominates a node if it makes up this fraction of the node's data."""
+MAX_SEARCHED_NODES: Final = 16
+"""Bounds the search for ordinary shards that can move in place of a heavy one. Each node costs a pass over the map."""
 
 
 class Relocation(NamedTuple):
-    """The decision to move one copy of a heavy shard. The nodes are given by boot id."""
+    """A move of one copy of a shard. The nodes are given by boot id."""
 
     shard: int
     donor: int
@@ -103,24 +106,54 @@ def _take_back(
 ) -> bool:
     """Change `target` so that ordinary shards make the moves that it plans for heavy ones. Return whether it changed.
 
-    A move stays if the donor has no ordinary shard that can go to the same receiver.
+    A move stays if the donor cannot pass an ordinary copy to the receiver, directly or through other nodes.
     """
     by_boot = {node.boot: node for node in nodes}
     changed = False
     for shard in sorted(heavy):
         donors = [boot for boot in start[shard] if boot in by_boot and boot not in target[shard]]
         for donor in donors:
-            receivers = [boot for boot in target[shard] if boot not in start[shard]]
-            exchanges = (
-                (other, receiver)
-                for receiver in receivers
-                if can_replace(target[shard], receiver, donor, by_boot)
-                for other, holders in enumerate(target)
-                if donor in holders and other not in heavy and can_replace(holders, donor, receiver, by_boot)
-            )
-            if (exchange := next(exchanges, None)) is not None:
-                other, receiver = exchange
-                target[shard] = _replaced(target[shard], receiver, donor)
-                target[other] = _replaced(target[other], donor, receiver)
+            receivers = [
+                boot
+                for boot in target[shard]
+                if boot not in start[shard] and can_replace(target[shard], boot, donor, by_boot)
+            ]
+            if receivers and (chain := _find_chain(target, heavy, donor, receivers, by_boot)):
+                for moved, source, destination in (*chain, Relocation(shard, chain[-1].receiver, donor)):
+                    target[moved] = _replaced(target[moved], source, destination)
                 changed = True
     return changed
+
+
+def _find_chain(
+    target: Sequence[tuple[int, ...]],
+    heavy: Collection[int],
+    donor: int,
+    receivers: Collection[int],
+    nodes: Mapping[int, Candidate],
+) -> list[Relocation]:
+    """Return the fewest moves of different ordinary shards that take one copy from `donor`, give one to any of the
+    `receivers`, and leave all other nodes with as many as they have. Return an empty list if there are none.
+    """
+    chains: dict[int, list[Relocation]] = {donor: []}
+    queue = deque([donor])
+    for _ in range(MAX_SEARCHED_NODES):
+        if not queue:
+            break
+        source = queue.popleft()
+        used = {move.shard for move in chains[source]}
+        copysets = {
+            holders: shard
+            for shard, holders in enumerate(target)
+            if source in holders and shard not in heavy and shard not in used
+        }
+        for destination in (*receivers, *nodes):
+            if destination in chains:
+                continue
+            fitting = (shard for holders, shard in copysets.items() if can_replace(holders, source, destination, nodes))
+            if (shard := next(fitting, None)) is not None:
+                chains[destination] = [*chains[source], Relocation(shard, source, destination)]
+                if destination in receivers:
+                    return chains[destination]
+                queue.append(destination)
+    return []

@@ -135,7 +135,7 @@ class MemoryPressure:
             return False
         if self._low_usage_ms is not None:
             return self._drop_factors(now_ms)
-        return bool(overloaded) and self._relieve(distribution, overloaded, now_ms)
+        return bool(overloaded) and self._relieve(distribution, distribution.with_sharers(overloaded), now_ms)
 
     def _track_heavy_shards(self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load]) -> None:
         """Update the heavy shards, and end the relocation if it is complete or one of its nodes has failed."""
@@ -220,6 +220,7 @@ class _Distribution:
         self._load = load
         total = sum(self._copies.values())
         self._heavy = {boot: heavy_shards_on(boot, map, heavy) for boot in self.members}
+        self._heavy_count = len(heavy)
         self._light_copies = {boot: self._copies[boot] - len(held) for boot, held in self._heavy.items()}
         self._light_bytes = {boot: max(0, load[boot].bytes - sum(held.values())) for boot, held in self._heavy.items()}
         self._mean_bytes = sum(self._light_bytes.values()) / max(1, sum(self._light_copies.values()))
@@ -239,6 +240,12 @@ class _Distribution:
     def _bytes_with(self, boot: int, copies: float) -> float:
         """Return the memory that a node would use with `copies` copies in total."""
         return self._load[boot].bytes + (copies - self._copies[boot]) * self._mean_bytes
+
+    def with_sharers(self, overloaded: Sequence[int]) -> list[int]:
+        """Return `overloaded` and the nodes without room that share a heavy shard with them."""
+        shards = {shard for boot in overloaded for shard in self._heavy[boot]}
+        sharers = [boot for boot, held in self._heavy.items() if boot not in overloaded and not shards.isdisjoint(held)]
+        return [*overloaded, *(boot for boot in sharers if not self._has_room(boot, self._copies[boot]))]
 
     def relocate(self, overloaded: Sequence[int]) -> Relocation | None:
         """Return a move of a heavy shard that relieves one of the `overloaded` nodes, or None if there is none."""
@@ -312,7 +319,9 @@ class _Distribution:
 
     def _has_room(self, boot: int, copies: float) -> bool:
         """Return whether a node has room for `copies` copies in total."""
-        return copies <= self._shards and self._bytes_with(boot, copies) <= RECEIVER_MAX * _limit_of(self._load[boot])
+        # With more copies than this, the node would have to take a heavy shard.
+        most = self._shards - self._heavy_count + len(self._heavy[boot])
+        return copies <= most and self._bytes_with(boot, copies) <= RECEIVER_MAX * _limit_of(self._load[boot])
 
     def _causes_no_shortage(self, made: Mapping[int, float], overloaded: Sequence[int]) -> bool:
         """Return whether every node that gains copies has room for them, ignoring rounding, and no `overloaded` node

@@ -70,13 +70,33 @@ class UnevenHarness(ManagerHarness):
         raise AssertionError("the map does not stabilize")
 
 
-@pytest.mark.parametrize(("names", "replicas"), [("ABC", 1), ("ABCDEF", 2)])
+@pytest.mark.parametrize(("names", "replicas"), [("ABC", 1), ("ABCDEF", 2), ("ABCDEF", 3)])
 @pytest.mark.parametrize("place", [0, -1])
 def test_other_shards_leave_the_nodes_that_one_shard_fills(names: str, replicas: int, place: int) -> None:
     harness = UnevenHarness(names, replicas=replicas)
     heavy = harness.held("A")[place]
     holders = harness.holders(heavy)
     harness.sizes[heavy] = 9000
+    harness.settle()
+    assert {name: harness.held(name) for name in holders} == {name: [heavy] for name in holders}
+
+
+@pytest.mark.parametrize(("names", "replicas"), [("ABC", 2), ("ABCD", 3), ("ABCDE", 3)])
+def test_heavy_shard_stays_if_too_few_nodes_can_take_all_others(names: str, replicas: int) -> None:
+    harness = UnevenHarness(names, replicas=replicas)
+    heavy = harness.held("A")[0]
+    holders = harness.holders(heavy)
+    harness.sizes[heavy] = 9000
+    harness.settle()
+    assert harness.holders(heavy) == holders
+    assert {len(harness.held(name)) for name in names if name not in holders} == {23}
+
+
+def test_replicas_of_a_heavy_shard_are_relieved_together() -> None:
+    harness = UnevenHarness("ABCDEF", replicas=3)
+    heavy = harness.held("A")[0]
+    holders = harness.holders(heavy)
+    harness.sizes[heavy], harness.limits["A"] = 8600, 9600  # only A refuses writes so far
     harness.settle()
     assert {name: harness.held(name) for name in holders} == {name: [heavy] for name in holders}
 
@@ -148,6 +168,20 @@ def test_placement_around_heavy_shards_is_balanced_and_keeps_the_zones(seed: int
     plain = rearrange(nodes, current, replicas, 4).sets
     moved, moved_plainly = (sum(len({*sets[s]} - {*current[s]}) for s in heavy) for sets in (plan.sets, plain))
     assert moved <= moved_plainly
+
+
+@pytest.mark.parametrize(("count", "replicas"), [(3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
+def test_heavy_shard_stays_while_its_nodes_shed_all_others_in_turn(count: int, replicas: int) -> None:
+    nodes = [Candidate(f"n{boot}", boot) for boot in range(1, count + 1)]
+    for heavy in range(0, 60, 7):
+        current = initial_placement(nodes, 60, replicas, 4)
+        holders = current[heavy]
+        for shedding in range(1, replicas + 1):
+            weighted = [node._replace(weight=1 if node.boot in holders[:shedding] else 40) for node in nodes]
+            *_, plan = rearrange_around([heavy], None, weighted, current, replicas, 4)
+            assert plan is not None
+            current = plan.sets
+            assert set(current[heavy]) == set(holders)
 
 
 @pytest.mark.parametrize(("cause", "key_fraction"), [("key", 0.99), ("shard", 0.01)])
