@@ -39,7 +39,7 @@ class NodeStats:
             operations=self.operations,
             fill_keys=self.fill_keys,
             fill_bytes=self.fill_bytes,
-            fill_left_keys=self.fill_left_keys,
+            fill_left_keys=max(0, self.fill_left_keys),  # an estimate, which keys added during a backfill overdraw
             expiring_keys=storage.store.expiry.count,
             expired=self.expired,
             evicted=self.evicted,
