@@ -97,7 +97,8 @@ class Expiration:
         if self._caught_up_ms != self.state.now_ms:
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
-        return not self._has_leftovers and self._blocked.isdisjoint(shards)
+        is_crowded = self.state.storage.store.expiry.is_crowded(self.state.cluster_ms)
+        return not self._has_leftovers and not is_crowded and self._blocked.isdisjoint(shards)
 
     @property
     def is_behind(self) -> bool:

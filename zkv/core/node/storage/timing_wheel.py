@@ -20,7 +20,11 @@ BITS: Final = (3, 18, 32)
 """For each level, a slot is 2**bits milliseconds wide: 8 ms, 4.4 minutes and 50 days."""
 LEVELS: Final = len(BITS)
 MOVED_AT_ONCE: Final = 2048
-"""Maximum number of entries moved down from one level at once. This is about three milliseconds of work."""
+"""Maximum number of entries that one `take` moves down from a level or unparks, and of slots that it visits. This is
+about three milliseconds of work.
+"""
+SEARCHED_AT_ONCE: Final = 4096
+"""Maximum number of entries in a slot that is searched before it ends."""
 MOVED_AHEAD: Final = 64
 """Minimum number of entries moved at once before their slot starts. A wide slot is emptied evenly over one slot
 width.
@@ -32,7 +36,7 @@ Key = str | bytes
 class TimingWheel:
     """The (shard, key) of all entries that have an expiry, ordered by expiry."""
 
-    __slots__ = ("_expiry_of", "_heaps", "_now_ms", "_parked", "_slots", "count")
+    __slots__ = ("_expiry_of", "_heaps", "_now_ms", "_parked", "_returning", "_slots", "_unparked", "count")
 
     def __init__(self, expiry_of: Callable[[int, Key], int]) -> None:
         """Create an empty wheel.
@@ -48,6 +52,10 @@ class TimingWheel:
         """For each level, a heap of its slot numbers."""
         self._parked: dict[int, dict[Key, None]] = defaultdict(dict)
         """Shard -> the expired keys that another node must delete, or that cannot be deleted yet."""
+        self._unparked: dict[int, None] = {}
+        """The shards whose parked keys `take` has yet to put back, in the order of `unpark`."""
+        self._returning: tuple[int, dict[Key, None]] = (0, {})
+        """The shard whose keys `take` is putting back, and those that remain. A key that is parked again is not."""
         self.count = 0
 
     def add(self, shard: int, key: Key, expires_ms: int) -> None:
@@ -79,6 +87,8 @@ class TimingWheel:
             if slot is not None and slot.pop(key, None) is not None:
                 return
         self._parked.get(shard, {}).pop(key, None)
+        if shard == self._returning[0]:
+            self._returning[1].pop(key, None)
 
     def shrink(self) -> Iterator[None]:
         """Rebuild the slots, because a dict does not shrink when keys are removed.
@@ -95,22 +105,25 @@ class TimingWheel:
         """Remove up to `limit` expired entries, oldest slots first, and return their (shard, key).
 
         The caller must delete or `park` them. If `exactly` is true, also search the current slot, whose entries have to
-        be checked individually.
+        be checked individually, unless it `is_crowded`.
         """
         passed_ms, self._now_ms = now_ms - self._now_ms, now_ms
         for level in reversed(range(1, LEVELS)):
             self._move_down(level, passed_ms)
+        self._put_back()
         found: list[tuple[int, Key]] = []
         slots, heap, bits = self._slots[0], self._heaps[0], BITS[0]
         over = now_ms + 1 >> bits
-        while heap and heap[0] < over and len(found) < limit:
+        for _ in range(MOVED_AT_ONCE):  # many slots may be empty
+            if not heap or heap[0] >= over or len(found) >= limit:
+                break
             slot = slots[heap[0]]
             while slot and len(found) < limit:
                 key, shard = slot.popitem()
                 found.append((shard, key))
             if not slot:
                 del slots[heappop(heap)]
-        if exactly and heap and heap[0] == over:
+        if exactly and heap and heap[0] == over and len(slots[over]) <= SEARCHED_AT_ONCE:
             slot = slots[over]
             due = [row for row in slots[over].items() if self._expiry_of(row[1], row[0]) <= now_ms]
             for key, shard in due[: limit - len(found)]:
@@ -118,12 +131,25 @@ class TimingWheel:
                 found.append((shard, key))
         return found
 
+    def is_crowded(self, now_ms: int) -> bool:
+        """Return whether the current slot has begun and is too large to search. Its entries are taken when it ends."""
+        number = now_ms + 1 >> BITS[0]
+        return number << BITS[0] <= now_ms and len(self._slots[0].get(number, ())) > SEARCHED_AT_ONCE
+
+    @property
+    def _is_unparking(self) -> bool:
+        return bool(self._unparked or self._returning[1])
+
     def is_behind(self, now_ms: int) -> bool:
         """Return whether there may be expired entries that `take` has not returned."""
+        if self._is_unparking:
+            return True
         return any(heap and heap[0] << bits <= now_ms for heap, bits in zip(self._heaps, BITS, strict=True))
 
     def has_elapsed_slots(self, now_ms: int) -> bool:
-        """Return whether any slot has elapsed or should already have moved down."""
+        """Return whether any slot has elapsed or should already have moved down, or entries are being unparked."""
+        if self._is_unparking:
+            return True
         low, *high = zip(self._heaps, BITS, strict=True)
         return bool(low[0] and low[0][0] + 1 << low[1] <= now_ms + 1) or any(
             heap and heap[0] << bits <= now_ms for heap, bits in high
@@ -155,17 +181,34 @@ class TimingWheel:
         self._parked[shard][key] = None
 
     def unpark(self, shard: int) -> None:
-        """Put the shard's parked entries back, so that `take` returns them again."""
-        for key in self._parked.pop(shard, ()):
-            expires_ms = self._expiry_of(shard, key)
-            if expires_ms:
-                self._put(0, key, shard, expires_ms)
+        """Make `take` return the shard's parked entries again. It puts them back into their slots gradually."""
+        if self._parked.get(shard):
+            self._unparked[shard] = None
+
+    def _put_back(self) -> None:
+        """Put a portion of the unparked entries back into their slots."""
+        for _ in range(MOVED_AT_ONCE):
+            shard, keys = self._returning
+            if keys:
+                key = keys.popitem()[0]
+                if expires_ms := self._expiry_of(shard, key):
+                    self._put(0, key, shard, expires_ms)
+            elif self._unparked:
+                shard = next(iter(self._unparked))
+                del self._unparked[shard]
+                self._returning = shard, self._parked.pop(shard, {})
+            else:
+                return
 
     def soonest(self) -> Iterator[tuple[int, Key]]:
         """Yield the (shard, key) of the entries slot by slot, soonest first and unordered within a slot.
 
         The wheel must not be modified during the iteration.
         """
+        unparked = [(shard, self._parked.get(shard, {})) for shard in self._unparked]
+        for shard, keys in (self._returning, *unparked):
+            for key in keys:
+                yield shard, key
         for slots, heap in zip(self._slots, self._heaps, strict=True):
             numbers = heap[:]
             while numbers:
@@ -174,6 +217,8 @@ class TimingWheel:
 
     def next_ms(self) -> int | float:
         """Return the earliest time at which a slot elapses or entries must move down, or inf if there is none."""
+        if self._is_unparking:
+            return 0
         low, *high = zip(self._heaps, BITS, strict=True)
         times: list[int] = [(low[0][0] + 1 << low[1]) - 1] if low[0] else []
         times += [(heap[0] - 1 << bits) + 1 for heap, bits in high if heap]

@@ -223,3 +223,44 @@ def test_empty_wheel_has_no_next_time() -> None:
     wheel.take(NOW_MS + 2**25, NO_LIMIT)
     assert wheel.next_ms() == float("inf")
     assert wheel.count == 0
+
+
+def test_unparked_entries_return_in_portions_and_may_be_removed_or_parked_meanwhile(monkeypatch) -> None:
+    monkeypatch.setattr(timing_wheel, "MOVED_AT_ONCE", 10)
+    model = ModelledWheel()
+    model.take(NOW_MS)
+    for number in range(100):
+        model.add(0, f"k{number}", NOW_MS + 1)
+    model.park_due(NOW_MS + 100)
+    model.unpark(0)
+    first = model.take(NOW_MS + 100)
+    assert 0 < len(first) <= 10
+    for name in first:
+        model.wheel.park(*name)
+    model.remove(0, "k0")
+    model.wheel.unpark(0)
+    model.check()
+    assert len(model.reclaim(NOW_MS + 100)) == 99
+    model.check()
+
+
+def test_crowded_slot_is_not_searched_before_it_ends(monkeypatch) -> None:
+    monkeypatch.setattr(timing_wheel, "SEARCHED_AT_ONCE", 10)
+    wheel = TimingWheel(lambda shard, key: pytest.fail("the slot was searched"))
+    wheel.take(NOW_MS - 1, NO_LIMIT)
+    for number in range(11):
+        wheel.add(0, f"k{number}", NOW_MS + 1)
+    assert not wheel.is_crowded(NOW_MS - 1)
+    assert wheel.take(NOW_MS + 1, NO_LIMIT, exactly=True) == []
+    assert wheel.is_crowded(NOW_MS + 1)
+    assert len(wheel.take(NOW_MS + SLOT_MS, NO_LIMIT, exactly=True)) == 11
+
+
+def test_empty_slots_are_discarded_in_portions(monkeypatch) -> None:
+    monkeypatch.setattr(timing_wheel, "MOVED_AT_ONCE", 10)
+    model = ModelledWheel()
+    model.take(NOW_MS)
+    for number in range(1, 100):
+        model.add(0, "k", NOW_MS + number * SLOT_MS)
+    assert model.take(NOW_MS + 1000) == []
+    assert model.reclaim(NOW_MS + 1000) == [(0, "k")]
