@@ -226,3 +226,13 @@ def test_scan_returns_keys_until_they_expire() -> None:
         assert min(left_ms, default=1) > 0
         shown += left_ms
     assert min(shown) <= 2, "keys are returned until just before they expire"
+
+
+def test_shard_that_is_divided_into_more_parts_is_scanned_completely(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("PAGE_KEYS", 200), ("SORTED_AT_ONCE", 512), ("PART_KEYS", 1)):
+        monkeypatch.setattr(scan, name, value)
+    keys = [f"k{number}" for number in range(1400) if shard_of(f"k{number}", 2) == 0]
+    assert scan._part_bits(len(keys)) < scan.PART_BITS
+    bench = Bench(s="PB", t="BP")
+    bench.put("P", keys, ["v"] * len(keys))
+    assert sorted(rest(bench, "P", 0)) == sorted(keys)

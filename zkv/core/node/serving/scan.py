@@ -3,10 +3,10 @@
 A cursor is a hash rather than a table position. It means the same on every replica, regardless of later writes, moves
 and backfills, so every key that exists for the whole scan is seen exactly once.
 
-Tables are not ordered by hash. A scan therefore first distributes the keys that the shard held at its start into 256
-parts by their highest bits, a limited number per request, and sorts each part when a page needs it. A request that
-exhausts its budget before then gets no keys and the same cursor, and the client repeats it. This keeps a large shard
-from blocking other requests.
+Tables are not ordered by hash. A scan therefore first distributes the keys that the shard held at its start into at
+least 256 parts by their highest bits, a limited number per request, and sorts each part when a page needs it. A request
+that exhausts its budget before then gets no keys and the same cursor, and the client repeats it. This keeps a large
+shard from blocking other requests.
 
 The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
 request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
@@ -52,6 +52,8 @@ IDLE_MS: Final = 10_000.0
 """A scan that has been unused for this long is always dropped."""
 PART_BITS: Final = 56
 """A hash is shifted right by this many bits to get its part, which gives 256 parts."""
+PART_KEYS: Final = 2048
+"""A shard is divided into more parts if they would otherwise have more keys than this on average."""
 WHOLE_BITS: Final = 64
 """The shift for a small shard, which puts all keys into one part."""
 CHUNK_KEYS: Final = 64
@@ -104,7 +106,7 @@ class ShardScan:
         self._members = DumpedMembers(table if frozen and not prefix else {})
         self._unsorted: Iterator[Any] | None = iter(table.items() if frozen else list(table))
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
-        self._part_bits = PART_BITS if len(table) > SORTED_AT_ONCE else WHOLE_BITS
+        self._part_bits = _part_bits(len(table))
         """A hash belongs to part `hash >> _part_bits`. A small table has a single part."""
         self._parts: defaultdict[int, list[Ranked]] = defaultdict(list)
         self._sorted: set[int] = set()
@@ -192,10 +194,9 @@ class ShardScan:
 
     def _parts_from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
         """Yield, in order, each sorted part with the index of its first hash at or above `cursor`."""
-        for number in sorted(self._parts):
-            if number < cursor >> self._part_bits:
+        for number in range(cursor >> self._part_bits, 1 << WHOLE_BITS - self._part_bits):
+            if not (part := self._parts.get(number)):
                 continue
-            part = self._parts[number]
             if number not in self._sorted:
                 part.sort(key=_row_hash)
                 self._sorted.add(number)
@@ -208,6 +209,11 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
         return Page(keys, next=cursor)
     versions, values, expiries = columns_of(entries)
     return Page(keys, wire.pack_u64(versions), values, wire.pack_u64(expiries), cursor)
+
+
+def _part_bits(keys: int) -> int:
+    """Return the shift that divides a shard with so many keys into parts that one step can sort."""
+    return min(PART_BITS, WHOLE_BITS - (keys // PART_KEYS).bit_length()) if keys > SORTED_AT_ONCE else WHOLE_BITS
 
 
 def _key_budget(*, exclusive: bool) -> int:
