@@ -52,6 +52,8 @@ CHUNK_BYTES: Final = 64 * 1024
 """Target size of the keys and values in a chunk. A single entry may exceed it."""
 CHUNK_ENTRIES: Final = 512
 """Maximum number of entries in a chunk, or of session results examined for one batch."""
+EXAMINED_KEYS: Final = 4096
+"""Maximum number of keys examined for a chunk. All of them may have been deleted since the shard's keys were listed."""
 BUSY_CHUNK_DIVISOR: Final = 4
 """Chunks are this many times smaller while the node is busy, because clients wait while a chunk is built or applied."""
 WINDOW_CHUNKS: Final = 4
@@ -146,6 +148,8 @@ class Backfills:
         self.running: dict[tuple[Group, int], Backfill] = {}
         self._budget_bytes = 0.0
         self._refilled_ms = 0.0
+        self._has_skipped = False
+        """Whether this tick found only deleted keys for a chunk, so that no acknowledgement will cause the next."""
         self._busy_rate_fraction = 1 / MIN_RATE_DIVISOR
         """The fraction of `fill_bytes_per_s` to use while clients keep the node busy."""
         self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
@@ -177,6 +181,7 @@ class Backfills:
         self.state.timer.request()  # any acknowledgement may make room for the next chunk
         self._sync_with_groups()
         self._refill_budget()
+        self._has_skipped = False
         learners: dict[int, list[Backfill]] = defaultdict(list)
         for backfill in self.running.values():
             learners[backfill.learner].append(backfill)
@@ -186,7 +191,7 @@ class Backfills:
             self._promote(backfill)
         self.state.stats.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
         if self._budget_bytes > 0:
-            return float("inf")
+            return self.state.now_ms if self._has_skipped else float("inf")
         return self.state.now_ms + 1.0 - self._budget_bytes / self._rate()
 
     def _sync_with_groups(self) -> None:
@@ -354,7 +359,7 @@ class Backfills:
         yield _history_part(head, rows)
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
-        """Return the next chunk of the current shard, empty bytes if values are being read, or None at the end."""
+        """Return the next chunk of the current shard, empty bytes if it is not ready yet, or None at the end."""
         table = self.state.storage.store.tables[backfill.shard]
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
@@ -363,8 +368,9 @@ class Backfills:
             backfill.pending_keys = chosen
             return b""
         backfill.pending_keys, keys = [], list(found)
-        if not keys:
-            return None
+        if not keys:  # the chosen keys are gone, but others may follow
+            self._has_skipped |= bool(chosen)
+            return b"" if chosen else None
         self.state.stats.fill_keys += len(keys)
         epoch = self.state.map.shards[backfill.shard].epoch
         versions, values, expiries = columns_of(entries)
@@ -373,19 +379,21 @@ class Backfills:
         return packed_parts([BackfillPart(backfill.shard, epoch, keys, versions, values, expiries)])
 
     def _choose_keys(self, backfill: Backfill, table: dict[str | bytes, StoredEntry]) -> list[Any]:
-        """Return as many of the shard's remaining keys as fit into a chunk."""
+        """Return as many of the shard's remaining keys as fit into a chunk. The list is empty only at the end."""
         keys: list[Any] = []
+        gone: list[Any] = []
         size, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
-        for key in backfill.keys:
+        for key in islice(backfill.keys, EXAMINED_KEYS):
             backfill.remaining_keys -= 1
             entry = table.get(key)
             if entry is None:
+                gone = [key]
                 continue
             keys.append(key)
             size += size_of(key) + size_of_stored(entry) + spilled_length(entry)
             if size * part >= CHUNK_BYTES or len(keys) * part >= CHUNK_ENTRIES:
                 break
-        return keys
+        return keys or gone
 
     # --- promotion to replica -----------------------------------------------------------------------------------------
 
