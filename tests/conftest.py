@@ -39,8 +39,9 @@ EXTENDED = (
     "tests/process/launcher/",
     "tests/process/runtime/",
     "tests/scenario/test_full_node.py::test_under_every_policy",
+    "tests/sim/test_step_work.py::test_steps_stay_within_their_bound_with_much_data",
 )
-"""Process tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
+"""Longer tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
 
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.
 settings.register_profile("zkv", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])

@@ -65,6 +65,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     "leftover-lock": KindInfo("A transaction stays open, or a key stays locked, after its client has gone."),
     "leftover-tombstone": KindInfo("A replica keeps a tombstone that it no longer needs.", (10,)),
     "stuck-call": KindInfo("A client waits past a deadline, or for a dead node.", (26,)),
+    "unbounded-step": KindInfo("One step of a node exceeded the bound on its work."),
     "livelock": KindInfo("A simulation run exceeded its limit of processor time."),
     "crash": KindInfo("A process failed with an unexpected exception."),
 }

@@ -24,6 +24,7 @@ from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Ack, ReadGrant, Request, SuffixesPart, WritesPart, read, read_parts
 from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.lease_safety import ROUNDING_MS
+from zkv.sim.checks.step_work import MeteredNode
 from zkv.violations import Violation
 
 
@@ -104,7 +105,7 @@ class CheckedInstaller(MapInstaller):
             )
 
 
-class CheckedNode(Node):
+class CheckedNode(MeteredNode):
     """A node that records the requests that it receives, and checks itself when it installs a map."""
 
     on_request_seen: Callable[[Address, Node, int, Request], None]

@@ -4,6 +4,7 @@
 - `transaction_catalog`, `collection_catalog`: mutations that break the safety rules of transactions and collections.
 - `blind_catalog`: mutations that were written without knowledge of the checks.
 - `result_catalog`: more of those, in the results of collections, queues, ranges and transactions.
+- `work_catalog`: mutations that make the work of a step unbounded.
 - `patch`: reversible changes to classes, modules and tables, with which mutations are applied.
 - `search`: the search for seeds that detect a mutation, or that cover rare situations.
 """

@@ -1,5 +1,6 @@
 """Variants of the simulation run, each of which adds one feature to the standard workload and faults.
 
+- `bulk_run`: much data, with workloads of its own and without random faults.
 - `disk_run`: all nodes crash at once and recover from their disks.
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
 - `limiter_run`: expiring counters, as rate limiters use them.

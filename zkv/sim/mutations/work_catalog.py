@@ -1,0 +1,62 @@
+"""Define the mutations that make the work of a step grow with the data, or never end."""
+
+from __future__ import annotations
+
+from zkv.core.node.collections import garbage
+from zkv.core.node.eviction import evictor
+from zkv.core.node.replication import backfill
+from zkv.core.node.serving.multi_shard_scan import MultiScans
+from zkv.core.node.serving.scan import Scans
+from zkv.core.node.storage import expiration
+from zkv.sim.mutations.catalog import bulk_mutation, mutation
+from zkv.sim.mutations.patch import Patch
+
+UNLIMITED = 10**9
+
+
+@bulk_mutation
+def work_garbage_collected_at_once(patch: Patch) -> None:
+    """The collector deletes all members of a collection in one step."""
+    patch.set(garbage, "AT_ONCE", UNLIMITED)
+
+
+@bulk_mutation
+def work_entries_expired_at_once(patch: Patch) -> None:
+    """A primary deletes all expired entries in one step."""
+    patch.edit(
+        expiration.Expiration,
+        "tick",
+        "self.reclaim()",
+        "self.reclaim()\n        while self._has_leftovers and not self._blocked: self.reclaim()",
+    )
+
+
+@bulk_mutation
+def work_scan_sorts_at_once(patch: Patch) -> None:
+    """A scan examines all keys of a shard in its first step."""
+    patch.edit(Scans, "scan", "scan.sort(table, cluster_ms, left)", f"scan.sort(table, cluster_ms, {UNLIMITED})")
+
+
+@bulk_mutation
+def work_multi_shard_scan_reads_large_shards(patch: Patch) -> None:
+    """A multi-shard scan omits no shard for the number of its keys."""
+    patch.edit(MultiScans, "_scan_shards", "examined + len(tables[shard]) <= max_keys", "True")
+
+
+@bulk_mutation
+def work_shard_backfilled_at_once(patch: Patch) -> None:
+    """A backfill puts a whole shard into one chunk."""
+    patch.set(backfill, "CHUNK_ENTRIES", UNLIMITED)
+    patch.set(backfill, "CHUNK_BYTES", UNLIMITED)
+
+
+@bulk_mutation
+def work_eviction_examines_everything(patch: Patch) -> None:
+    """A search for entries to evict ends only when it has enough, or has swept all tables."""
+    patch.set(evictor, "CANDIDATES_PER_VICTIM", UNLIMITED)
+
+
+@mutation
+def work_expiry_loops_for_ever(patch: Patch) -> None:
+    """A primary waits within a step for an expired entry to disappear."""
+    patch.edit(expiration.Expiration, "reclaim", "elif 0 < expires_ms_of(", "while 0 < expires_ms_of(")

@@ -1,0 +1,217 @@
+"""Simulation runs with much data, in which a step whose work grows with the data exceeds its bound.
+
+The other runs have a few dozen keys, so `step_work` can find only endless loops in them. These runs fill one shard,
+count every executed line, and then make the nodes scan, expire, collect, copy or evict all of it. They omit the checks
+that read all data after each step, and inject no random faults.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.client.client import ClientCore
+from zkv.core.node.invariants import check_node
+from zkv.core.node.storage.store import Store
+from zkv.core.protocol import wire
+from zkv.core.settings import ClusterSettings
+from zkv.sim.checks.step_work import MeteredNode, lines_counted
+from zkv.sim.cluster import SimCluster
+from zkv.sim.processes import ClientProcess, NodeProcess, Process
+from zkv.violations import Violation
+
+BATCH_KEYS: Final = 1000
+BATCH_ITEMS: Final = 200
+ITEMS: Final[dict[str, Callable[[int], Any]]] = {
+    "hash.update": lambda number: (b"field%d" % number, number),
+    "queue.put": lambda number: (b"job%d" % number, number, 0, 0, 0, False),
+}
+"""Verb -> a function that returns the numbered item for it."""
+SCANNED_KEYS: Final = 40_000
+"""Skipping a key takes a scan only one line, so it needs more keys than the other workloads to exceed its bound."""
+KEYS: Final = 12_000
+SCAN_UNITS: Final = 25_000
+PAGE_UNITS: Final = 120_000
+"""The bound for steps that also hash the keys of a scan, and build its pages or the chunks of a backfill."""
+REMOVAL_UNITS: Final = 300_000
+"""The bound for steps that delete a portion of the entries and drop a portion of the tombstones."""
+TIMEOUT_MS: Final = 5000.0
+WAIT_MS: Final = 30_000.0
+POLL_MS: Final = 2.0
+
+
+class BulkCluster(SimCluster):
+    """A cluster that checks only the work and the invariants of its nodes."""
+
+    node_class, client_class = MeteredNode, ClientCore
+
+    def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
+        """Check nothing."""
+
+    def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
+        """Leave the result to the run."""
+
+    def step_process(self, process: Process) -> None:
+        process.step()
+        if isinstance(process, NodeProcess):
+            check_node(process.core)
+
+
+class BulkRun:
+    """One run with much data. The seed chooses the workload, unless `workload` names one of `WORKLOADS`."""
+
+    sim: BulkCluster
+    client: ClientProcess
+
+    def __init__(self, seed: int, workload: str = "") -> None:
+        self.seed = seed
+        self.workload = workload or random.Random(seed).choice(list(WORKLOADS))
+
+    def run(self) -> SimCluster:
+        """Execute the run and return the cluster. Raises `Violation` if a check fails."""
+        WORKLOADS[self.workload](self)
+        self.sim.counters["runs with much data"] += 1
+        return self.sim
+
+    def start(self, nodes: int = 2, **settings: Any) -> None:
+        """Form a cluster with one shard, and connect a client."""
+        self.sim = BulkCluster(self.seed, ClusterSettings(nodes=nodes, replicas=nodes, shards=1, **settings))
+        self.wait(lambda: any(node.core.primary.active for node in self.sim.nodes.values()), "form a cluster")
+        self.client = self.sim.processes["client"] = ClientProcess(self.sim, "client", subscribed=True)
+
+    @property
+    def primary(self) -> NodeProcess:
+        """The primary of the shard."""
+        return self.sim.by_boot[self.sim.map.shards[0].primary]
+
+    def stores(self) -> list[Store]:
+        """Return the stores of the live nodes."""
+        return [node.core.state.storage.store for node in self.sim.nodes.values() if node.alive]
+
+    def wait(self, is_over: Callable[[], object], goal: str) -> None:
+        """Run the simulation until `is_over()`. Raises `Violation` if that takes too long."""
+        until_ms = self.sim.clock.now_ms + WAIT_MS
+        while not is_over():
+            if self.sim.clock.now_ms > until_ms:
+                raise Violation("no-convergence", f"the nodes did not {goal} within {WAIT_MS:g} ms")
+            self.sim.run(self.sim.clock.now_ms + POLL_MS)
+
+    def call(
+        self, op: int, keys: list[str], values: list[Any] | None = None, *, may_be_refused: bool = False, **options: Any
+    ) -> Sequence[Any]:
+        """Make a call that must succeed, unless it `may_be_refused` for lack of memory, and return its results."""
+        call = self.client.submit(op, keys, values, TIMEOUT_MS, None, **options)
+        self.wait(lambda: call.done, "answer a call")
+        if call.failures or (wire.NO_ROOM in call.columns()[2] and not may_be_refused):
+            raise Violation("unavailable", f"a call of {operations.TABLE[op].name} failed without a fault")
+        return call.columns()[1]
+
+    def put(self, numbers: range, ttl_ms: int = 0, batch_keys: int = BATCH_KEYS) -> None:
+        """Write a key for each number."""
+        for first in range(0, len(numbers), batch_keys):
+            keys = [f"key{number}" for number in numbers[first : first + batch_keys]]
+            self.call(operations.PUT, keys, ["value"] * len(keys), ttls=[ttl_ms] * len(keys) if ttl_ms else None)
+
+    def fill(self, verb: str, numbers: range, *, may_be_refused: bool = False) -> None:
+        """Add an item for each number to the collection "big". `verb` is a key of `ITEMS`."""
+        for first in range(0, len(numbers), BATCH_ITEMS):
+            rows = list(map(ITEMS[verb], numbers[first : first + BATCH_ITEMS]))
+            self.call(operations.COLLECTION, ["big"], [wire.pack((verb, rows))], may_be_refused=may_be_refused)
+
+    def scan(self, prefix: str, mode: int, expected: int) -> None:
+        """Scan the shard, which must have `expected` keys under `prefix`."""
+        cursor: Any = 0
+        found, until_ms = 0, self.sim.clock.now_ms + WAIT_MS
+        while cursor is not None and self.sim.clock.now_ms < until_ms:
+            keys, *_, cursor, count = self.call(operations.SCAN, [prefix], [mode], operands=[cursor], shards=[0])[0]
+            found += count or len(keys or ())
+        if cursor is not None or found != expected:
+            raise Violation("wrong-scan", f"a scan of the prefix {prefix!r} found {found} of {expected} keys")
+
+    def wait_until_empty(self) -> None:
+        """Wait until no node has an entry or a tombstone."""
+        self.wait(lambda: not any(store.count() for store in self.stores()), "remove all entries")
+
+
+def _scans_without_matches(run: BulkRun) -> None:
+    """Scan a large shard in every mode for a prefix that no key has."""
+    run.start(nodes=1)
+    run.put(range(SCANNED_KEYS))
+    with lines_counted(SCAN_UNITS):
+        run.call(operations.SURVEY, ["none"], [wire.pack_u16([0])], operands=[wire.SCAN_KEYS], shards=[0])
+        for mode in (wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_COUNT):
+            run.scan("none", mode, 0)
+
+
+def _dump_and_backfill(run: BulkRun) -> None:
+    """Read a large shard as a dump does, and copy it to a node that has restarted."""
+    run.start()
+    run.put(range(KEYS))
+    with lines_counted(PAGE_UNITS):
+        run.scan("", wire.SCAN_FROZEN | wire.FOR_DUMP, KEYS)
+        name = run.primary.name
+        run.sim.crash_node(name)
+        run.sim.start_node(name)
+        run.wait(lambda: all(store.count() == KEYS for store in run.stores()), "copy the shard")
+
+
+def _mass_expiry(run: BulkRun) -> None:
+    """Let all keys expire while the primary is paused. Its successor, which has parked them, must delete them."""
+    run.start(suspect_ms=2000, dead_ms=4000)
+    run.put(range(KEYS), ttl_ms=1000)
+    with lines_counted(REMOVAL_UNITS):
+        run.primary.pause()
+        run.sim.run(run.sim.clock.now_ms + 1500)
+        run.sim.crash_node(run.primary.name)
+        run.wait_until_empty()
+
+
+def _big_collection(run: BulkRun) -> None:
+    """Scan a shard that has one large hash, and delete the hash."""
+    run.start(nodes=1, tombstone_ms=300)
+    run.fill("hash.update", range(KEYS))
+    with lines_counted(REMOVAL_UNITS):
+        run.scan("", wire.SCAN_KEYS, 1)
+        run.call(operations.DELETE, ["big"])
+        run.wait_until_empty()
+
+
+def _full_node(run: BulkRun, policy: str) -> None:
+    """Write to a node that is full of keys, beside one large hash."""
+    run.start(nodes=1, eviction=policy, memory_limit_bytes=400 * KEYS)
+    run.fill("hash.update", range(KEYS // 2))
+    stats, written = run.primary.core.state.stats, 0
+    while not stats.evicted and written < 10 * KEYS:
+        run.put(range(written, written := written + BATCH_KEYS), ttl_ms=3_600_000)
+    with lines_counted(REMOVAL_UNITS):
+        run.put(range(written, written + 2 * BATCH_KEYS), ttl_ms=3_600_000, batch_keys=100)
+    if not stats.evicted:
+        raise Violation("invariant", f"a node with a memory limit accepted {written} keys and evicted none")
+
+
+def _collection_fills_node(run: BulkRun, verb: str) -> None:
+    """Let one collection grow until its node evicts or refuses it. The search for victims finds only members."""
+    run.start(nodes=1, eviction="lru", memory_limit_bytes=200 * SCANNED_KEYS)
+    state, items = run.primary.core.state, 0
+    while state.storage.used_bytes < 0.85 * state.storage.limit_bytes:
+        run.fill(verb, range(items, items := items + BATCH_ITEMS))
+    with lines_counted(REMOVAL_UNITS):
+        while not (state.stats.refused or state.stats.evicted):
+            if items > 2 * SCANNED_KEYS:
+                raise Violation("invariant", f"a node with a memory limit accepted {items} items")
+            run.fill(verb, range(items, items := items + BATCH_ITEMS), may_be_refused=True)
+
+
+WORKLOADS: Final[dict[str, Callable[[BulkRun], None]]] = {
+    "scans-without-matches": _scans_without_matches,
+    "dump-and-backfill": _dump_and_backfill,
+    "mass-expiry": _mass_expiry,
+    "big-collection": _big_collection,
+    "hash-fills-node": lambda run: _collection_fills_node(run, "hash.update"),
+    "queue-fills-node": lambda run: _collection_fills_node(run, "queue.put"),
+    "full-node-lru": lambda run: _full_node(run, "lru"),
+    "full-node-ttl": lambda run: _full_node(run, "ttl"),
+}
