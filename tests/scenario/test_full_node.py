@@ -317,6 +317,31 @@ def test_evicting_node_makes_room_for_a_third_of_its_limit(eviction, replicas):
             trial.delete([key])
 
 
+def keys_by_shard(trial):
+    store = next(iter(trial.cluster.nodes.values())).core.state.storage.store
+    return [len(table) for table in store.tables]
+
+
+def test_primary_that_has_evicted_for_a_large_write_regains_its_share_of_a_replicated_cache():
+    trial = Trial(5, "lru", "none", 2, kinds=["values"], sizes=["small"])
+    key = trial.new_key(0)
+    assert trial.writer.send([plain(operations.PUT, b"v" * (LIMIT_BYTES // 3))._replace(key=key)]) == {"OK"}
+    trial.delete([key])
+    for _ in range(100):
+        assert trial.add_ballast(b"b" * 100, 10) == {"OK"}
+        trial.cluster.advance(20)
+    counts = keys_by_shard(trial)
+    assert sum(counts[:2]) == pytest.approx(sum(counts[2:]), rel=0.2)
+
+
+def test_write_that_exceeds_the_share_of_a_primary_is_refused_without_evicting():
+    trial = Trial(5, "lru", "none", 2, kinds=["values"], sizes=["small"])
+    trial.cluster.advance(1000)
+    evicted = trial.cluster.evicted()
+    large = plain(operations.PUT, b"v" * (LIMIT_BYTES // 2))._replace(key=trial.new_key(0))
+    assert (trial.writer.send([large]), trial.cluster.evicted()) == ({"NO_ROOM"}, evicted)
+
+
 @pytest.mark.parametrize("with_locks", [False, True])
 @pytest.mark.parametrize("result_shard", [0, 1, 3])
 def test_transaction_that_frees_more_than_it_adds_commits_on_a_full_node(result_shard, with_locks):

@@ -20,6 +20,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.node.eviction.evictor import Evictor
+from zkv.core.node.eviction.share import Share
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import SPILLED, SPILLED_ENTRY_BYTES, is_large, pack_entry, size_of_stored
@@ -33,6 +34,8 @@ WRITE_THRESHOLD: Final = 0.9
 """The fraction of the limit that a primary's own writes may use."""
 EVICT_AHEAD_THRESHOLD: Final = 0.88
 """Above this fraction of the limit, entries are evicted ahead of need."""
+GIVE_WAY_THRESHOLD: Final = 0.85
+"""The same for a primary that holds more than its share of the keys."""
 TRACK_ACCESS_THRESHOLD: Final = 0.7
 """Above this fraction of the limit, key accesses are recorded. Below it, no eviction is imminent."""
 RESERVE: Final = 0.05
@@ -55,6 +58,7 @@ class MemoryLimit:
         self.state = state
         self.primary = primary
         self.evictor = Evictor(primary)
+        self._share = Share(primary)
         self._wanted_until_ms = self._evicted_ms = self._searched_ms = -inf
 
     @property
@@ -112,7 +116,12 @@ class MemoryLimit:
     def _will_have_room(self, growth: int, unapplied: int) -> bool:
         if growth > self.max_bytes:
             return False
-        return self.evictor.has_victims or self._lasting_excess(self.max_bytes - growth - unapplied) <= 0
+        will_evict = self.evictor.has_victims and self._may_evict_for(growth)
+        return will_evict or self._lasting_excess(self.max_bytes - growth - unapplied) <= 0
+
+    def _may_evict_for(self, growth: int) -> bool:
+        """Return False for a write so large that it would probably not fit even if this node evicted all its keys."""
+        return growth <= self.reserve_bytes or growth <= self.max_bytes * self._share.of_shards
 
     def _bytes_over(self, max_bytes: float) -> float:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
@@ -180,7 +189,7 @@ class MemoryLimit:
         """
         if self.state.settings.eviction == "none" or self.state.wal.disk.is_full:
             return
-        if possible := [growth for growth in growths if 0 < growth <= self.max_bytes]:
+        if possible := [growth for growth in growths if growth > 0 and self._may_evict_for(growth)]:
             # One request must not evict much at once. The client retries the writes that do not fit.
             need = min(sum(possible), max(*possible, self.reserve_bytes))
             if (excess := self._lasting_excess(self.max_bytes - need)) > 0:
@@ -195,8 +204,10 @@ class MemoryLimit:
         if not state.storage.limit_bytes or state.settings.eviction == "none":
             return inf
         state.timer.request()  # any write may need room
-        wanted = state.storage.wanted_bytes
-        excess = self._lasting_excess(EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted)
+        wanted, limit_bytes = state.storage.wanted_bytes, state.storage.limit_bytes
+        gives_way = state.storage.used_bytes > GIVE_WAY_THRESHOLD * limit_bytes and self._share.is_excessive
+        threshold = GIVE_WAY_THRESHOLD if gives_way else EVICT_AHEAD_THRESHOLD
+        excess = self._lasting_excess(threshold * limit_bytes - wanted)
         if excess <= 0:
             self.evictor.sweep.restart()
         elif self.evictor.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
