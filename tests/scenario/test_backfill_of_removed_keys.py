@@ -11,10 +11,10 @@ def start_backfill(monkeypatch):
     """Return a cluster whose backfill has listed the keys, and the fault that stops it. Only the last key stays."""
     for name, value in (("CHUNK_ENTRIES", 2), ("WINDOW_CHUNKS", 1), ("EXAMINED_KEYS", 5)):
         monkeypatch.setattr(backfill, name, value)
-    bench = Bench(s="PB", t="BP", others="L")
+    bench = Bench(s="PB", t="PB", others="L")
     bench.put("P", KEYS, ["v"] * len(KEYS), ttls=[100] * (len(KEYS) - 1) + [0])
     acks = bench.hold("L", "P", "ACK")
-    bench.change(s="PB+L")
+    bench.change(s="PB+L", t="PB+L")
     for _ in range(20):
         if bench.node("L").state.storage.store.count():
             break
@@ -32,7 +32,7 @@ def test_backfill_continues_after_a_long_run_of_removed_keys(monkeypatch):
     bench.heal(acks)
     assert not running.all_sent
     bench.advance(300)
-    assert bench.filled == {"s": {"L"}}
+    assert bench.filled == {"s": {"L"}, "t": {"L"}}
     assert bench.held_by("L", KEYS[-1])[1] == "v"
 
 
@@ -42,5 +42,5 @@ def test_backfill_continues_if_the_keys_that_waited_for_the_disk_are_removed(mon
     running.pending_keys = [next(running.keys)]
     bench.heal(acks)
     bench.advance(300)
-    assert bench.filled == {"s": {"L"}}
+    assert bench.filled == {"s": {"L"}, "t": {"L"}}
     assert bench.held_by("L", KEYS[-1])[1] == "v"
