@@ -10,7 +10,7 @@ from zkv.client.recipes import caching, lock_record
 from zkv.client.recipes.queues import old_format
 from zkv.core import namespaces, operations
 from zkv.core.node.eviction import protected
-from zkv.core.node.storage.memory_limit import RESERVE, WRITE_THRESHOLD
+from zkv.core.node.storage.memory_limit import RESERVE, WAITS_FOR_ROOM, WRITE_THRESHOLD
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import shard_of
 from zkv.monitor import fault_guards
@@ -101,7 +101,8 @@ def test_write_waits_for_the_members_of_a_deleted_collection():
     call(bench, "hash.update", [(b"%d" % number, b"x" * 200) for number in range(4000)])
     assert bench.put("P", S, b"x" * 1_000_000).status == "NO_ROOM"
     bench.delete("P", C)
-    assert bench.put("P", S, b"x" * 1_000_000).status == "BUSY"
+    for ask in (bench.put("P", S, b"x" * 1_000_000), Steps(bench).atomic("s", put(S, b"x" * 1_000_000))):
+        assert (ask.status, ask.value) == ("BUSY", WAITS_FOR_ROOM)
     assert patiently(bench, lambda: bench.put("P", S, b"x" * 1_000_000)).status == "OK"
 
 

@@ -51,9 +51,10 @@ class CollectionExecutor:
             try:
                 if key in busy or self._handled_bytes > MAX_REPLY_BYTES:
                     raise Failed(wire.BUSY)
-                reply.values[at], status = self._execute(reply, request, at), wire.OK
+                reply.values[at], status = self._execute(shard, request, at), wire.OK
             except Failed as failure:
                 reply.values[at], status = failure.result, failure.status
+                reply.busy_cause = failure.busy_cause or reply.busy_cause
             reply.versions[at] = self._version(shard, key)
             if status:
                 reply.set_status(at, status)
@@ -64,10 +65,9 @@ class CollectionExecutor:
             self.steps.primary.depend_on_shard(waits, shard)
         return waits
 
-    def _execute(self, reply: Reply, request: Request, at: int) -> Any:
+    def _execute(self, shard: int, request: Request, at: int) -> Any:
         """Execute one operation and return its packed result. Raises `Failed`."""
         assert request.values is not None
-        shard = reply.shards[at]
         steps, key, writes = self.steps, request.keys[at], request.op == operations.COLLECTION
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
@@ -83,8 +83,7 @@ class CollectionExecutor:
         if not staging.rows:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
         if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
-            reply.busy_cause = TOO_MANY_POPPED
-            raise Failed(wire.BUSY)
+            raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
         admit_writes(steps.memory, staging, [key])
         writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)

@@ -37,7 +37,7 @@ from zkv.core.node.storage.entries import (
     versions_of,
 )
 from zkv.core.node.storage.expiration import Expiration
-from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, shorten
 from zkv.core.operations import Arguments, Outcome
@@ -243,7 +243,7 @@ class Executor:
             if outcome.changes and self.memory.limited:
                 growth = self.memory.growth(shard, key, entry[1:], (outcome.value, outcome.expires_ms))
                 if refusal := self.memory.admit(growth, unapplied=grown):
-                    outcome = Outcome(refusal)
+                    outcome, reply.busy_cause = Outcome(refusal), WAITS_FOR_ROOM
                 else:
                     grown += growth
             if outcome.changes:

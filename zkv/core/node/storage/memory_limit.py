@@ -48,6 +48,8 @@ EVICTED_TOMBSTONE_MS: Final = 200.0
 """The time after which the tombstones of evicted entries are assumed to have been dropped."""
 SEARCH_MS: Final = 100.0
 """Interval between searches for victims after a sweep has found none."""
+WAITS_FOR_ROOM: Final = "its memory is full, and evicted or deleted data has not been freed yet"
+"""The cause that a reply names when `admit` has returned BUSY."""
 _LARGEST_NUMBER: Final = 2**63
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from zkv.core.keys import internal_key, split_internal
 from zkv.core.node.storage.locks import Key, OpenTransaction
-from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Intent
@@ -69,4 +69,4 @@ def _admit(
     if memory.limited:
         memory.evict_for([growth], spared)
         if status := memory.admit(growth, transient=transient, own_intents=own_intents):
-            raise Failed(status, [0, memory.limit_details])
+            raise Failed(status, [0, memory.limit_details], WAITS_FOR_ROOM)

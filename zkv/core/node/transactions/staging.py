@@ -49,10 +49,10 @@ _FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
 
 
 class Failed(Exception):
-    """Nothing is applied. The arguments are the status and the result to reply with."""
+    """Nothing is applied. The arguments are the status and the result to reply with, and `Reply.busy_cause`."""
 
-    def __init__(self, status: int, result: Any = None) -> None:
-        self.status, self.result = status, result
+    def __init__(self, status: int, result: Any = None, busy_cause: str = "") -> None:
+        self.status, self.result, self.busy_cause = status, result, busy_cause
 
 
 class Staging:

@@ -78,7 +78,7 @@ class StepExecutor:
                 reply.versions[at] = positions[shard]
             except Failed as failure:
                 self.state.stats.conflicts += failure.status == wire.CONFLICT
-                reply.values[at] = failure.result
+                reply.values[at], reply.busy_cause = failure.result, failure.busy_cause or reply.busy_cause
                 reply.set_status(at, failure.status)
         waits: dict[Group, int] = {}
         for shard in reply.result_shards():
