@@ -270,7 +270,14 @@ def test_status_describes_nodes_memory_and_health() -> None:
         "rejected": {},
         "boot": f"{boot_of('A'):016x}",
     }
-    assert status["memory"] == {"bytes": 6, "limit_bytes": 0, "over": [], "largest": "A", "fits_after_loss": None}
+    assert status["memory"] == {
+        "bytes": 6,
+        "limit_bytes": 0,
+        "over": [],
+        "refusing": [],
+        "largest": "A",
+        "fits_after_loss": None,
+    }
     harness.report_dead("A")
     assert harness.manager.status()["health"] == "healing"
     harness.active("B")
