@@ -1,9 +1,9 @@
 """Ask `MemoryLimit` to admit the steps of transactions and the calls on collections.
 
-What counts is the growth of a transaction at this node, summed over its shards. The home is prepared first, so its
-growth may be offset by shards that are prepared later. If the node is full and holds such a shard, the intents use the
-reserve, and the decision is postponed to COMMIT, which may still fail. What this needs is not replicated: a new primary
-commits what it finds prepared, which the reserve bounds.
+What counts is the growth of a transaction at this node, summed over its shards in the order in which they are prepared.
+A later shard may offset the growth of an earlier one. If a full node holds the home and another shard, the intents
+therefore use the reserve, and the decision is postponed to COMMIT, which may still fail. What this needs is not
+replicated: a new primary commits what it finds prepared, which is at most the reserve and one transaction.
 """
 
 from __future__ import annotations
@@ -35,10 +35,12 @@ def admit_intent(
     growth += sum(other.growth for other in prepared)
     active = memory.primary.active
     if split_internal(key)[0] == intent.home:
-        may_postpone = not active.isdisjoint(intent.participants) and not memory.has_room(growth)
+        may_postpone = not active.isdisjoint(intent.participants)
     else:
-        may_postpone = intent.home in active and any(other.is_postponed for other in prepared)
-    is_postponed = may_postpone and growth <= memory.reserve_bytes and not memory.state.wal.disk.is_full
+        may_postpone = intent.home in active
+    # A node that can evict makes room instead, and no write can free more than the node holds.
+    may_postpone &= growth <= memory.max_bytes and not (memory.evictor.has_victims or memory.state.wal.disk.is_full)
+    is_postponed = may_postpone and not memory.has_room(growth)
     own_intents = sum(len(other.packed) for other in prepared)
     growth = 0 if is_postponed else growth
     try:
@@ -51,10 +53,11 @@ def admit_intent(
     return is_postponed
 
 
-def admit_commit(memory: MemoryLimit, key: bytes, record: OpenTransaction) -> None:
+def admit_commit(memory: MemoryLimit, key: bytes) -> None:
     """Raise `Failed` unless a transaction may commit, if the admission of its growth was postponed."""
-    if record.is_postponed:
-        _admit(memory, sum(other.growth for other in _intents_of(memory, key)), ())
+    intents = list(_intents_of(memory, key)) if memory.limited else []
+    if any(intent.is_postponed for intent in intents):
+        _admit(memory, sum(intent.growth for intent in intents), ())
 
 
 def _intents_of(memory: MemoryLimit, key: bytes) -> Iterator[OpenTransaction]:

@@ -200,7 +200,7 @@ class StepExecutor:
     def _commit(self, writer: Writer, shard: int, key: bytes, own: OpenTransaction | None, version: int) -> Any:
         if own is None or own.version != version or own.intent.state != PREPARED or own.intent.home != shard:
             raise Failed(wire.CONFLICT)
-        room.admit_commit(self.memory, key, own)
+        room.admit_commit(self.memory, key)
         self.state.stats.commits += 1
         record = key, wire.pack(Intent(COMMITTED, shard, own.intent.participants)), 0
         return self.apply(writer, shard, [*own.intent.rows, record], self._next_version(shard))
