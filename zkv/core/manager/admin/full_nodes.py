@@ -55,7 +55,9 @@ def _room(load: Load) -> float:
 
 def describe_remedy(full: Mapping[str, Any]) -> str:
     """Return what to do about a node that one key or shard fills. `full` is a result of `explain_full_nodes`."""
-    if full["cause"] == "key":
+    if full["cause"] == "key" and "zkv:queue:" in full["largest_key"]:
+        remedy = f"work off the jobs of {full['largest_key']}, use several queues"
+    elif full["cause"] == "key":
         remedy = f"shrink or delete the key {full['largest_key']}, split it into several keys"
     else:
         remedy = f"delete keys of shard {full['heavy_shard']}, spread its tuple keys over more partitions"
