@@ -5,7 +5,7 @@ they refuse even the smallest key, or until they evict.
 """
 
 import random
-from itertools import count, product
+from itertools import count, permutations, product
 
 import pytest
 
@@ -53,11 +53,11 @@ POLICIES = [("none", "none"), ("lru", "none"), ("ttl", "none"), ("none", "disk")
 class FullCluster(ManagedCluster):
     """A cluster that records the least and the greatest memory use after any step of a node."""
 
-    def __init__(self, seed, eviction, overflow, replicas):
+    def __init__(self, seed, eviction, overflow, replicas, nodes=None, shards=SHARDS):
         self.has_drives = overflow == "disk"
         self.least_bytes, self.greatest_bytes = LIMIT_BYTES, 0
         limits = {"memory_limit_bytes": LIMIT_BYTES, "eviction": eviction, "overflow": overflow}
-        super().__init__(seed, nodes=replicas, replicas=replicas, shards=SHARDS, **limits)
+        super().__init__(seed, nodes=nodes or replicas, replicas=replicas, shards=shards, **limits)
         self.spill_bytes = SPILL_THRESHOLD * LIMIT_BYTES
         self.looks_at_nodes = False
         self.form()
@@ -334,12 +334,36 @@ def test_primary_that_has_evicted_for_a_large_write_regains_its_share_of_a_repli
     assert sum(counts[:2]) == pytest.approx(sum(counts[2:]), rel=0.2)
 
 
+def test_backups_do_not_displace_the_keys_of_the_fullest_node():
+    cluster = FullCluster(1, "lru", "none", replicas=3, nodes=5, shards=16)
+    writer, put = Writer(cluster), plain(operations.PUT, b"v" * 1000)
+    for batch in range(120):
+        assert writer.send([put._replace(key=f"{batch} {number}") for number in range(40)]) == {"OK"}
+        cluster.advance(25)
+    cores = [node.core for node in cluster.nodes.values()]
+    counts = [len(core.state.storage.store.tables[shard]) for core in cores for shard in core.primary.active]
+    assert min(counts) > max(counts) / 3
+    assert cluster.take_extremes()[1] <= LIMIT_BYTES
+
+
 def test_write_that_exceeds_the_share_of_a_primary_is_refused_without_evicting():
     trial = Trial(5, "lru", "none", 2, kinds=["values"], sizes=["small"])
     trial.cluster.advance(1000)
     evicted = trial.cluster.evicted()
     large = plain(operations.PUT, b"v" * (LIMIT_BYTES // 2))._replace(key=trial.new_key(0))
     assert (trial.writer.send([large]), trial.cluster.evicted()) == ({"NO_ROOM"}, evicted)
+
+
+@pytest.mark.parametrize("size", [1000, LIMIT_BYTES // 8])
+@pytest.mark.parametrize("shards", list(permutations(range(3))))
+def test_rename_beside_an_increment_commits_on_a_full_node_in_any_order_of_shards(shards, size):
+    trial = Trial(3, "none", "none", 1, kinds=["values"], sizes=["large"])
+    counter, old, new = map(trial.new_key, shards)
+    value = plain(operations.PUT, b"v" * size)
+    trial.create([plain(operations.PUT, 1)._replace(key=counter), value._replace(key=old)])
+    trial.fill()
+    ops = [plain(operations.INCR, 1)._replace(key=counter), value._replace(key=new)]
+    assert trial.writer.commit([*ops, plain(operations.DELETE)._replace(key=old)]) == {"OK"}
 
 
 @pytest.mark.parametrize("with_locks", [False, True])

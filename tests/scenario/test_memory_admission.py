@@ -184,3 +184,20 @@ def test_protection_of_ephemeral_keys_is_bounded_and_ends_with_their_ttl(monkeyp
     assert [includes(shard_of(key, 2), key) for key in keys] == [False, False, True, True, True]
     bench.advance(200)
     assert not any(includes(0, key) for key in keys)
+
+
+def test_write_that_cannot_fit_beside_a_queue_evicts_nothing():
+    bench = limited("lru")
+    call(bench, "queue.put", [(b"%d" % number, b"x" * 10_000, 0, 0, 0, False) for number in range(13)])
+    write_cache(bench, 20)
+    evicted = bench.node("P").state.stats.evicted
+    assert patiently(bench, lambda: bench.put("P", S, b"x" * (LIMIT // 4))).status == "NO_ROOM"
+    assert bench.node("P").state.stats.evicted == evicted
+
+
+def test_growth_of_a_new_collection_is_what_the_store_counts():
+    bench = limited()
+    bench.put("P", C, b"x" * 900)
+    fill(bench)
+    replace = [Op(operations.DELETE, C), op("hash.update", [(b"field", b"x" * 300)])]
+    assert Steps(bench).atomic("s", *replace).status == "NO_ROOM"

@@ -15,7 +15,7 @@ from typing import Any, Final
 from zkv.core.keys import anchor_of, is_anchor, member_prefix
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import add_to
-from zkv.core.protocol.collections import header_of
+from zkv.core.protocol.collections import QUEUE, header_of
 
 ANCHOR_BYTES: Final = 480
 """Memory with which one generation is tracked here."""
@@ -26,7 +26,18 @@ Key = str | bytes
 class Registry:
     """The collections of one node. Only `Store` changes its contents. Shards without collections are not listed."""
 
-    __slots__ = ("_live", "_names", "_sizes", "_value_of", "anchors", "garbage", "garbage_bytes", "members")
+    __slots__ = (
+        "_live",
+        "_names",
+        "_queues",
+        "_sizes",
+        "_value_of",
+        "anchors",
+        "garbage",
+        "garbage_bytes",
+        "members",
+        "queue_bytes",
+    )
 
     def __init__(self, value_of: Callable[[int, Key], Any]) -> None:
         """`value_of(shard, key)` returns the stored value of a key."""
@@ -38,6 +49,10 @@ class Registry:
         """Shard -> the anchors of the generations that no header names."""
         self.garbage_bytes: dict[int, int] = {}
         """Shard -> the size of those generations."""
+        self.queue_bytes = 0
+        """The size of all work queues, which cannot be evicted."""
+        self._queues: set[bytes] = set()
+        """Their anchors."""
         self._live: dict[tuple[int, Key], bytes] = {}
         """(shard, key of a collection) -> the anchor of the generation that its header names."""
         self._names: dict[bytes, Key] = {}
@@ -68,6 +83,8 @@ class Registry:
             del self._sizes[shard]
         if anchor in self.garbage.get(shard, ()):
             add_to(self.garbage_bytes, shard, grown_bytes)
+        elif anchor in self._queues:
+            self.queue_bytes += grown_bytes
 
     def record_writes(self, shards: Sequence[int], keys: Sequence[Key]) -> None:
         """Record that these keys were written, which may have replaced or deleted headers."""
@@ -84,11 +101,22 @@ class Registry:
         if named == former:
             return
         if former is not None:
-            del self._live[shard, name]
+            self._end_life(shard, name)
             self._list_as_garbage(shard, former)
         if named is not None and self._names.get(named) == name:
             self._live[shard, name] = named
             self._unlist_as_garbage(shard, named)
+            if header is not None and header.kind == QUEUE:
+                self._queues.add(named)
+                self.queue_bytes += self._sizes[shard][named]
+
+    def _end_life(self, shard: int, name: Key) -> bytes:
+        """Remove the live generation of a collection from `_live`, and return its anchor."""
+        anchor = self._live.pop((shard, name))
+        if anchor in self._queues:
+            self._queues.remove(anchor)
+            self.queue_bytes -= self._sizes.get(shard, {}).get(anchor, 0)
+        return anchor
 
     def _add_anchor(self, shard: int, anchor: bytes) -> None:
         name = self._names[anchor] = self._value_of(shard, anchor)
@@ -99,7 +127,7 @@ class Registry:
     def _remove_anchor(self, shard: int, anchor: bytes) -> None:
         name = self._names.pop(anchor)
         if self._live.get((shard, name)) == anchor:
-            del self._live[shard, name]
+            self._end_life(shard, name)
         else:
             self._unlist_as_garbage(shard, anchor)
         add_to(self.anchors[shard], name, -1)
@@ -119,7 +147,8 @@ class Registry:
     def clear(self, shard: int) -> int:
         """Forget a shard whose copy is cleared, and return the memory that was used for it."""
         names = self.anchors.pop(shard, {})
-        anchors = [*self.garbage.pop(shard, ()), *filter(None, (self._live.pop((shard, name), None) for name in names))]
+        anchors = [self._end_life(shard, name) for name in names if (shard, name) in self._live]
+        anchors += self.garbage.pop(shard, ())
         for anchor in anchors:
             del self._names[anchor]
         self._sizes.pop(shard, None)

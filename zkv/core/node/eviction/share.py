@@ -1,8 +1,10 @@
-"""Compare a node's primary shards with its backup replicas, so that all primaries of a cache evict their share.
+"""Make all primaries of a replicated cache evict their share.
 
 A primary can evict only its own keys, but its memory also holds those of others. If each evicted only when it lacked
-room, the one with the larger writes would lose all its keys. Keys are spread over the shards by a hash, so in a
-balanced cache all shards have about as many.
+room itself, the others would fill the fullest node with backups until it had no keys left. Each primary therefore has a
+*budget*: the part of its node's memory that corresponds to its part of the node's shards. When it sees, as a backup,
+that another primary evicts, it gives up some of what exceeds its budget, even if its own node has room. It estimates
+the memory of its shards from their part of the node's keys.
 """
 
 from __future__ import annotations
@@ -12,19 +14,20 @@ from typing import Final
 
 from zkv.core.node.replication.primary import Primary
 
-UPDATE_MS: Final = 100.0
-TOLERANCE: Final = 1.05
-"""The ratio of keys per shard, between primaries and backups, that still counts as balanced."""
+UPDATE_MS: Final = 20.0
+MAX_GIVEN: Final = 0.02
+"""The fraction of the limit that a primary gives up at a time. A single large write elsewhere must not empty it."""
 
 
 class Share:
-    """The part of one node's data that it can evict. The figures are at most `UPDATE_MS` old."""
+    """Compares one node's primary shards with its backup replicas. The figures are at most `UPDATE_MS` old."""
 
     def __init__(self, primary: Primary) -> None:
-        self._primary = primary
+        self._state = primary.state
         self._updated_ms = -inf
         self._of_shards = 1.0
-        self._is_excessive = False
+        self._of_keys = 1.0
+        """The fraction of this node's keys that are in its primary shards."""
 
     @property
     def of_shards(self) -> float:
@@ -32,23 +35,26 @@ class Share:
         self._update()
         return self._of_shards
 
-    @property
-    def is_excessive(self) -> bool:
-        """Whether this node's primary shards have more keys than its backup replicas, on average."""
+    def take_bytes_to_give(self, max_bytes: float) -> float:
+        """Return how much this node should evict now for the sake of others, if all shards may use `max_bytes`."""
+        storage = self._state.storage
+        if not storage.has_seen_eviction or self._state.now_ms < self._updated_ms + UPDATE_MS:
+            return 0
+        storage.has_seen_eviction = False
         self._update()
-        return self._is_excessive
+        surplus = self._of_keys * storage.used_bytes - self._of_shards * max_bytes
+        return min(surplus, MAX_GIVEN * storage.limit_bytes)
 
     def _update(self) -> None:
-        state = self._primary.state
+        state = self._state
         if state.now_ms < self._updated_ms + UPDATE_MS:
             return
-        self._updated_ms = state.now_ms
-        store, boot = state.storage.store, state.boot
+        self._updated_ms, store = state.now_ms, state.storage.store
         own: list[int] = []
         others: list[int] = []
         for shard, entry in enumerate(state.map.shards):
-            if boot in entry.replicas:
+            if state.boot in entry.replicas:
                 keys = len(store.tables[shard]) - store.collections.members.count_in(shard)
-                (own if entry.primary == boot else others).append(keys)
+                (own if entry.primary == state.boot else others).append(keys)
         self._of_shards = len(own) / (len(own) + len(others)) if own else 0.0
-        self._is_excessive = bool(others) and sum(own) * len(others) > TOLERANCE * sum(others) * len(own)
+        self._of_keys = sum(own) / max(1, sum(own) + sum(others))

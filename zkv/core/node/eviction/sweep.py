@@ -10,14 +10,17 @@ continues there. If a sweep finds nothing, the next one looks at everything.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, Final
 
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
 
-SLICE_KEYS: Final = 128
+SLICES: Final = 64
+"""A sweep divides a shard into this many slices, unless they would exceed `MAX_SLICE_KEYS`."""
+MAX_SLICE_KEYS: Final = 128
 ENTRIES_PER_KEY: Final = 32
 """Entries of a table that a sweep looks at, for each that is neither a member nor the key of a collection."""
 MAX_NEW_SWEEPS: Final = 2
@@ -59,24 +62,31 @@ class Sweep:
         self._has_found, self.is_exhausted = True, False
 
     def _sweep(self, *, may_skip: bool) -> Iterator[tuple[int, Key]]:
-        for shard in sorted(self._primary.active):
-            store = self._primary.state.storage.store
-            entries, collections = len(store.tables[shard]), len(store.collections.anchors.get(shard, ()))
-            share = ENTRIES_PER_KEY * (entries - collections - store.collections.members.count_in(shard))
-            if may_skip and share < entries:
-                self._is_complete, entries = False, share
-                yield from self._rotate(shard, collections, of_collections=True)
-            yield from self._rotate(shard, entries, of_collections=False)
+        """Yield a slice of each shard in turn. Emptying one shard after another would relieve only their backups."""
+        turns = deque((shard, self._slices(shard, may_skip=may_skip)) for shard in sorted(self._primary.active))
+        while turns:
+            shard, slices = turn = turns.popleft()
+            if shard in self._primary.active and (keys := next(slices, None)) is not None:
+                turns.append(turn)
+                yield from zip(repeat(shard), keys)
 
-    def _rotate(self, shard: int, count: int, *, of_collections: bool) -> Iterator[tuple[int, Key]]:
-        """Yield the next `count` keys of a shard's table, or of its collections."""
-        for left in range(count, 0, -SLICE_KEYS):
-            if shard not in self._primary.active:
-                return
-            store = self._primary.state.storage.store
-            table = store.collections.anchors.get(shard, {}) if of_collections else store.tables[shard]
-            for key in _move_to_back(table, min(left, SLICE_KEYS)):
-                yield shard, key
+    def _slices(self, shard: int, *, may_skip: bool) -> Iterator[list[Key]]:
+        """Yield the keys of a shard that one sweep looks at. The store may change between two slices."""
+        state = self._primary.state
+        registry = state.storage.store.collections
+        entries, collections = len(state.storage.store.tables[shard]), len(registry.anchors.get(shard, ()))
+        share = ENTRIES_PER_KEY * (entries - collections - registry.members.count_in(shard))
+        if may_skip and share < entries:
+            self._is_complete, entries = False, share
+            for size in _slice_sizes(collections):
+                yield _move_to_back(state.storage.store.collections.anchors.get(shard, {}), size)
+        for size in _slice_sizes(entries):
+            yield _move_to_back(state.storage.store.tables[shard], size)
+
+
+def _slice_sizes(count: int) -> Iterator[int]:
+    size = min(1 + count // SLICES, MAX_SLICE_KEYS)
+    return (min(left, size) for left in range(count, 0, -size))
 
 
 def _move_to_back(table: dict[Key, Any], count: int) -> list[Key]:

@@ -19,11 +19,14 @@ from collections.abc import Container, Iterable, Sequence
 from math import inf
 from typing import Any, Final
 
+from zkv.core.keys import is_anchor, is_member, is_tuple
+from zkv.core.node.collections.registry import ANCHOR_BYTES
 from zkv.core.node.eviction.evictor import Evictor
 from zkv.core.node.eviction.share import Share
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import SPILLED, SPILLED_ENTRY_BYTES, is_large, pack_entry, size_of_stored
+from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.overflow import spillable_bytes_in
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.storage.timing_wheel import Key
@@ -34,8 +37,6 @@ WRITE_THRESHOLD: Final = 0.9
 """The fraction of the limit that a primary's own writes may use."""
 EVICT_AHEAD_THRESHOLD: Final = 0.88
 """Above this fraction of the limit, entries are evicted ahead of need."""
-GIVE_WAY_THRESHOLD: Final = 0.85
-"""The same for a primary that holds more than its share of the keys."""
 TRACK_ACCESS_THRESHOLD: Final = 0.7
 """Above this fraction of the limit, key accesses are recorded. Below it, no eviction is imminent."""
 RESERVE: Final = 0.05
@@ -123,7 +124,8 @@ class MemoryLimit:
 
     def _may_evict_for(self, growth: int) -> bool:
         """Return False for a write so large that it would probably not fit even if this node evicted all its keys."""
-        return growth <= self.reserve_bytes or growth <= self.max_bytes * self._share.of_shards
+        evictable = self.max_bytes - self.state.storage.store.collections.queue_bytes
+        return growth <= self.reserve_bytes or growth <= evictable * self._share.of_shards
 
     def _bytes_over(self, max_bytes: float) -> float:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
@@ -162,6 +164,8 @@ class MemoryLimit:
             size = SPILLED_ENTRY_BYTES
         else:
             size = size_of_stored(pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms))
+        if type(key) is bytes and (is_tuple(key) or is_member(key)):
+            size += KEY_BYTES + (ANCHOR_BYTES if is_member(key) and is_anchor(key) else 0)
         return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
 
     def growth(self, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
@@ -206,10 +210,9 @@ class MemoryLimit:
         if not state.storage.limit_bytes or state.settings.eviction == "none":
             return inf
         state.timer.request()  # any write may need room
-        wanted, limit_bytes = state.storage.wanted_bytes, state.storage.limit_bytes
-        gives_way = state.storage.used_bytes > GIVE_WAY_THRESHOLD * limit_bytes and self._share.is_excessive
-        threshold = GIVE_WAY_THRESHOLD if gives_way else EVICT_AHEAD_THRESHOLD
-        excess = self._lasting_excess(threshold * limit_bytes - wanted)
+        wanted = state.storage.wanted_bytes
+        excess = self._lasting_excess(EVICT_AHEAD_THRESHOLD * state.storage.limit_bytes - wanted)
+        excess = max(excess, self._share.take_bytes_to_give(self.max_bytes))
         if excess <= 0:
             self.evictor.sweep.restart()
         elif self.evictor.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:

@@ -58,6 +58,8 @@ class Storage:
         self.overflow = Overflow(self.store)
         self.chains = Chains(self.store)
         self._own_limit_bytes = limit_bytes
+        self.has_seen_eviction = False
+        """Whether another primary has evicted entries of this node's backups since `Share` last looked."""
         self.wanted_bytes = 0
         """The growth of the largest write that waits for room. `MemoryLimit` sets it."""
         self.limit_bytes = 0
@@ -93,6 +95,8 @@ class Storage:
         if None in part.values:
             if part.client == SYSTEM:
                 self._track_removals(part.shards, part.versions, part.keys)
+                if part.batch == wire.EVICT_EVENT:
+                    self.has_seen_eviction |= not self._is_primary_of(part.shards[0])
             else:
                 self._track_deletes(part.shards, part.versions, part.keys, part.values)
         if part.client != SYSTEM:
@@ -150,10 +154,12 @@ class Storage:
             self._schedule_drop()
 
     def _track_removals(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
-        entries = self._context.map.shards  # empty while replay has not reached a map
-        ours = bool(entries) and entries[shards[0]].primary == self._context.boot
-        self.tombstones.add_removed(self._context.now_ms, shards, versions, keys, here=ours)
+        self.tombstones.add_removed(self._context.now_ms, shards, versions, keys, here=self._is_primary_of(shards[0]))
         self._schedule_drop()
+
+    def _is_primary_of(self, shard: int) -> bool:
+        entries = self._context.map.shards  # empty while replay has not reached a map
+        return bool(entries) and entries[shard].primary == self._context.boot
 
     def _schedule_drop(self) -> None:
         """Under memory pressure, make sure that a tick checks the tombstones that were just queued."""
