@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes about 20 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes about 30 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. An experiment that records nothing keeps its previous results.
 
@@ -39,6 +39,7 @@ EXPERIMENTS: Final[dict[str, list[Step]]] = {
     "failover": [("failures/failover.py --part trials", 220), ("failures/failover.py --part timeline", 150)],
     "recovery": [("failures/recovery.py --keys 300000", 130)],
     "memory": [("memory/memory.py --part bytes", 120), ("memory/memory.py --part eviction --accesses 80000", 200)],
+    "full_cache": [("memory/full_cache.py", 900)],
     "idle": [("latency/idle.py --seconds 8 --gets 0", 60)],
     "scale": [("elasticity/scale.py", 130)],
     "balance": [("elasticity/balance.py", 60)],
