@@ -12,6 +12,7 @@ from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv import __version__
 from zkv.core import features
+from zkv.core.manager.admin.full_nodes import describe_remedy
 from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.manager.shards.heavy_shards import rearrange_around
 from zkv.core.placement.initial import Candidate, initial_placement
@@ -254,3 +255,9 @@ def test_released_node_that_sends_no_report_is_named_without_a_key() -> None:
     harness.step([harness.frame(wire.HELLO, "A", ANNOUNCED)])
     (full,) = harness.manager.status()["memory"]["refusing"]
     assert (full["name"], full["largest_key"]) == ("A", None)
+
+
+def test_remedy_for_a_queue_that_fills_a_node_does_not_discard_its_jobs() -> None:
+    remedy = describe_remedy({"cause": "key", "largest_key": "'zkv:queue:mail:0'"})
+    assert remedy.startswith("work off the jobs of 'zkv:queue:mail:0'")
+    assert "delete" not in remedy
