@@ -38,7 +38,7 @@ EXTENDED = (
     "tests/process/integrations/",
     "tests/process/launcher/",
     "tests/process/runtime/",
-    "tests/scenario/test_full_node.py::test_under_every_policy",
+    "tests/scenario/memory/test_full_node.py::test_under_every_policy",
     "tests/sim/test_step_work.py::test_steps_stay_within_their_bound_with_much_data",
 )
 """Longer tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""

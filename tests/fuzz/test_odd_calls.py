@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.scenario.collection_calls import C, evaluation, send
-from tests.scenario.transactions import cluster
+from tests.scenario.transaction_calls import cluster
 from zkv.core import operations
 from zkv.core.keys import END
 from zkv.core.protocol.collections import PREFIX_OF, VERBS

@@ -1,7 +1,7 @@
 """Hand-built calls on collections for scripted scenarios. Unless a test says otherwise, the collection's key is C."""
 
 from tests.scenario.harness import S2
-from tests.scenario.transactions import live_nodes, primary
+from tests.scenario.transaction_calls import live_nodes, primary
 from zkv.client.collections.calls import result_of
 from zkv.core import operations
 from zkv.core.keys import is_member

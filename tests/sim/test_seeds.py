@@ -1,7 +1,7 @@
 """Simulation runs of each variant find no violation, and together cover every rare situation.
 
 A failing seed prints the command that replays it. Seeds are chosen for coverage only, because any change to the
-simulator changes what a seed does. Regression tests are in tests/scenario/test_regressions.py.
+simulator changes what a seed does. Regression tests are in tests/scenario/schedules/test_regressions.py.
 """
 
 from __future__ import annotations

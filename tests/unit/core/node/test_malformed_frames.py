@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from tests.scenario.harness import S2, Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, Frame
-from tests.scenario.transactions import PARTITION, RESOLVED_MS, ROW1, Steps, cluster, leftovers, live_nodes
+from tests.scenario.transaction_calls import PARTITION, RESOLVED_MS, ROW1, Steps, cluster, leftovers, live_nodes
 from tests.unit.core.frames import BODIES
 from zkv.core import operations
 from zkv.core.keys import END, INTERNAL_PREFIX, internal_key

@@ -4,8 +4,8 @@ import pytest
 
 from tests.scenario.collection_calls import C, call, evaluation, fill, op, send
 from tests.scenario.harness import S
-from tests.scenario.test_overflow import LONG, Disk
-from tests.scenario.transactions import Steps, cluster
+from tests.scenario.memory.test_overflow import LONG, Disk
+from tests.scenario.transaction_calls import Steps, cluster
 from zkv.core import operations
 from zkv.core.keys import internal_key, is_anchor, is_member, member_prefix
 from zkv.core.node.storage.entries import SPILLED

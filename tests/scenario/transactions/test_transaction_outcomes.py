@@ -3,8 +3,8 @@
 import pytest
 
 from tests.scenario.harness import S, T
-from tests.scenario.test_leases import LEASE_MS, LONG_MS
-from tests.scenario.transactions import (
+from tests.scenario.replication.test_leases import LEASE_MS, LONG_MS
+from tests.scenario.transaction_calls import (
     NEW,
     OLD,
     RESOLVED_MS,

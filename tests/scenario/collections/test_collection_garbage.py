@@ -3,8 +3,8 @@
 import pytest
 
 from tests.scenario.collection_calls import C, all_members, call, fill, members, op
-from tests.scenario.test_appending import Log
-from tests.scenario.transactions import Steps, cluster, live_nodes
+from tests.scenario.replication.test_appending import Log
+from tests.scenario.transaction_calls import Steps, cluster, live_nodes
 from zkv.core.node.collections.garbage import AT_ONCE
 
 FIELDS = 4 * AT_ONCE

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.collection_calls import C, call
 from tests.scenario.harness import T2, S, T
-from tests.scenario.transactions import Runner, Steps, cluster, put, values
+from tests.scenario.transaction_calls import Runner, Steps, cluster, put, values
 from zkv.core.operations import ABORT, LOCK, PREPARE
 from zkv.errors import WrongType
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.scenario.harness import S2, T2, S, T
 from tests.scenario.managed_cluster import ManagedCluster
-from tests.scenario.transactions import (
+from tests.scenario.transaction_calls import (
     NEW,
     OLD,
     RESOLVED_MS,

@@ -3,9 +3,9 @@
 import pytest
 
 from tests.scenario.harness import S2, S3, S, T
-from tests.scenario.test_multi_shard_scan import survey
-from tests.scenario.test_overflow import LONG, Disk
-from tests.scenario.transactions import NEW, ROW1, ROW2, Steps, ask_range, cluster, put, read, read_range, values
+from tests.scenario.memory.test_overflow import LONG, Disk
+from tests.scenario.requests.test_multi_shard_scan import survey
+from tests.scenario.transaction_calls import NEW, ROW1, ROW2, Steps, ask_range, cluster, put, read, read_range, values
 from zkv.core import operations
 from zkv.core.keys import PREFIX, internal_key
 from zkv.core.node.transactions.lock_queue import MAX_WAIT_MS

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from tests.scenario.collection_calls import C, call, evaluation, fill
-from tests.scenario.transactions import Runner, cluster
+from tests.scenario.transaction_calls import Runner, cluster
 from zkv.client.transactions import collection_writes
 from zkv.core import features
 from zkv.core.node.collections import drafts

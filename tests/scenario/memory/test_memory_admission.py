@@ -4,8 +4,8 @@ import pytest
 
 from tests.scenario.collection_calls import C, call, op, send
 from tests.scenario.harness import S3, S, T
-from tests.scenario.test_memory import keys_of, used
-from tests.scenario.transactions import Steps, cluster, live_nodes, put
+from tests.scenario.memory.test_memory import keys_of, used
+from tests.scenario.transaction_calls import Steps, cluster, live_nodes, put
 from zkv.client.recipes import caching, lock_record
 from zkv.client.recipes.queues import old_format
 from zkv.core import namespaces, operations

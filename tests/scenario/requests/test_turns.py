@@ -11,7 +11,7 @@ import pytest
 
 from tests.scenario.harness import Bench, S
 from tests.scenario.managed_cluster import ManagedCluster
-from tests.scenario.workload import Workload
+from tests.scenario.requests.workload import Workload
 from zkv.core.client import routing
 from zkv.core.node.serving import fair_queue
 from zkv.core.protocol import wire

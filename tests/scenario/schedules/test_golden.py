@@ -3,7 +3,7 @@
 Each paragraph of a file consists of a command line, "----" and the result. After changing the protocol, regenerate the
 files and review the diff:
 
-    python -m pytest --update-golden tests/scenario/test_golden.py
+    python -m pytest --update-golden tests/scenario/schedules/test_golden.py
 
 The format is modelled on the testdata of etcd's raft.
 """

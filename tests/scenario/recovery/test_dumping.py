@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from tests.scenario.harness import S2, T2, S, T
-from tests.scenario.transactions import NEW, OLD, ROW1, Runner, Steps, cluster, put, values, write_both
+from tests.scenario.transaction_calls import NEW, OLD, ROW1, Runner, Steps, cluster, put, values, write_both
 from zkv.core.keys import mark_key
 from zkv.core.node.transactions import dump_barrier
 from zkv.core.operations import ABORT, BARRIER, COLLECTION, PREPARE, RELEASE, SCAN

@@ -4,7 +4,7 @@ import pytest
 
 from tests.scenario.collection_calls import C, all_members, call, evaluation, op, result, send
 from tests.scenario.harness import S3, S
-from tests.scenario.transactions import Runner, Steps, cluster, put, read, values
+from tests.scenario.transaction_calls import Runner, Steps, cluster, put, read, values
 from zkv.client.collections.deques import DequeOperations
 from zkv.core import operations
 from zkv.core.node.serving import sessions

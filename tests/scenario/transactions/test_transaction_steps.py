@@ -3,8 +3,8 @@
 import pytest
 
 from tests.scenario.harness import S2, Ask, S, T
-from tests.scenario.test_appending import Log
-from tests.scenario.transactions import (
+from tests.scenario.replication.test_appending import Log
+from tests.scenario.transaction_calls import (
     NEW,
     OLD,
     RESOLVED_MS,

@@ -4,7 +4,7 @@ import pytest
 
 from tests.scenario.collection_calls import C, call, result, send
 from tests.scenario.harness import CLUSTER, LOW, S3, Frame, S, T
-from tests.scenario.transactions import cluster
+from tests.scenario.transaction_calls import cluster
 from zkv.core import features, operations
 from zkv.core.client.routing import LARGE_RESULTS_BYTES
 from zkv.core.node.serving import sessions

@@ -1,7 +1,7 @@
 """AWAIT, the long poll of a blocking pop."""
 
 from tests.scenario.collection_calls import C, call, op
-from tests.scenario.transactions import Steps, cluster
+from tests.scenario.transaction_calls import Steps, cluster
 from zkv.core import operations
 from zkv.core.node.collections import item_waits
 from zkv.core.node.collections.item_waits import RECHECK_MS

@@ -9,7 +9,8 @@ from itertools import count, permutations, product
 
 import pytest
 
-from tests.scenario.every_write import (
+from tests.scenario.managed_cluster import ManagedCluster
+from tests.scenario.memory.every_write import (
     HOUR_MS,
     MEMBER_BYTES,
     SIZES,
@@ -20,9 +21,8 @@ from tests.scenario.every_write import (
     verb,
     verb_of,
 )
-from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.parts import STATUS_NAMES
-from tests.scenario.transactions import Runner
+from tests.scenario.transaction_calls import Runner
 from zkv.client.plans import Many
 from zkv.client.transactions.commit import Conflict
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.scenario.harness import Bench, S
-from tests.scenario.test_at_random import KEYS, Schedule
+from tests.scenario.schedules.test_at_random import KEYS, Schedule
 from zkv.core import operations
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.node import Node
