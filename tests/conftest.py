@@ -14,7 +14,7 @@ from tests.support.wording import UPDATE
 separate_stderr()
 
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
-pytest_plugins = ["pytester", "tests.support.mutations"]
+pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.stalls"]
 
 EXTENDED = (
     "tests/compat/test_transactions_with_release.py",

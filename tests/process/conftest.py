@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.support import gone, marked_processes, own_listeners
+from tests.process.support import STEADY, gone, marked_processes, own_listeners
 from tests.support import namespaces as module
 from zkv import LocalCluster
 
@@ -36,7 +36,7 @@ def nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     listeners = own_listeners()
     yield
     # A process that has been told to die may take a moment.
-    left = {pid: command for pid, command in marked_processes().items() if not gone(pid, 5.0)}
+    left = {pid: command for pid, command in marked_processes().items() if not gone(pid, 10.0)}
     for pid in left:
         os.kill(pid, signal.SIGKILL)
     assert not left, f"processes are left: {left}"
@@ -58,6 +58,12 @@ def local_cluster() -> Iterator[Callable[..., LocalCluster]]:
     yield make
     for cluster in made:
         cluster.close()
+
+
+@pytest.fixture
+def steady_cluster(local_cluster: Callable[..., LocalCluster]) -> Callable[..., LocalCluster]:
+    """Like `local_cluster`, for a test that must not see a failover when a process stalls."""
+    return lambda *arguments, **options: local_cluster(*arguments, **STEADY | options)
 
 
 @pytest.fixture

@@ -30,6 +30,12 @@ os.environ[MARK] = "1"
 WAIT_S = 30.0
 """Timeout of any wait in a test. Only a failing test waits this long."""
 
+STEADY = {"suspect_ms": 10_000, "dead_ms": 20_000}
+"""Settings with which a stalled node is neither suspected nor declared down. A killed node is still detected at once,
+because the launcher reports its exit. A restarted manager needs `suspect_ms` to learn the cluster's time, so a test
+that restarts it should set only `dead_ms`.
+"""
+
 
 def eventually(holds: Callable[[], Any], what: str) -> Any:
     """Wait until `holds()` is true, and return its result. Fail the test after `WAIT_S`."""
@@ -169,15 +175,15 @@ def succeed(name: str, *arguments: str, **extra: str) -> str:
 
 @contextmanager
 def cluster_of_module(tmp_path_factory: pytest.TempPathFactory, **options: Any) -> Iterator[LocalCluster]:
-    """Yield a cluster for all tests of a module, without the developer's ZKV_… settings. Check that it leaves no
-    files.
+    """Yield a `STEADY` cluster for all tests of a module, without the developer's ZKV_… settings. Check that it
+    leaves no files.
     """
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("ZKV_")]:
             patch.delenv(name)
         temporary = tmp_path_factory.mktemp("tmp")
         patch.setattr(tempfile, "tempdir", str(temporary))
-        with LocalCluster(**options) as cluster:
+        with LocalCluster(**STEADY | options) as cluster:
             yield cluster
         assert not [*temporary.iterdir()]
 

@@ -30,7 +30,7 @@ from zkv.launcher.processes import child_environment
 
 READY_S: Final = 20.0
 """How long a program may take until it is ready."""
-END_S: Final = 5.0
+END_S: Final = 10.0
 """How long processes may take to exit before they are killed."""
 ANSWER_S: Final = 60.0
 """How long to wait for a message from a function in another process."""

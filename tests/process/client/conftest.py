@@ -16,7 +16,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
-from tests.process.support import WAIT_S, gone, marked_processes, own_listeners
+from tests.process.support import STEADY, WAIT_S, gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
 from zkv.client.recipes import locks
 
@@ -35,7 +35,7 @@ def nothing_is_left(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("HOME", str(directory / "home"))
         listeners = own_listeners()
         yield
-    left = {pid: command for pid, command in marked_processes().items() if not gone(pid, 5.0)}
+    left = {pid: command for pid, command in marked_processes().items() if not gone(pid, 10.0)}
     for pid in left:
         os.kill(pid, signal.SIGKILL)
     assert not left, f"processes are left: {left}"
@@ -58,7 +58,7 @@ def front_end(request: pytest.FixtureRequest) -> FrontEnd:
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left: None) -> Iterator[LocalCluster]:
     """A shared cluster, in which tests must not inject faults."""
-    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster:
+    with LocalCluster(nodes=3, replicas=2, shards=16, **STEADY) as cluster:
         yield cluster
 
 
