@@ -14,6 +14,7 @@ The names in `__all__` are the public interface. Each is imported on first use, 
     core                the node, manager and client protocols, as state machines without I/O
     runtime             runs those state machines on ZeroMQ sockets, disks and real clocks
     sim                 runs them in a deterministic simulator
+    checkers            check that histories are linearizable and serializable
     launcher            starts and supervises the processes of a cluster
     cli, text           the commands, and the formatting of their output
     dump                backup and restore

@@ -19,12 +19,15 @@ MOVED: dict[str, str] = {
     "zkv.client.queues": "zkv.client.recipes.queues",
     "zkv.client.scanning": "zkv.client.scan",
     "zkv.client.watching": "zkv.client.watch",
+    "zkv.linearizability": "zkv.checkers.linearizability",
     "zkv.local.cluster": "zkv.launcher.local_cluster",
     "zkv.local.plan": "zkv.launcher.spec",
     "zkv.net": "zkv.runtime",
     "zkv.net.admin": "zkv.runtime.client.admin_link",
     "zkv.net.registers": "zkv.runtime.manager.stores",
     "zkv.net.registers.etcd": "zkv.runtime.manager.stores.etcd",
+    "zkv.serializability": "zkv.checkers.serializability",
+    "zkv.violations": "zkv.checkers.violations",
 }
 """Old module name -> current module name."""
 

@@ -19,9 +19,9 @@ FILES = {
     for path in PACKAGE.rglob("*.py")
 }
 LAYERS = (
-    {"errors", "violations", "codecs", "_moved"},
+    {"errors", "codecs", "_moved"},
     {"core"},
-    {"values", "runtime", "linearizability", "serializability"},
+    {"values", "runtime", "checkers"},
     {"text"},
     {"client"},
     {"launcher", "dump", "monitor", "integrations"},

@@ -2,11 +2,11 @@
 
 import pytest
 
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.sim.checks import step_work
 from zkv.sim.checks.step_work import METER, MeteredTable
 from zkv.sim.variants.bulk_run import WORKLOADS, BulkRun
-from zkv.violations import Violation
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)

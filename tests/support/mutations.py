@@ -3,7 +3,7 @@
 The tables are in tests/mutations/*.toml. An entry names a mutation of `zkv.sim.mutations` and has these keys:
 
 - `test`: the id of a scenario that passes on the real code.
-- `violation`: the kind of violation (`zkv.violations.KINDS`) that the mutation must cause there.
+- `violation`: the kind of violation (`zkv.checkers.violations.KINDS`) that the mutation must cause there.
 - `assertion`: only if the scenario's own assertion detects the violation, and not a check of the simulator. It is a
   part of that statement's source.
 
@@ -91,7 +91,7 @@ def pytest_pyfunc_call(pyfuncitem):
 
 
 def _is_expected(error, detection):
-    from zkv.violations import Violation, kind_of
+    from zkv.checkers.violations import Violation, kind_of
 
     frames = pytest.ExceptionInfo.from_exception(error).traceback
     if detection.assertion is None:

@@ -9,7 +9,7 @@ To add an operation on a single key:
 3. Add a client method in zkv/client/operations.py, and run `make reference`.
 4. Add a command in zkv/cli/commands/keys.py, and list it in `COMMANDS` there.
 5. Have the simulator's clients issue it (zkv/sim/run.py). If none of the existing effects describes it, also extend
-   the model in zkv/linearizability.py.
+   the model in zkv/checkers/linearizability.py.
 6. Run `make reference`, and describe the new rows in the tables of docs/internals/protocol.md.
 
 The node needs no change: request validation, replication, deduplication of retries and the loading of spilled values

@@ -39,6 +39,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from zkv.checkers.violations import Violation, kind_of
 from zkv.cli.common.live import is_terminal, progress
 from zkv.cli.common.options import FiniteRange
 from zkv.cli.common.signals import stop_on_signal
@@ -57,7 +58,6 @@ from zkv.sim.variants import dump_transaction_run, limiter_run, transaction_run
 from zkv.sim.variants.bulk_run import BulkRun
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
-from zkv.violations import Violation, kind_of
 
 REQUIRED_COUNTERS: Final = (
     "calls that went alone",
@@ -222,7 +222,7 @@ class Outcome(NamedTuple):
     failure: str | None
     """A description of the failure, with the end of its traceback; None if the seed passed."""
     kind: str | None = None
-    """The kind of the failure, which is a key of `zkv.violations.KINDS`; None if the seed passed."""
+    """The kind of the failure, which is a key of `zkv.checkers.violations.KINDS`; None if the seed passed."""
 
 
 def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> Outcome:

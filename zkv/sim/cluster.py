@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from zkv.checkers.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -24,7 +26,6 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute
 from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
-from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
 from zkv.sim.checks.after_step import StepChecker
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.connection_order import OrderChecker
@@ -36,7 +37,6 @@ from zkv.sim.direct import DirectNetwork
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process, SimDisk
-from zkv.violations import Violation
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""

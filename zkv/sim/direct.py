@@ -14,12 +14,12 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, Protocol
 
+from zkv.checkers.violations import Violation
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer, DirectRoute
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.sim.network import Network, Pid, VirtualClock
 from zkv.sim.processes import NodeProcess, Process
-from zkv.violations import Violation
 
 CONNECT_MS: Final = (1.0, 60.0)
 """Range of the time from a small frame on the DEALER until the direct connection is ready."""

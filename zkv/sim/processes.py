@@ -15,6 +15,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, Protocol
 
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -34,7 +35,6 @@ from zkv.core.shardmap import ShardMap
 from zkv.sim.faults import forged_frames
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
-from zkv.violations import Violation
 
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000

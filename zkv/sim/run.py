@@ -11,12 +11,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG, OK
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
-from zkv.linearizability import COUNTER, EXPIRING, LOG, OK
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.tombstones import check_tombstones_dropped
 from zkv.sim.cluster import SimCluster
@@ -33,7 +34,6 @@ from zkv.sim.faults.overrides import (
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher
 from zkv.sim.workload import READS, WRITES, Workload
-from zkv.violations import Violation
 
 FORM_MS: Final = 3000.0
 """Time limit for the manager to create the first shard map."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from zkv.checkers.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.keys import is_internal, is_member
 from zkv.core.protocol import wire
-from zkv.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
-from zkv.violations import Violation
 
 PAGE_MS: Final = 2000.0
 POLL_MS: Final = 1200.0

@@ -13,8 +13,8 @@ from zkv.bench.chaos.crews.member import MemberJob
 from zkv.bench.chaos.processes import WorkerPool
 from zkv.bench.chaos.recorder import Recorder
 from zkv.bench.chaos.teller import ACCOUNTS, LIST, TOTAL, Ended, Started, describe_wrong_balances
+from zkv.checkers.serializability import NOT_DONE, OK
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.serializability import NOT_DONE, OK
 
 pytestmark = pytest.mark.process
 

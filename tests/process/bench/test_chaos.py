@@ -23,8 +23,8 @@ from zkv.bench.chaos import recorder as records
 from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
 from zkv.bench.chaos.processes import Job, WorkerPool
+from zkv.checkers.violations import Violation
 from zkv.core.shardmap import shard_of
-from zkv.violations import Violation
 
 pytestmark = [
     pytest.mark.process,

@@ -15,9 +15,9 @@ import pytest
 
 from tests.scenario.harness import Ask, Bench
 from tests.scenario.parts import SHARDS
+from zkv.checkers.linearizability import NOT_DONE, OK, UNKNOWN, History, Operation
 from zkv.core.node.replication import read_leases
 from zkv.core.shardmap import Shard, shard_of
-from zkv.linearizability import NOT_DONE, OK, UNKNOWN, History, Operation
 
 NODES: Final = "PBCDE"
 KEYS: Final = ("k0", "k1", "k3", "k5", "k6")

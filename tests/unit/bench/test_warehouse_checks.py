@@ -36,7 +36,7 @@ from zkv.bench.chaos.datatypes.history import (
 )
 from zkv.bench.chaos.datatypes.summary import check_warehouse
 from zkv.bench.chaos.recorder import Recorder
-from zkv.serializability import NOT_DONE, OK, UNKNOWN
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
 
 KILLED = None
 APART_MS = 10_000

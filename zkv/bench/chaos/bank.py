@@ -9,10 +9,10 @@ from typing import Final
 from zkv.bench.chaos.crews.crew import Crew
 from zkv.bench.chaos.processes import TIMEOUT_S
 from zkv.bench.chaos.teller import ACCOUNTS, OPENING_BALANCE, READ_GENERATIONS, Teller
+from zkv.checkers.violations import Violation
 from zkv.client import Client
 from zkv.errors import ZkvError
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.violations import Violation
 
 CLEANUP_S: Final = 20.0
 """Time limit for the nodes of a healthy cluster to finish the transactions that tellers have left."""

@@ -1,4 +1,4 @@
-"""Check the records of a chaos test's tellers with `zkv.serializability`, and count their transactions.
+"""Check the records of a chaos test's tellers with `zkv.checkers.serializability`, and count their transactions.
 
 Only the records of one generation are in memory at a time.
 """
@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from zkv import serializability
 from zkv.bench.chaos.check import ClusterRecords, groups_of, read_global_records
 from zkv.bench.chaos.crews.member import TIMER_EXPIRED
 from zkv.bench.chaos.recorder import read_records
 from zkv.bench.chaos.teller import AUDIT, LIST, PLAIN, TRANSFER, Ended, Started
-from zkv.serializability import OK, UNKNOWN, Append, Read, Transaction
-from zkv.violations import Violation
+from zkv.checkers import serializability
+from zkv.checkers.serializability import OK, UNKNOWN, Append, Read, Transaction
+from zkv.checkers.violations import Violation
 
 BANK_BREACHES: Final = {
     "wrong_totals": ("wrong-total",),

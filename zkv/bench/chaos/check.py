@@ -1,7 +1,7 @@
 """Check the records of a chaos test.
 
-The records of each group of keys become a `zkv.linearizability.History`, which does most of the checking. This module
-adds checks of TTLs, counts, waits and locks.
+The records of each group of keys become a `zkv.checkers.linearizability.History`, which does most of the checking.
+This module adds checks of TTLs, counts, waits and locks.
 
 The records do not show when a primary expires or evicts an entry. The history therefore gets a delete with an unknown
 outcome at the earliest time at which that could have happened. Watch events and the entries of scans and dumps count as
@@ -21,8 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from zkv.bench.chaos.recorder import EventRow, Row, read_records
-from zkv.core.shardmap import shard_of
-from zkv.linearizability import (
+from zkv.checkers.linearizability import (
     CLOCK_SKEW_MS,
     EVICTED,
     EXPIRED,
@@ -37,7 +36,8 @@ from zkv.linearizability import (
     WatchEvent,
     WatchSpan,
 )
-from zkv.violations import Violation, kind_of
+from zkv.checkers.violations import Violation, kind_of
+from zkv.core.shardmap import shard_of
 
 NEVER = float("inf")
 OTHER = "other"

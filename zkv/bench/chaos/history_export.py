@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zkv.bench.chaos.check import ClusterRecords, GroupChecker, groups_of, read_global_records
 from zkv.bench.chaos.recorder import Row
-from zkv.linearizability import OK
+from zkv.checkers.linearizability import OK
 
 UNMET: Final = "unmet"
 """The outcome of a write that changed nothing: its condition failed, or it deleted a missing key."""

@@ -4,9 +4,9 @@ A call is recorded when the connection returns it, below the client's API. The p
 and the operations of a pipeline are therefore recorded like any other operation. `load.describe_mismatch` checks that
 the API reports the replies correctly.
 
-Rows have the fields of `zkv.linearizability.Operation`. A *group* consists of the keys of one kind and one generation,
-such as `plain-0007-*`. The rows of a group share a directory and are checked together, so a check needs memory for only
-one group.
+Rows have the fields of `zkv.checkers.linearizability.Operation`. A *group* consists of the keys of one kind and one
+generation, such as `plain-0007-*`. The rows of a group share a directory and are checked together, so a check needs
+memory for only one group.
 
 Times are milliseconds since the start of the test, on the monotonic clock that all processes of a machine share.
 """
@@ -25,13 +25,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
+from zkv.checkers.linearizability import NOT_DONE, NOT_REPORTED, OK, UNKNOWN, replaced_value
 from zkv.client import AsyncClient, Client
 from zkv.client.translate import listed_values
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.fast_path import SingleOp, single_call
 from zkv.core.protocol import wire
-from zkv.linearizability import NOT_DONE, NOT_REPORTED, OK, UNKNOWN, replaced_value
 from zkv.runtime.client.async_connection import AsyncConnection
 from zkv.runtime.client.shared_connections import ConnectionRetired, ConnectionUser, open_connection
 from zkv.runtime.client.sync_connection import Connection
@@ -40,7 +40,7 @@ from zkv.values import TYPED
 C = TypeVar("C", Connection, AsyncConnection)
 
 KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
-"""Key prefixes. "raw" keys are bytes. `zkv.linearizability` has additional checks for the last three."""
+"""Key prefixes. "raw" keys are bytes. `zkv.checkers.linearizability` has additional checks for the last three."""
 FLUSH_BYTES: Final = 32 * 1024
 """A group's buffered rows are written to its file when they reach this size."""
 KNOWN_LIMIT: Final = 20_000
@@ -173,7 +173,7 @@ class Recorder:
         self.write_now("", {"what": what, "client": self.client, **fields})
 
     def violation(self, kind: str, text: str) -> None:
-        """Record a violation. `kind` is a key of `zkv.violations.KINDS`."""
+        """Record a violation. `kind` is a key of `zkv.checkers.violations.KINDS`."""
         self.note("violation", kind=kind, text=text, at_ms=self.now_ms())
 
     def event(self, row: EventRow) -> None:

@@ -42,10 +42,10 @@ from zkv.bench.chaos.processes import TIMEOUT_S, Job, Report, WorkerPool
 from zkv.bench.chaos.recorder import Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
 from zkv.bench.chaos.watch import WatchWorker
+from zkv.checkers.violations import Violation
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.violations import Violation
 
 GENERATION_S: Final = (3.5, 10.0)
 """Lower and upper bound of `Job.generation_s`."""

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.bench.chaos.crews.member import CrewMember, Refused
+from zkv.checkers.serializability import OK
 from zkv.client import Client
-from zkv.serializability import OK
 
 ACCOUNTS: Final = tuple(f"account-{number}" for number in range(24))
 OPENING_BALANCE: Final = 100

@@ -1,4 +1,4 @@
-"""The safety checks of the simulator. A failed check raises `zkv.violations.Violation`.
+"""The safety checks of the simulator. A failed check raises `zkv.checkers.violations.Violation`.
 
 - `after_step`: finds what changed in a step, and calls the other checks.
 - `in_step`: subclasses of the cores that check states which do not outlast a step.

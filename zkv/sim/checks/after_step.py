@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from zkv.checkers.linearizability import CLOCK_SKEW_MS
+from zkv.checkers.violations import Violation
 from zkv.core.client.links import CLOCK_DRIFT
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Ack, Filled, ReadReturn, WritesPart, read
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
-from zkv.linearizability import CLOCK_SKEW_MS
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.checks.lease_safety import LeaseChecker
@@ -23,7 +24,6 @@ from zkv.sim.checks.replies import ReplyChecker
 from zkv.sim.direct import pid_of
 from zkv.sim.network import VirtualClock
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Process
-from zkv.violations import Violation
 
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 MAX_HOLD_MS: Final = 3000.0

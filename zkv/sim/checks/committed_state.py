@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Set
 from typing import Any, NamedTuple
 
+from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal
 from zkv.core.node.node import Node
 from zkv.core.node.replication.tails import ADOPTED
@@ -27,7 +28,6 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.shardmap import Shard, shard_of
 from zkv.sim.processes import NodeProcess
-from zkv.violations import Violation
 
 
 class AppliedWrite(NamedTuple):

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 
+from zkv.checkers.violations import Violation
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer
 from zkv.core.protocol.messages import Fragment, read
 from zkv.sim.processes import NodeProcess
-from zkv.violations import Violation
 
 
 @dataclass

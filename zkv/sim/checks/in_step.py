@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from zkv.checkers.violations import Violation
 from zkv.core.client.calls import Attempt, Batch, Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
@@ -25,7 +26,6 @@ from zkv.core.protocol.messages import Ack, ReadGrant, Request, SuffixesPart, Wr
 from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.lease_safety import ROUNDING_MS
 from zkv.sim.checks.step_work import MeteredNode
-from zkv.violations import Violation
 
 
 class RecordingHistory(History):

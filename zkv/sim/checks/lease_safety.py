@@ -15,13 +15,13 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import Final
 
+from zkv.checkers.violations import Violation
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.takeover import Takeover
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ReadGrant, read
 from zkv.core.shardmap import Shard, ShardMap
 from zkv.sim.processes import NodeProcess
-from zkv.violations import Violation
 
 ROUNDING_MS: Final = 0.01
 NEVER: Final = float("-inf")

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.node.node import Node
@@ -19,7 +20,6 @@ from zkv.core.shardmap import shards_of
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
 from zkv.sim.checks.lease_safety import LeaseChecker
-from zkv.violations import Violation
 
 
 class SeenRequest(NamedTuple):

@@ -20,13 +20,13 @@ from math import inf
 from types import FrameType
 from typing import Any, Final
 
+from zkv.checkers.violations import Violation
 from zkv.core.node.events import Event
 from zkv.core.node.node import Node
 from zkv.core.node.storage.ordered_index import OrderedIndex
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
-from zkv.violations import Violation
 
 STEP_UNITS: Final = 100_000
 """The work that any step may do. It covers the largest portions of all periodic work together."""

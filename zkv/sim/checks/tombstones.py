@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from zkv.checkers.violations import Violation
 from zkv.core.node.storage.entries import is_tombstone, version_of
-from zkv.violations import Violation
 
 if TYPE_CHECKING:
     from zkv.sim.cluster import SimCluster

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from zkv.checkers.linearizability import MANAGER, OK, History
+from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
-from zkv.linearizability import MANAGER, OK, History
-from zkv.violations import Violation
 
 
 class LedgerRow(NamedTuple):

@@ -6,13 +6,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from zkv.checkers.serializability import OK
+from zkv.checkers.violations import Violation
 from zkv.client.arguments import checked_key
 from zkv.client.collections.calls import await_plan
 from zkv.client.plans import Pause, Procedure
 from zkv.core.keys import pack_tuple
 from zkv.core.shardmap import shard_of
 from zkv.errors import LockLost, WrongType, ZkvError
-from zkv.serializability import OK
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, RecordingTransaction, Refusal
 from zkv.sim.transactions.interruptions import INTERRUPTIONS
@@ -31,7 +32,6 @@ from zkv.sim.transactions.model_calls import (
     perform,
 )
 from zkv.sim.transactions.model_check import ModelCheck
-from zkv.violations import Violation
 
 WAIT_S: Final = 0.2
 LONG_TTL_MS: Final = 600_000

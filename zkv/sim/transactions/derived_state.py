@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from zkv.checkers.violations import Violation
 from zkv.core.keys import (
     END,
     MEMBER_PREFIX,
@@ -23,7 +24,6 @@ from zkv.core.node.storage.entries import ABSENT, is_tombstone, unpack_entry
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SORTED_SET, header_of
 from zkv.sim.processes import NodeProcess
-from zkv.violations import Violation
 
 MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SORTED_SET: 2, QUEUE: 3}
 

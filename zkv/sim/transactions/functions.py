@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any, Final, cast
 
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Transaction
+from zkv.checkers.violations import Violation
 from zkv.client.plans import Many, One, Pause, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.transactions.commit import Attempt
@@ -26,14 +28,12 @@ from zkv.core.protocol.messages import Page
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavailable, WrongType, ZkvError
-from zkv.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Transaction
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.history import LIST, Observation, SeenRange
 from zkv.sim.transactions.interruptions import INTERRUPTIONS, Supervisor
 from zkv.sim.transactions.timeline import Timeline
 from zkv.values import TYPED
-from zkv.violations import Violation
 
 PARTITIONS: Final = ("north", "south")
 COUNTER: Final = b"counter"

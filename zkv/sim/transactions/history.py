@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from zkv import serializability
-from zkv.serializability import Read, Transaction
+from zkv.checkers import serializability
+from zkv.checkers.serializability import Read, Transaction
+from zkv.checkers.violations import Violation
 from zkv.sim.transactions.model import ModelCall
-from zkv.violations import Violation
 
 LIST: Final = b"list"
 """The prefix of the keys whose values are lists of tokens, which are only appended to."""

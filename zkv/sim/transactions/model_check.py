@@ -12,16 +12,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from zkv.checkers.violations import Violation
 from zkv.core.keys import is_member, split_member
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, header_of
 from zkv.errors import LockLost, WrongType
-from zkv.serializability import NOT_DONE, OK, UNKNOWN
 from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.model import ERRORS, NO_RESULT, RANGE, VALUE, Context, Entry, Key, ModelCall, Queue, evaluate
 from zkv.sim.transactions.timeline import Effect, Identity
-from zkv.violations import Violation
 
 
 class StoredJob(NamedTuple):

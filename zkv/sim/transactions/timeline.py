@@ -4,8 +4,8 @@ A *moment* is the number of steps and plain writes that primaries have applied s
 effect at the moment of its ATOMIC or COMMIT, even if a participant applies them later. Only committed writes count.
 
 An attempt that wrote must have read the state just before its moment. One that only read must have seen the state of
-one moment between its start and its end. Unlike `zkv.serializability`, this needs the simulator's global knowledge, and
-in return it covers deletes, ranges, expiries and evictions.
+one moment between its start and its end. Unlike `zkv.checkers.serializability`, this needs the simulator's global
+knowledge, and in return it covers deletes, ranges, expiries and evictions.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from zkv.checkers.serializability import NOT_DONE, OK
+from zkv.checkers.violations import Violation
 from zkv.core.keys import is_internal, is_member, split_internal
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent
-from zkv.serializability import NOT_DONE, OK
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.transactions.history import Observation, SeenRange, token_of
-from zkv.violations import Violation
 
 Identity = tuple[int, int, int]
 """(client, batch number, index in the batch) of a write."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from zkv.checkers.violations import Violation
 from zkv.client.plans import Many, One, Procedure
 from zkv.core import operations
 from zkv.core.client.client import RESULT_LOST
@@ -28,7 +29,6 @@ from zkv.sim.transactions.functions import Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
 from zkv.sim.transactions.timeline import Timeline
-from zkv.violations import Violation
 
 SETTLE_MS: Final = 8000.0
 """Time limit after healing for calls to end, and then for the nodes to resolve what the clients have left."""

@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -21,7 +22,6 @@ from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.step_work import MeteredNode, lines_counted
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess, Process
-from zkv.violations import Violation
 
 BATCH_KEYS: Final = 1000
 BATCH_ITEMS: Final = 200

@@ -15,14 +15,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from zkv.checkers.linearizability import LOG
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
-from zkv.linearizability import LOG
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, Process, SimDisk
 from zkv.sim.run import SimRun
 from zkv.sim.workload import APPEND
-from zkv.violations import Violation
 
 FAULT_PHASE_MS: Final = 6000.0
 SPILL_SHARE: Final = 0.5

@@ -14,6 +14,8 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from zkv.checkers.linearizability import LOADED, OK, Operation
+from zkv.checkers.violations import Violation
 from zkv.client.plans import Procedure
 from zkv.core import operations
 from zkv.core.protocol import wire
@@ -22,12 +24,10 @@ from zkv.dump.dumping import Dumped, dump_procedure
 from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
 from zkv.dump.load_batches import Batch, Batches, OffsetClock, prepare_put, verify
 from zkv.errors import TimedOut, Unavailable
-from zkv.linearizability import LOADED, OK, Operation
 from zkv.sim.checks.write_ledger import DumpedShard
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
 from zkv.sim.transactions.interpreter import Interpreter
-from zkv.violations import Violation
 
 RESEND_MS: Final = 500.0
 TIMEOUT_MS: Final = 3000.0

@@ -20,17 +20,17 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final
 
+from zkv.checkers.linearizability import CLOCK_SKEW_MS, EXPIRING, LOADED, NOT_DONE, OK, Operation
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.node.serving import scan
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.linearizability import CLOCK_SKEW_MS, EXPIRING, LOADED, NOT_DONE, OK, Operation
 from zkv.sim.checks.write_ledger import LedgerRow, WriteLedger
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.variants.dump_clients import Command, Dump, Load, LoadedPut, entries_of, with_key_prefix
-from zkv.violations import Violation
 
 FAULT_PHASE_MS: Final = 3000.0
 LONG_TTLS_MS: Final = (1500, 4000, 8000, 30_000)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from zkv.checkers.violations import Violation
 from zkv.sim.run import SimRun
 from zkv.sim.transactions.functions import balance_of
 from zkv.sim.variants.dump_clients import Dump, entries_of
 from zkv.sim.variants.dump_run import DumpRun
 from zkv.sim.variants.transaction_run import TransactionRun
-from zkv.violations import Violation
 
 
 class DumpTransactionRun(TransactionRun, DumpRun):

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from zkv.checkers.linearizability import EXPIRING_COUNTER
 from zkv.core import operations
-from zkv.linearizability import EXPIRING_COUNTER
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS

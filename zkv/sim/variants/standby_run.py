@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from zkv.checkers.violations import Violation
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import HEAD, Read, StoreReply, Swap, head_of
@@ -29,7 +30,6 @@ from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
 from zkv.sim.run import SimRun
-from zkv.violations import Violation
 
 PIDS: Final = (MANAGER_PID, "manager2", "manager3")
 STORE_PID: Final = "register"

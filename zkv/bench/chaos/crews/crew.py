@@ -18,7 +18,7 @@ from typing import ClassVar, Final
 from zkv.bench.chaos.crews.member import CrewMember, MemberJob
 from zkv.bench.chaos.nemesis import PAUSES_S
 from zkv.bench.chaos.processes import WorkerPool
-from zkv.violations import Violation
+from zkv.checkers.violations import Violation
 
 MEMBERS: Final = 3
 INTERVALS_S: Final = (1.0, 2.0, 3.0)

@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 from zkv.bench.chaos.crews.timer import InterruptTimer, TimerExpired
 from zkv.bench.chaos.load import SHORT_TIMEOUTS_S, RateLimiter
 from zkv.bench.chaos.processes import TIMEOUT_S, Job, Worker
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
 from zkv.client import Client
 from zkv.client.plans import FetchMap
 from zkv.errors import ZkvError
-from zkv.serializability import NOT_DONE, OK, UNKNOWN
 
 TIMER_SHARE: Final = 0.2
 """The fraction of transactions in which the timer is started. Some of them end before it expires."""

@@ -30,10 +30,10 @@ from zkv.bench.chaos.datatypes.history import (
     Results,
     StartRecord,
 )
+from zkv.checkers.serializability import OK
 from zkv.client import Client
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues import Job
-from zkv.serializability import OK
 
 QUEUE_NAME: Final = "warehouse"
 TARGETS: Final = (RANGE, HASH, DEQUE, SORTED_SET)

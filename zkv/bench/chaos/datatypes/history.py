@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from zkv.bench.chaos.recorder import read_records
-from zkv.serializability import NOT_DONE, UNKNOWN
+from zkv.checkers.serializability import NOT_DONE, UNKNOWN
 
 HASH, DEQUE, SORTED_SET, RANGE, QUEUE = "hash", "deque", "sorted_set", "range", "queue"
 TYPES: Final = (RANGE, HASH, DEQUE, SORTED_SET, QUEUE)

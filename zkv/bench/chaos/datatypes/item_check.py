@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 
 from zkv.bench.chaos.datatypes.history import CONTAINERS, LIST, QUEUE, REMOVE, REMOVING, RecordedCall
 from zkv.bench.chaos.datatypes.model import check_order
-from zkv.serializability import NOT_DONE, OK, UNKNOWN
-from zkv.violations import Violation
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from zkv.checkers.violations import Violation
 
 
 def with_calls(problem: str, *calls: RecordedCall) -> str:

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from zkv.bench.chaos.datatypes.history import DEAD, DONE, HIDE_S, PUT, QUEUE, RELEASE, TAKE, TRIES, RecordedCall
 from zkv.bench.chaos.datatypes.item_check import with_calls
-from zkv.linearizability import CLOCK_SKEW_MS, MAX_CLOCK_RATE
-from zkv.serializability import NOT_DONE, OK, UNKNOWN
-from zkv.violations import Violation
+from zkv.checkers.linearizability import CLOCK_SKEW_MS, MAX_CLOCK_RATE
+from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from zkv.checkers.violations import Violation
 
 
 class JobEvent(NamedTuple):

@@ -22,8 +22,8 @@ from zkv.bench.chaos.datatypes.history import (
     RecordedCall,
     score_of,
 )
-from zkv.serializability import OK, UNKNOWN
-from zkv.violations import Violation
+from zkv.checkers.serializability import OK, UNKNOWN
+from zkv.checkers.violations import Violation
 
 MAX_CONFIGURATIONS: Final = 50_000
 MAX_SHOWN: Final = 6

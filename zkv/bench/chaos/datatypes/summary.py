@@ -24,8 +24,8 @@ from zkv.bench.chaos.datatypes.history import (
 from zkv.bench.chaos.datatypes.item_check import check_items
 from zkv.bench.chaos.datatypes.job_check import JobChecker
 from zkv.bench.chaos.datatypes.model import Undecided
-from zkv.serializability import OK, UNKNOWN
-from zkv.violations import Violation
+from zkv.checkers.serializability import OK, UNKNOWN
+from zkv.checkers.violations import Violation
 
 _FINDING = (LIST, FIRST, LAST, TAKE_FIRST, TAKE_LAST, TAKE_ALL, TAKE)
 """The verbs whose result is empty only if there is nothing to find."""

@@ -9,9 +9,9 @@ from typing import Final
 from zkv.bench.chaos.crews.crew import Crew
 from zkv.bench.chaos.datatypes.clerk import QUEUE_NAME, Clerk
 from zkv.bench.chaos.processes import TIMEOUT_S
+from zkv.checkers.violations import Violation
 from zkv.client import Client
 from zkv.errors import ZkvError
-from zkv.violations import Violation
 
 DRAIN_S: Final = 60.0
 """Time limit for completing the jobs that the clerks have left."""

@@ -9,8 +9,8 @@ import pytest
 import zkv
 from zkv.bench.chaos.bank_check import BANK_BREACHES
 from zkv.bench.chaos.check import BREACHES
+from zkv.checkers.violations import KINDS, Violation, kind_of
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
-from zkv.violations import KINDS, Violation, kind_of
 
 PACKAGE = Path(zkv.__file__).parent
 REPORTING_FUNCTIONS = {"Violation", "violation", "_fail", "_report"}

@@ -38,9 +38,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.protocol import wire
-from zkv.violations import Violation
 
 CONTEXT_BEFORE = 12
 CONTEXT_AFTER = 6

@@ -31,10 +31,10 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from zkv.violations import Violation
+from zkv.checkers.violations import Violation
 
 OK, NOT_DONE, UNKNOWN = "ok", "not done", "unknown"
-"""The outcomes of a transaction. They equal those of `zkv.linearizability`."""
+"""The outcomes of a transaction. They equal those of `zkv.checkers.linearizability`."""
 WW, WR, RW, REAL_TIME = "ww", "wr", "rw", "real time"
 MAX_SHOWN = 8
 """How many transactions of a cycle, and how many elements of a list, a message shows."""

@@ -76,7 +76,7 @@ class Violation(AssertionError):
 
     def __init__(self, kind: str, message: str) -> None:
         if kind not in KINDS:
-            raise ValueError(f"unknown kind of violation {kind!r}; add it to zkv.violations.KINDS")
+            raise ValueError(f"unknown kind of violation {kind!r}; add it to zkv.checkers.violations.KINDS")
         super().__init__(kind, message)  # with both arguments, the exception can be pickled
         self.kind = kind
         self.message = message

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from zkv.linearizability import EXPIRED, EXPIRING, EXPIRING_COUNTER, NOT_DONE, OK, UNKNOWN, History, Operation
-from zkv.violations import Violation
+from zkv.checkers.linearizability import EXPIRED, EXPIRING, EXPIRING_COUNTER, NOT_DONE, OK, UNKNOWN, History, Operation
+from zkv.checkers.violations import Violation
 
 Row = tuple[str, Any, int | None, float, float, str]
 """(kind, value, version, start, end, outcome) of one operation on the key."""
