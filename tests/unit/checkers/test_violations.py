@@ -18,7 +18,7 @@ REPORTING_FUNCTIONS = {"Violation", "violation", "_fail", "_report"}
 
 def kinds_in_source():
     """Return the literal kinds that the checks pass when they report a violation."""
-    paths = [*PACKAGE.glob("*izability.py"), *PACKAGE.glob("sim/**/*.py"), *PACKAGE.glob("bench/chaos/**/*.py")]
+    paths = [*PACKAGE.glob("checkers/*.py"), *PACKAGE.glob("sim/**/*.py"), *PACKAGE.glob("bench/chaos/**/*.py")]
     nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     return {
         node.args[0].value
