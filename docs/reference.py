@@ -240,7 +240,11 @@ def _methods(cls: type, names: list[str], title: str = "") -> Section:
 
 def _signature(name: str, signature: inspect.Signature) -> str:
     """Format a call without `self` and annotations. A default that is a bare object() means "not given"."""
-    parameters = [one.replace(annotation=one.empty) for one in signature.parameters.values() if one.name != "self"]
+    parameters = [
+        parameter.replace(annotation=parameter.empty)
+        for parameter in signature.parameters.values()
+        if parameter.name != "self"
+    ]
     return name + re.sub(r"<object object at \w+>", "...", str(inspect.Signature(parameters)))
 
 

@@ -84,11 +84,11 @@ def to_markdown() -> str:
         cluster=_settings_table(ClusterSettings),
         manager=_settings_table(ManagerConfig),
         node=_settings_table(NodeConfig, skip=("secret", "insecure")),
-        constraints=_table("relation|why", ((f"`{one.text}`", one.reason) for one in CONSTRAINTS)),
+        constraints=_table("relation|why", ((f"`{constraint.text}`", constraint.reason) for constraint in CONSTRAINTS)),
         statuses=_table("status|meaning", re.findall(r"(?m)^ +(\d+) +(.*)", options.__doc__ or "")),
         limits=_table(
             "limit|maximum|when exceeded",
-            ((one.description, _quantity(one.maximum, one.unit), one.when_exceeded) for one in limits.TABLE),
+            ((limit.description, _quantity(limit.maximum, limit.unit), limit.when_exceeded) for limit in limits.TABLE),
         ),
     )
     with click.Context(start) as ctx:
@@ -110,8 +110,8 @@ def _start_rows() -> Iterator[tuple[str, str]]:
 
 
 def _settings_table(cls: type, skip: Collection[str] = ()) -> str:
-    shown = [one for one in settings_of(cls) if one.name not in (*skip, *FOR_THE_LAUNCHER)]
-    rows = ((_names(one.flag, one.env), _default(one), _range(one), one.help) for one in shown)
+    shown = [setting for setting in settings_of(cls) if setting.name not in (*skip, *FOR_THE_LAUNCHER)]
+    rows = ((_names(setting.flag, setting.env), _default(setting), _range(setting), setting.help) for setting in shown)
     return _table("flag|default|range|description", rows)
 
 

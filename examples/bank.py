@@ -46,10 +46,10 @@ def main() -> None:
                 time.sleep(0.01)
             cluster.kill(kv.locate(ACCOUNTS[0]))
             totals = {sum(kv.mget(ACCOUNTS, atomic=True))}
-            while not all(one.done() for one in tellers):
+            while not all(future.done() for future in tellers):
                 totals.add(sum(kv.mget(ACCOUNTS, atomic=True)))
                 time.sleep(0.1)
-            made = sum(one.result() for one in tellers)
+            made = sum(future.result() for future in tellers)
 
         print("totals that the audits saw:", *totals)
         statements = sum(len(kv.range((account,), start=1)) for account in ACCOUNTS)

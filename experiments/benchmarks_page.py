@@ -138,7 +138,8 @@ def collections() -> str:
 
     def beside_redis(head: list[str], figures: Line) -> str:
         rows = (
-            [name, number(one["zkv"]), number(one["Redis"]) if "Redis" in one else ""] for name, one in figures.items()
+            [name, number(by_store["zkv"]), number(by_store["Redis"]) if "Redis" in by_store else ""]
+            for name, by_store in figures.items()
         )
         return table(head, rows)
 
@@ -168,8 +169,15 @@ def collections() -> str:
 def celery() -> str:
     (speed,), (faults,) = (lines_of("celery", part=part) for part in ("speed", "faults"))
     rows = [
-        [title, *(number(one[name]) for name in one), number(one["zkv"] / one["Redis"]) if "Redis" in one else ""]
-        for title, one in (("tasks per second", speed["tasks_per_s"]), ("`delay().get()`, ms", speed["round_trip_ms"]))
+        [
+            title,
+            *(number(by_store[name]) for name in by_store),
+            number(by_store["zkv"] / by_store["Redis"]) if "Redis" in by_store else "",
+        ]
+        for title, by_store in (
+            ("tasks per second", speed["tasks_per_s"]),
+            ("`delay().get()`, ms", speed["round_trip_ms"]),
+        )
     ]
     head = [f"Celery {speed['celery']}", *speed["tasks_per_s"], "zkv / Redis"]
     return (
@@ -195,14 +203,16 @@ def throughput() -> str:
 def latency() -> str:
     line = recorded("latency")[-1]
     cases = [
-        (f"{number(one['part'] * line['full_per_s'])} operations/s ({one['part']:.0%})", one)
-        for one in line["loads"]
-        if one["part"] in (0.1, 0.5, 0.9)
+        (f"{number(load['part'] * line['full_per_s'])} operations/s ({load['part']:.0%})", load)
+        for load in line["loads"]
+        if load["part"] in (0.1, 0.5, 0.9)
     ]
-    cases += [(f"values of {one['size']}", one) for one in line["sizes"] if one["size"] in ("16 B", "64 KB", "1 MB")]
+    cases += [
+        (f"values of {size['size']}", size) for size in line["sizes"] if size["size"] in ("16 B", "64 KB", "1 MB")
+    ]
     rows = [
-        [name, *(number(one[kind][part]) for kind in ("get", "put") for part in ("p50_ms", "p99_ms"))]
-        for name, one in cases
+        [name, *(number(latencies[kind][part]) for kind in ("get", "put") for part in ("p50_ms", "p99_ms"))]
+        for name, latencies in cases
     ]
     return table(["load", "get p50, ms", "get p99, ms", "put p50, ms", "put p99, ms"], rows)
 

@@ -70,10 +70,10 @@ def trace(name: str) -> str:
 def results(experiment: str) -> Records:
     """Return the records that the report uses. Quick runs count only if there are no others. Raises Wrong."""
     part = PARTS.get(experiment)
-    records = [one for one in recorded(experiment) if part is None or one.get("part") == part]
+    records = [record for record in recorded(experiment) if part is None or record.get("part") == part]
     if not records:
         raise Wrong(f"results/{experiment}.jsonl has no {part or 'recorded'} result: {_remedy(experiment)}")
-    return [one for one in records if not one.get("quick")] or records
+    return [record for record in records if not record.get("quick")] or records
 
 
 def _remedy(experiment: str) -> str:
@@ -94,9 +94,10 @@ def values() -> dict[str, str]:
 
 def measured() -> str:
     """Return a table with the command, date and commit of each experiment."""
-    lines = ([one for one in results(name) if not one.get("only_transactions")][-1] for name in EXPERIMENTS)
+    lines = ([record for record in results(name) if not record.get("only_transactions")][-1] for name in EXPERIMENTS)
     return table(
-        ["command", "date", "commit"], ([f"`{one['command']}`", one["when"][:10], one["commit"]] for one in lines)
+        ["command", "date", "commit"],
+        ([f"`{record['command']}`", record["when"][:10], record["commit"]] for record in lines),
     )
 
 

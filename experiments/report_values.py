@@ -62,7 +62,7 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def throughput(records: Records) -> Values:
     """Return zkv's rates with one client process."""
-    lines = {(one["client"], one["replicas"]): one for one in records if one["processes"] == 1}
+    lines = {(record["client"], record["replicas"]): record for record in records if record["processes"] == 1}
     batched, coroutines = lines["batched", 3], lines["asyncio", 3]
     clients = {"batched": f"batches of {batched['step']:,} keys", "asyncio": f"{coroutines['coroutines']} coroutines"}
     return {
@@ -161,7 +161,7 @@ def retries(records: Records) -> Values:
         "wasted": percent(line["found"]["at_once"]["in_order"]["wasted_part"]),
         "table": table(
             ["retries", "queueing", "requests answered", "attempts per request", "recovery time"],
-            (row(*one) for one in shown),
+            (row(*cells) for cells in shown),
         ),
     }
 
@@ -188,13 +188,16 @@ def striping(records: Records) -> Values:
         "table": table(
             ["scatter width", *map(str, widths)],
             [
-                ["time to restore all replicas", *(number(one, "s") for one in medians("healed_s"))],
-                ["p99 latency before the crash", *(number(one, "ms") for one in medians("p99_before_ms"))],
-                ["p99 latency during recovery", *(number(one, "ms") for one in medians("p99_during_ms"))],
+                ["time to restore all replicas", *(number(duration_s, "s") for duration_s in medians("healed_s"))],
+                [
+                    "p99 latency before the crash",
+                    *(number(latency_ms, "ms") for latency_ms in medians("p99_before_ms")),
+                ],
+                ["p99 latency during recovery", *(number(latency_ms, "ms") for latency_ms in medians("p99_during_ms"))],
                 ["batched writes per second", *map(number, medians("puts_per_s"))],
                 [
                     f"pairs of nodes (of {rows[0]['pairs']}) whose simultaneous loss loses data",
-                    *(f"{one:.0f}" for one in medians("fatal_pairs")),
+                    *(f"{pairs:.0f}" for pairs in medians("fatal_pairs")),
                 ],
                 ["keys lost with such a pair", *map(percent, medians("lost_part"))],
             ],
@@ -207,9 +210,9 @@ def respawn(records: Records) -> Values:
     return {
         "trials": counted(len(records), "trial"),
         "keys": counted(records[-1]["keys"], "key"),
-        "longest": number(max(seconds for one in records for seconds in one["healed_s"]), "s"),
-        "acknowledged": f"{sum(one['acknowledged'] for one in records):,}",
-        "lost": f"{sum(one['lost'] + one['missing'] for one in records):,}",
+        "longest": number(max(seconds for record in records for seconds in record["healed_s"]), "s"),
+        "acknowledged": f"{sum(record['acknowledged'] for record in records):,}",
+        "lost": f"{sum(record['lost'] + record['missing'] for record in records):,}",
     }
 
 
@@ -218,7 +221,7 @@ def acknowledgement(records: Records) -> Values:
     line = records[-1]
 
     def lost(trials: Records) -> str:
-        return f"{sum(one['lost'] for one in trials):,} of {sum(one['acknowledged'] for one in trials):,}"
+        return f"{sum(trial['lost'] for trial in trials):,} of {sum(trial['acknowledged'] for trial in trials):,}"
 
     modes = ("all", "primary")
     return {
@@ -256,7 +259,7 @@ def elasticity(records: Records) -> Values:
 
 def prove(records: Records) -> Values:
     """Return the summary of the simulation run with all variants."""
-    line = [one for one in records if not one.get("only_transactions")][-1]
+    line = [record for record in records if not record.get("only_transactions")][-1]
     return {
         "duration": duration(line["seconds"]),
         "seeds": counted(line["seeds"], "seed"),

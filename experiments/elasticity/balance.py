@@ -160,7 +160,7 @@ def main(kinds: tuple[str, ...], keys: int, nodes: int, replicas: int, seed: int
         limit_times=LIMIT_TIMES,
         kinds=found,
     )
-    uneven = [kind for kind, one in found.items() if not is_even(one)]
+    uneven = [kind for kind, balance in found.items() if not is_even(balance)]
     if uneven:
         click.echo(f"distribution exceeds the limits: {', '.join(uneven)}")
     sys.exit(1 if uneven else 0)

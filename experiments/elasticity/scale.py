@@ -64,11 +64,11 @@ def change(cluster: StubCluster) -> dict[str, float]:
 def lose_a_host(cluster: StubCluster) -> dict[str, float]:
     """Make all nodes of one host stop responding and return the cost of healing."""
     manager = cluster.manager
-    others = candidates(one for one in manager.map.members.values() if one.host != LOST)
+    others = candidates(member for member in manager.map.members.values() if member.host != LOST)
     sets = [shard.replicas for shard in manager.map.shards]
     plan_ms = median_ms(lambda: rearrange(others, sets, 3, manager.settings.scatter_width))
     cluster.begin()
-    cluster.silent = {boot for boot, one in manager.map.members.items() if one.host == LOST}
+    cluster.silent = {boot for boot, member in manager.map.members.items() if member.host == LOST}
     held = [number for number, boots in enumerate(sets) if not cluster.silent.isdisjoint(boots)]
     while any(not cluster.silent.isdisjoint(manager.map.shards[number].replicas) for number in held):
         cluster.run(10.0)

@@ -97,18 +97,18 @@ def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
     """
     with LocalCluster(NODES, NODES) as cluster, cluster.client(timeout_s=20, ack=ack) as kv:
         writers = [Writer(kv, keys_led_by(cluster.manager, VICTIM, f"{place}-")) for place in range(WRITERS)]
-        for one in writers:
-            one.start()
+        for writer in writers:
+            writer.start()
         time.sleep(after_s)  # both sleeps are measurement intervals, not waits for a condition
         if cut_s:
             cluster.partition(VICTIM, apart_from=[name for name in cluster.names if name != VICTIM])
             time.sleep(cut_s)
         cluster.kill(VICTIM)
-        for one in writers:
-            one.stop.set()
-        for one in writers:
-            one.join()
-        keys = [key for one in writers for key in one.acknowledged]
+        for writer in writers:
+            writer.stop.set()
+        for writer in writers:
+            writer.join()
+        keys = [key for writer in writers for key in writer.acknowledged]
         return {"acknowledged": len(keys), "lost": sum(value is None for value in kv.mget(keys))}
 
 
@@ -136,7 +136,7 @@ def main(puts: int, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
     for ack in ACKS:
         click.echo(f"ack={ack}: {figures[ack]}")
         for name, of in series.items():
-            lost, acknowledged = ([one[what] for one in of[ack]] for what in ("lost", "acknowledged"))
+            lost, acknowledged = ([trial[what] for trial in of[ack]] for what in ("lost", "acknowledged"))
             click.echo(f"  {name}: lost {lost}, of {sum(acknowledged):,} acknowledged")
     record(
         "acknowledgement",
@@ -150,7 +150,7 @@ def main(puts: int, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
         killed=series["killed"],
         cut_off=series["cut_off"],
     )
-    sys.exit(1 if any(one["lost"] for of in series.values() for one in of["all"]) else 0)
+    sys.exit(1 if any(trial["lost"] for of in series.values() for trial in of["all"]) else 0)
 
 
 if __name__ == "__main__":

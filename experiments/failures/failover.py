@@ -166,8 +166,8 @@ def run(series: Series) -> dict[str, Any]:
             if number % CALM_EVERY == 0:
                 calm.append(trial(series, faulty=False, network=network))
             show(number + 1, series.trials)
-    gaps_ms = sorted(one.interrupted_ms for one in hit)
-    calm_ms = sorted(one.interrupted_ms for one in calm)
+    gaps_ms = sorted(writer.interrupted_ms for writer in hit)
+    calm_ms = sorted(writer.interrupted_ms for writer in calm)
     return {
         "fault": series.title,
         "interrupted_ms": [round(gap, 1) for gap in gaps_ms],
@@ -175,8 +175,8 @@ def run(series: Series) -> dict[str, Any]:
         "p50_ms": round(statistics.median(gaps_ms), 1),
         "p95_ms": round(percentile(gaps_ms, 0.95), 1),
         "longest_ms": round(gaps_ms[-1], 1),
-        "acknowledged": sum(one.acknowledged for one in hit + calm),
-        "lost": sum(one.lost for one in hit + calm),
+        "acknowledged": sum(writer.acknowledged for writer in hit + calm),
+        "lost": sum(writer.lost for writer in hit + calm),
     }
 
 
@@ -195,8 +195,8 @@ def told_of(events: dict[str, Any]) -> str:
     """Format the result of the timeline."""
     lines = [("quiet", "", events["quiet"], "")]
     lines += [
-        (one["what"], one["who"], one, f", healthy after {one['well_at_s'] - one['at_s']:.1f} s")
-        for one in events["events"]
+        (event["what"], event["who"], event, f", healthy after {event['well_at_s'] - event['at_s']:.1f} s")
+        for event in events["events"]
     ]
     return "\n".join(
         f"  {what:9} {who:8} {seen['operations']:6} operations, p50 {seen['p50_ms']:6.1f} ms, "

@@ -86,8 +86,8 @@ class Forwarder:
         self._busy.update(tasks)
         # When one direction has ended the connection is closed: ZeroMQ does not use half-closed ones.
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for one in (writer, there_writer):
-            one.close()
+        for traffic in (writer, there_writer):
+            traffic.close()
         for task in tasks:
             task.cancel()
             self._busy.discard(task)

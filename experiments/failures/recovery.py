@@ -83,8 +83,8 @@ def main(nodes: int, keys: int, value_bytes: int, trials: int, pace_ms: float) -
         click.echo(f"trial {number + 1}: " + ", ".join(f"{name} {figure}" for name, figure in found[-1].items()))
     record("recovery", nodes=nodes, keys=keys, value_bytes=value_bytes, pace_ms=pace_ms, trials=found)
     for name in ("healed_s", "p99_before_ms", "p99_during_ms", "p99_after_ms"):
-        click.echo(f"{name}: median {statistics.median(one[name] for one in found)}")
-    sys.exit(1 if any(one["errors"] or one["lost"] for one in found) else 0)
+        click.echo(f"{name}: median {statistics.median(outcome[name] for outcome in found)}")
+    sys.exit(1 if any(outcome["errors"] or outcome["lost"] for outcome in found) else 0)
 
 
 if __name__ == "__main__":

@@ -261,8 +261,8 @@ def main(load: float, still_s: float, seconds: int, seed: int) -> None:
         for kind, rule in RULES.items():
             model = Model(retries, rule, load=load, still_ms=1000 * still_s, seconds=seconds, seed=seed)
             model.run()
-            one = found[name][kind] = figures(model, STILL_FROM_MS / 1000 + still_s)
-            texts = (f"{key} {value}" for key, value in one.items() if key != "fast_parts")
+            measured = found[name][kind] = figures(model, STILL_FROM_MS / 1000 + still_s)
+            texts = (f"{key} {value}" for key, value in measured.items() if key != "fast_parts")
             click.echo(f"{name:9}{kind:13}{', '.join(texts)}")
     record(
         "retries",

@@ -88,7 +88,7 @@ def main(stops: int, replicas: int, seed: int, quick: bool) -> None:
                     writer.start()
                 time.sleep(rng.uniform(*LOADED_S))  # a measurement interval, not a wait for a condition
                 status = cluster.status()
-                for pid in (cluster.launcher_pid, status["manager"]["pid"], *(one["pid"] for one in status["nodes"])):
+                for pid in (cluster.launcher_pid, status["manager"]["pid"], *(node["pid"] for node in status["nodes"])):
                     os.kill(pid, signal.SIGKILL)
                 for writer in writers:
                     writer.join()

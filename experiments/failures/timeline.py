@@ -71,7 +71,7 @@ async def _pace(end: Connection, manager: str, settings: Settings, number: int) 
     in_flight: set[asyncio.Task[None]] = set()
     async with AsyncClient(manager, timeout_s=TIMEOUT_S) as kv:
 
-        async def one(due_s: float) -> None:
+        async def timed_call(due_s: float) -> None:
             key = key_of(rng.randrange(settings.keys))
             error = ""
             try:
@@ -80,13 +80,15 @@ async def _pace(end: Connection, manager: str, settings: Settings, number: int) 
                 error = type(failure).__name__
             done.append(Done(due_s, time.monotonic(), error))
 
-        await kv.mget([key_of(one) for one in range(min(settings.keys, 1000))])  # connect before the measurement
+        await kv.mget(
+            [key_of(key_number) for key_number in range(min(settings.keys, 1000))]
+        )  # connect before the measurement
         end.send("ready")
         end.recv()
         due_s = time.monotonic() + interval_s * number / settings.processes
         while not end.poll():
             while due_s <= time.monotonic():
-                task = asyncio.create_task(one(due_s))
+                task = asyncio.create_task(timed_call(due_s))
                 in_flight.add(task)
                 task.add_done_callback(in_flight.discard)
                 due_s += interval_s
@@ -178,7 +180,7 @@ def timeline(settings: Settings, *, namespaces: bool) -> dict[str, Any]:
             began_s = time.monotonic()
             line.run()
             ended_s = time.monotonic()
-    done = [one for report in reports for one in report]
+    done = [call for report in reports for call in report]
     return {
         "namespaces": namespaces,
         "bin_ms": BIN_MS,
@@ -208,12 +210,12 @@ def binned(done: Sequence[Done], began_s: float, ended_s: float) -> dict[str, li
         number = int((at_s - began_s) * 1000 // BIN_MS)
         return number if 0 <= number < count else None
 
-    for one in done:
-        ended, due = bin_of(one.ended_s), bin_of(one.due_s)
+    for call in done:
+        ended, due = bin_of(call.ended_s), bin_of(call.due_s)
         if ended is not None:
-            (errors if one.error else succeeded)[ended] += 1
-        if due is not None and not one.error:
-            took_ms[due].append(1000 * (one.ended_s - one.due_s))
+            (errors if call.error else succeeded)[ended] += 1
+        if due is not None and not call.error:
+            took_ms[due].append(1000 * (call.ended_s - call.due_s))
     for column in took_ms:
         column.sort()
     return {
@@ -228,13 +230,13 @@ def binned(done: Sequence[Done], began_s: float, ended_s: float) -> dict[str, li
 
 def seen(done: Sequence[Done], from_s: float, to_s: float) -> dict[str, Any]:
     """Summarise the operations that were due between two times."""
-    chosen = [one for one in done if from_s <= one.due_s <= to_s]
-    took_ms = sorted(1000 * (one.ended_s - one.due_s) for one in chosen if not one.error)
-    kinds = sorted({one.error for one in chosen if one.error})
+    chosen = [call for call in done if from_s <= call.due_s <= to_s]
+    took_ms = sorted(1000 * (call.ended_s - call.due_s) for call in chosen if not call.error)
+    kinds = sorted({call.error for call in chosen if call.error})
     return {
         "operations": len(chosen),
         "p50_ms": round(percentile(took_ms, 0.5), 2),
         "p99_ms": round(percentile(took_ms, 0.99), 2),
         "longest_ms": round(took_ms[-1], 1) if took_ms else None,
-        "errors": {kind: sum(one.error == kind for one in chosen) for kind in kinds},
+        "errors": {kind: sum(call.error == kind for call in chosen) for kind in kinds},
     }

@@ -33,9 +33,11 @@ def main(servers: tuple[str, ...], users: int, requests: int) -> None:
         if not is_installed(server):
             click.echo(f"{server}: skipped, not installed")
             continue
-        one = figures[server] = measure(server, users, requests)
-        click.echo(f"{server}: {one['failed']} of {one['requests']:,} requests failed {one['failures'] or ''}")
-    sys.exit(any(one["failed"] for one in figures.values()))
+        measured = figures[server] = measure(server, users, requests)
+        click.echo(
+            f"{server}: {measured['failed']} of {measured['requests']:,} requests failed {measured['failures'] or ''}"
+        )
+    sys.exit(any(server_figures["failed"] for server_figures in figures.values()))
 
 
 if __name__ == "__main__":

@@ -71,7 +71,7 @@ def round_trip_ms(side: Deployment) -> float:
 def medians(measure: Callable[[Deployment], float], sides: dict[str, Deployment], rounds: int) -> dict[str, float]:
     """Measure the sides in turn. The first round is a warm-up."""
     figures = [{name: measure(side) for name, side in sides.items()} for _ in range(1 + rounds)][1:]
-    return {name: round(statistics.median(one[name] for one in figures), 2) for name in sides}
+    return {name: round(statistics.median(run[name] for run in figures), 2) for name in sides}
 
 
 def speed(rounds: int) -> None:

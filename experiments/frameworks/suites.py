@@ -102,8 +102,8 @@ def invalid_connection(): return kombu.Connection(CLOSED)
 def failover_connection(): return kombu.Connection(f"{CLOSED};{URL}")
 @pytest.fixture(autouse=True)
 def empty():
-    with kombu.Connection(URL) as one:
-        one.transport.kv.flush("") if URL.startswith("zkv") else one.channel().client.flushall()
+    with kombu.Connection(URL) as connection:
+        connection.transport.kv.flush("") if URL.startswith("zkv") else connection.channel().client.flushall()
 
 class TestBasics(common.BasicFunctionality): pass
 class TestExchanges(common.BaseExchangeTypes): pass

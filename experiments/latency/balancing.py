@@ -106,7 +106,9 @@ def _limit(pid: int) -> None:
 
 def _ran_s(pid: int) -> float:
     """Return the CPU time of all threads of a process."""
-    return sum(int(one.read_text().split()[0]) for one in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+    return (
+        sum(int(schedstat.read_text().split()[0]) for schedstat in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+    )
 
 
 # --- the client -----------------------------------------------------------------------------------------------------
@@ -155,7 +157,7 @@ def reader(end: Connection, manager: str, way: str) -> None:
 
     async def work() -> None:
         async with AsyncClient(manager, timeout_s=20, read="any", **WAYS[way]) as kv:
-            await kv.mget([key_of(one) for one in range(KEYS)])  # connect to all nodes
+            await kv.mget([key_of(number) for number in range(KEYS)])  # connect to all nodes
             end.send("ready")
             while True:
                 seconds, weights = end.recv()
@@ -201,8 +203,8 @@ def main(runs: int, seconds: float, quick: bool) -> None:
         for way, states in rows.items()
     }
     for way, states in medians.items():
-        for state, one in states.items():
-            texts = (f"{name} {value:,.10g}" for name, value in one.items())
+        for state, measured in states.items():
+            texts = (f"{name} {value:,.10g}" for name, value in measured.items())
             click.echo(f"{way:12}{state:9}{'  '.join(texts)}")
     record("balancing", quick=quick, runs=runs, seconds=seconds, medians=medians, rows=rows)
 

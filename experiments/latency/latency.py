@@ -54,7 +54,10 @@ def latencies(plans: Mapping[Any, Plan], runs: int) -> dict[Any, dict[str, Any]]
             assert not tally.missed, "a key that had been put was not found"
             rows[name].append(tally.figures()["kinds"])
     return {
-        name: {kind: {one: median_of([row[kind] for row in of], one) for one in PERCENTILES} for kind in KINDS}
+        name: {
+            kind: {percentile: median_of([row[kind] for row in of], percentile) for percentile in PERCENTILES}
+            for kind in KINDS
+        }
         for name, of in rows.items()
     }
 
@@ -66,7 +69,7 @@ def by_load(manager: str, seconds: float, runs: int) -> tuple[float, list[dict[s
     full_per_s = full.operations / full.seconds
     click.echo(f"maximum throughput: {full_per_s:,.0f} operations per second")
     found = latencies({part: replace(plan, per_s=part * full_per_s) for part in PARTS}, runs)
-    return full_per_s, [{"part": part, **one} for part, one in found.items()]
+    return full_per_s, [{"part": part, **measured} for part, measured in found.items()]
 
 
 def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
@@ -77,7 +80,7 @@ def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
             workload = Workload(keys=50, value_bytes=value_bytes, prefix=f"latency {size}:")
             fill(kv, workload, quiet)
             plans[size] = Plan(manager, seconds=seconds, per_s=SIZES_PER_S, workload=workload)
-    return [{"size": size, "bytes": SIZES[size], **one} for size, one in latencies(plans, runs).items()]
+    return [{"size": size, "bytes": SIZES[size], **measured} for size, measured in latencies(plans, runs).items()]
 
 
 @experiment(__doc__)
@@ -92,9 +95,9 @@ def main(seconds: float, runs: int, quick: bool) -> None:
             fill(kv, Workload(), quiet)
         full_per_s, loads = by_load(cluster.manager, seconds, runs)
         sizes = by_size(cluster.manager, seconds, runs)
-    for one in (*loads, *sizes):
-        name = one["size"] if "size" in one else f"{one['part']:.0%} of it"
-        texts = (f"{kind}s p50 {one[kind]['p50_ms']:.2f} ms, p99 {one[kind]['p99_ms']:.2f} ms" for kind in KINDS)
+    for case in (*loads, *sizes):
+        name = case["size"] if "size" in case else f"{case['part']:.0%} of it"
+        texts = (f"{kind}s p50 {case[kind]['p50_ms']:.2f} ms, p99 {case[kind]['p99_ms']:.2f} ms" for kind in KINDS)
         click.echo(f"{name:12}{'; '.join(texts)}")
     record(
         "latency",

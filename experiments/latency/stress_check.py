@@ -101,10 +101,10 @@ def judge(puts: Iterable[Put], gets: Iterable[Get], *, margin_ms: float = MARGIN
     for get in gets:
         gets_of[get.key].append(get)
     verdict = Verdict()
-    for key, ones in gets_of.items():
-        ones.sort(key=lambda get: get.sent_ms)
-        history = KeyHistory(puts_of[key], ones, margin_ms)
-        for get in ones:
+    for key, key_gets in gets_of.items():
+        key_gets.sort(key=lambda get: get.sent_ms)
+        history = KeyHistory(puts_of[key], key_gets, margin_ms)
+        for get in key_gets:
             possible = history.possible(get)
             right = possible.allows(get.found)
             verdict.gets += 1

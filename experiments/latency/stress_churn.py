@@ -42,12 +42,14 @@ def written(layout: Layout) -> str:
 def ring(nodes: int, replicas: int, shards: int) -> Layout:
     """Return a placement in which each shard is on consecutive nodes and the primaries rotate."""
     names = tuple(f"server{number + 1}" for number in range(nodes))
-    return Layout(names, tuple(tuple(names[(one + copy) % nodes] for copy in range(replicas)) for one in range(shards)))
+    return Layout(
+        names, tuple(tuple(names[(shard + copy) % nodes] for copy in range(replicas)) for shard in range(shards))
+    )
 
 
 def without(layout: Layout, name: str) -> Layout:
     """Return the placement with a node removed from every shard that has another replica."""
-    shards = (tuple(one for one in names if one != name) or names for names in layout.shards)
+    shards = (tuple(replica for replica in names if replica != name) or names for names in layout.shards)
     return layout._replace(shards=tuple(shards))
 
 

@@ -171,12 +171,14 @@ def lag(settings: Settings) -> dict[str, Any]:
                     looked_s = now_s
                     found["samples"].append(sample(link, now_s - began_s))
                     show(round(now_s - began_s), round(WINDOW_S + settings.seconds))
-    samples = [one for one in found["samples"] if one["at_s"] >= WINDOW_S]  # earlier samples cover the initial load
+    samples = [
+        reading for reading in found["samples"] if reading["at_s"] >= WINDOW_S
+    ]  # earlier samples cover the initial load
     first, last = samples[0], samples[-1]
-    lags = sorted(ms for one in samples for ms in one["lag_ms"])
+    lags = sorted(ms for reading in samples for ms in reading["lag_ms"])
     found |= reports[0]
     return found | {
-        "expiring_keys": round(statistics.median(one["expiring_keys"] for one in samples)),
+        "expiring_keys": round(statistics.median(reading["expiring_keys"] for reading in samples)),
         "expired_per_s": round((last["expired"] - first["expired"]) / (last["at_s"] - first["at_s"])),
         "lag_p99_ms_median": statistics.median(lags),
         "lag_p99_ms_worst": lags[-1],

@@ -170,11 +170,11 @@ def evict(skew: float, part: float, settings: Settings) -> dict[str, Any]:
         for place, batch in enumerate(batches):
             names = [key_of(number) for number in batch]
             found = kv.mget(names)
-            lacking = {name: value for name, one in zip(names, found, strict=True) if one is None}
+            lacking = {name: value for name, stored in zip(names, found, strict=True) if stored is None}
             if lacking:
                 kv.mput(lacking)
             if place >= half:
-                counted += sum(one is not None for one in found)
+                counted += sum(stored is not None for stored in found)
                 if (place - half) % max(1, half // 10) == 0:
                     held.append(kv.count())
             if place % 100 == 0:

@@ -115,7 +115,9 @@ def distributions(axes: Axes, curves: dict[str, tuple[list[list[float]], str]]) 
 
     for label, (curve, colour) in curves.items():
         inner = [(fraction, ms) for fraction, ms in curve if 0.5 <= fraction < 1]
-        axes.plot([place(one[0]) for one in inner], [one[1] for one in inner], marker=".", color=colour, label=label)
+        axes.plot(
+            [place(point[0]) for point in inner], [point[1] for point in inner], marker=".", color=colour, label=label
+        )
     shown = (0.5, 0.9, 0.99, 0.999)
     axes.set_xticks([place(fraction) for fraction in shown], [f"p{100 * fraction:g}" for fraction in shown])
     axes.set_yscale("log")
@@ -247,15 +249,17 @@ def failover_timeline(drawn: Figure, line: Line) -> None:
 @figure("failover", each=fault_of, size=(8.4, 4.2))
 def failover_interruptions(drawn: Figure, line: Line) -> None:
     """Use two scales, because a crash is detected at once and an unresponsive node only after a timeout."""
-    deaths = [one for one in line["lines"] if "SIGKILL" in one["fault"]]
-    silences = [one for one in line["lines"] if "SIGKILL" not in one["fault"]]
+    deaths = [trial for trial in line["lines"] if "SIGKILL" in trial["fault"]]
+    silences = [trial for trial in line["lines"] if "SIGKILL" not in trial["fault"]]
     left, right = drawn.subplots(1, 2, sharey=True)
-    calm_ms = [ms for one in line["lines"] for ms in one["without_fault_ms"]]
+    calm_ms = [ms for trial in line["lines"] for ms in trial["without_fault_ms"]]
     if calm_ms:
         left.ecdf(calm_ms, color=GREY, linestyle="--", label=f"without a fault: {len(calm_ms)} trials")
     for axes, lines in ((left, deaths), (right, silences)):
-        for one, colour in zip(lines, (BLUE, ORANGE, GREEN, "#CC79A7"), strict=False):
-            axes.ecdf(one["interrupted_ms"], color=colour, label=f"{one['fault']}: {len(one['interrupted_ms'])} trials")
+        for trial, colour in zip(lines, (BLUE, ORANGE, GREEN, "#CC79A7"), strict=False):
+            axes.ecdf(
+                trial["interrupted_ms"], color=colour, label=f"{trial['fault']}: {len(trial['interrupted_ms'])} trials"
+            )
         axes.set_xlim(left=0)
         axes.set_xlabel("longest time between two acknowledged writes, ms")
         axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2))
@@ -276,10 +280,10 @@ def respawn(drawn: Figure, line: Line) -> None:
     lines = line["lines"]
     bars(
         axes,
-        ["+".join(name.removeprefix("server") for name in one["victims"]) for one in lines],
+        ["+".join(name.removeprefix("server") for name in trial["victims"]) for trial in lines],
         {
-            "first crash": ([one["healed_s"][0] for one in lines], BLUE),
-            "second crash": ([one["healed_s"][1] for one in lines], ORANGE),
+            "first crash": ([trial["healed_s"][0] for trial in lines], BLUE),
+            "second crash": ([trial["healed_s"][1] for trial in lines], ORANGE),
         },
         "{:.1f}",
     )
@@ -334,7 +338,7 @@ def acknowledgement(drawn: Figure, line: Line) -> None:
     names = {"killed": "crash", "cut_off": f"partition, then crash\nafter {line['cut_ms']:g} ms"}
     for group, series in enumerate(names):
         for place, (ack, colour) in enumerate(colours.items()):
-            lost = [one["lost"] for one in line[series][ack]]
+            lost = [trial["lost"] for trial in line[series][ack]]
             spots = [group + 0.3 * place - 0.15 + 0.15 * (number / len(lost) - 0.5) for number in range(len(lost))]
             losses.scatter(spots, lost, s=12, color=colour, label=f'ack="{ack}"' if group == 0 else None)
     losses.set_xticks(range(len(names)), list(names.values()))
@@ -371,7 +375,7 @@ def workload_of(line: Line) -> Hashable:
 @figure("throughput", each=workload_of, part="operations", client="batched", size=(6.4, 3.6))
 def throughput(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
-    rates = {one["replicas"]: one["medians"]["zkv"] for one in line["lines"]}
+    rates = {scenario["replicas"]: scenario["medians"]["zkv"] for scenario in line["lines"]}
     shown = axes.bar(
         [counted(count, "replica") for count in sorted(rates)], [rates[n] for n in sorted(rates)], 0.6, color=BLUE
     )
@@ -396,14 +400,14 @@ def load_of(line: Line) -> Hashable:
 def stress(drawn: Figure, line: Line) -> None:
     for axes, (kind, title) in zip(drawn.subplots(1, 2, sharey=True), (("get", "gets"), ("put", "sets")), strict=True):
         curves = {}
-        for one, colour in zip(line["lines"], (BLUE, ORANGE, GREEN, "#CC79A7", "#56B4E9"), strict=False):
-            settings = one["settings"]
-            churn = ", with churn" if one["churn"] else ""
+        for scenario, colour in zip(line["lines"], (BLUE, ORANGE, GREEN, "#CC79A7", "#56B4E9"), strict=False):
+            settings = scenario["settings"]
+            churn = ", with churn" if scenario["churn"] else ""
             label = (
                 f"{settings['get_qps']:g} gets/s, {settings['set_qps']:g} sets/s, TTL {settings['ttl_s']:g} s{churn}"
             )
-            if kind in one["kinds"]:
-                curves[label] = one["kinds"][kind]["curve_ms"], colour
+            if kind in scenario["kinds"]:
+                curves[label] = scenario["kinds"][kind]["curve_ms"], colour
         distributions(axes, curves)
         axes.legend(fontsize=7)
         axes.set_title(title)
@@ -417,12 +421,12 @@ def stress(drawn: Figure, line: Line) -> None:
 def latency(drawn: Figure, line: Line) -> None:
     by_load, by_size = drawn.subplots(1, 2, sharey=True)
     for axes, rows, places in (
-        (by_load, line["loads"], [100 * one["part"] for one in line["loads"]]),
-        (by_size, line["sizes"], [one["bytes"] for one in line["sizes"]]),
+        (by_load, line["loads"], [100 * load["part"] for load in line["loads"]]),
+        (by_size, line["sizes"], [size["bytes"] for size in line["sizes"]]),
     ):
         for kind, colour in (("get", BLUE), ("put", ORANGE)):
             for name, style in (("p99", "-"), ("p50", ":")):
-                figures = [one[kind][f"{name}_ms"] for one in rows]
+                figures = [case[kind][f"{name}_ms"] for case in rows]
                 axes.plot(places, figures, style, marker=".", color=colour, label=f"{kind}s, {name}")
     by_load.set_yscale("log")
     by_load.yaxis.set_major_formatter("{x:g}")
@@ -431,7 +435,7 @@ def latency(drawn: Figure, line: Line) -> None:
     by_load.legend(ncols=2, fontsize=8)
     by_load.set_title("By load, with values of 100 bytes")
     by_size.set_xscale("log")
-    by_size.set_xticks([one["bytes"] for one in line["sizes"]], [one["size"] for one in line["sizes"]], fontsize=8)
+    by_size.set_xticks([size["bytes"] for size in line["sizes"]], [size["size"] for size in line["sizes"]], fontsize=8)
     by_size.minorticks_off()
     by_size.set_xlabel("value size")
     by_size.set_title("By value size, at low load")
@@ -462,13 +466,13 @@ def retries(drawn: Figure, line: Line) -> None:
     above, below = drawn.subplots(2, len(rules), sharex="row", sharey="row", height_ratios=(3, 2))
     for (rule, title), part, tries in zip(rules.items(), above, below, strict=True):
         for name, (label, colour) in ways.items():
-            part.plot([100 * one for one in line["found"][name][rule]["fast_parts"]], color=colour, label=label)
+            part.plot([100 * share for share in line["found"][name][rule]["fast_parts"]], color=colour, label=label)
         part.axvspan(line["still_from_s"], line["still_from_s"] + line["still_s"], color=GREY, alpha=0.3, linewidth=0)
         part.set_title(title, fontsize=9)
         part.set_xlabel("simulated time, s")
         found = [line["found"][name][rule]["tries_per_request"] for name in ways]
         drawn_bars = tries.barh(range(len(ways)), found, color=[colour for _, colour in ways.values()])
-        tries.bar_label(drawn_bars, [f"{one:.1f}" for one in found], fontsize=8, padding=2)
+        tries.bar_label(drawn_bars, [f"{attempts:.1f}" for attempts in found], fontsize=8, padding=2)
         tries.margins(x=0.2)
         tries.set_yticks(range(len(ways)), [label for label, _ in ways.values()])
         tries.grid(visible=False, axis="y")

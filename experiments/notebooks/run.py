@@ -52,7 +52,7 @@ async def run_all(files: list[Path], *, save: bool) -> list[str]:
 
     room = asyncio.Semaphore(AT_ONCE)
 
-    async def one(file: Path) -> str:
+    async def run_notebook(file: Path) -> str:
         async with room:
             try:
                 notebook = await run(file)
@@ -63,7 +63,7 @@ async def run_all(files: list[Path], *, save: bool) -> list[str]:
         click.echo(f"{file.stem}: {'saved' if save else 'runs'}")
         return ""
 
-    return [text for text in await asyncio.gather(*map(one, files)) if text]
+    return [text for text in await asyncio.gather(*map(run_notebook, files)) if text]
 
 
 @click.command(help=__doc__)

@@ -30,11 +30,16 @@ def main(names: tuple[str, ...], seconds: float) -> None:
     attacks = {}
     for name in names or ATTACKERS:
         with LocalCluster(3, 3, secure=True) as cluster:
-            one = attacks[name] = run_attack(cluster, name, seconds, calm_s=seconds / 2)
-        took = f"p99 {one['calm']['p99_ms']:.1f} ms before, {one['attacked']['p99_ms']:.1f} ms meanwhile"
-        harm = f"{one['errors']} errors, {one['map_changes']} map changes{', LET IN' * one['let_in']}"
-        click.echo(f"{name}: {took}; {one['grown_mb']} MB more; {harm}; rejected: {one['rejected']}")
-    sys.exit(any(one["errors"] or one["map_changes"] or one["let_in"] for one in attacks.values()))
+            measured = attacks[name] = run_attack(cluster, name, seconds, calm_s=seconds / 2)
+        took = f"p99 {measured['calm']['p99_ms']:.1f} ms before, {measured['attacked']['p99_ms']:.1f} ms meanwhile"
+        harm = f"{measured['errors']} errors, {measured['map_changes']} map changes{', LET IN' * measured['let_in']}"
+        click.echo(f"{name}: {took}; {measured['grown_mb']} MB more; {harm}; rejected: {measured['rejected']}")
+    sys.exit(
+        any(
+            attack_figures["errors"] or attack_figures["map_changes"] or attack_figures["let_in"]
+            for attack_figures in attacks.values()
+        )
+    )
 
 
 if __name__ == "__main__":

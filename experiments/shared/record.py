@@ -110,5 +110,5 @@ def _replace(name: str, line: dict[str, Any], key: Sequence[str]) -> None:
         return
     _written.add(json.dumps(line))
     partial = RESULTS / f"{name}.partial"
-    partial.write_text("".join(json.dumps(one) + "\n" for one in (*lines, line) if one not in previous))
+    partial.write_text("".join(json.dumps(kept) + "\n" for kept in (*lines, line) if kept not in previous))
     partial.replace(RESULTS / f"{name}.jsonl")

@@ -158,7 +158,7 @@ class RedisServers(Closing):
         if "cluster_state:ok" not in link.execute_command("CLUSTER", "INFO"):
             return False
         ranges = link.execute_command("CLUSTER", "SLOTS")  # first slot, last slot, master, replica, …
-        return len(ranges) == self.masters and all(len(one) == 3 + self.replicas for one in ranges)
+        return len(ranges) == self.masters and all(len(slot_range) == 3 + self.replicas for slot_range in ranges)
 
     def _has_all(self, number: int) -> bool:
         """Return whether a replica has caught up with its master. Both are asked, because the master hears from it only

@@ -189,7 +189,9 @@ async def failover_ms(workers: int) -> float:
 def failover() -> None:
     rounds = [[asyncio.run(failover_ms(workers)) for workers in (0, WORKERS)] for _ in range(FAILOVERS)]
     report(
-        "failover", workers=[0, WORKERS], median_ms=[round(statistics.median(one)) for one in zip(*rounds, strict=True)]
+        "failover",
+        workers=[0, WORKERS],
+        median_ms=[round(statistics.median(times_ms)) for times_ms in zip(*rounds, strict=True)],
     )
 
 

@@ -59,7 +59,7 @@ def cost(durability: str, rounds: int) -> None:
         shards = ClusterSettings().shards
 
         def in_other_shard(key: str) -> str:
-            return next(one for one in ACCOUNTS if shard_of(one, shards) != shard_of(key, shards))
+            return next(account for account in ACCOUNTS if shard_of(account, shards) != shard_of(key, shards))
 
         turns = {
             "get": timed(kv.get),
@@ -76,7 +76,7 @@ def cost(durability: str, rounds: int) -> None:
         "one shard beyond its reads": (times_us["one shard"] - 2 * times_us["get"]) / times_us["put"],
         "two shards": times_us["two shards"] / times_us["put"],
     }
-    click.echo(f"{durability}: µs {times_us}; in puts { ({name: round(one, 2) for name, one in puts.items()}) }")
+    click.echo(f"{durability}: µs {times_us}; in puts { ({name: round(ratio, 2) for name, ratio in puts.items()}) }")
     record("transactions", key=("part", "durability"), part="cost", durability=durability, median_us=times_us)
 
 
@@ -115,7 +115,7 @@ def audit() -> None:
             tellers = [pool.submit(teller, kv.manager) for _ in range(TELLERS)]
             times_ms, wrong = [], 0
             try:
-                while kv.get("started") != TELLERS and not any(one.done() for one in tellers):
+                while kv.get("started") != TELLERS and not any(future.done() for future in tellers):
                     time.sleep(0.05)
                 for _ in range(AUDITS):
                     time.sleep(0.1)
@@ -124,7 +124,7 @@ def audit() -> None:
                     times_ms.append(round(1000 * (time.perf_counter() - began_s)))
             finally:
                 kv.put("stop", True)
-            transfers = sum(one.result() for one in tellers)
+            transfers = sum(future.result() for future in tellers)
     figures = {
         "median_ms": statistics.median(times_ms),
         "max_ms": max(times_ms),

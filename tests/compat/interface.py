@@ -92,8 +92,12 @@ def shown(default):
 def parameters_of(function):
     """Return `[name, kind]` or `[name, kind, default]` for each parameter."""
     return [
-        [one.name, one.kind.name, *([] if one.default is one.empty else [shown(one.default)])]
-        for one in inspect.signature(function).parameters.values()
+        [
+            parameter.name,
+            parameter.kind.name,
+            *([] if parameter.default is parameter.empty else [shown(parameter.default)]),
+        ]
+        for parameter in inspect.signature(function).parameters.values()
     ]
 
 
@@ -185,9 +189,14 @@ def describe_objects(objects):
 def describe_command(path, command, *, with_values=True):
     context = click.Context(command)
     parameters = command.get_params(context)
-    arguments = [one for one in parameters if isinstance(one, click.Argument)]
-    required = [max(one.opts, key=len) for one in parameters if one.required and one not in arguments]
-    yield f"command {path}", {"required": sorted(required), "least arguments": sum(one.required for one in arguments)}
+    arguments = [parameter for parameter in parameters if isinstance(parameter, click.Argument)]
+    required = [
+        max(parameter.opts, key=len) for parameter in parameters if parameter.required and parameter not in arguments
+    ]
+    yield (
+        f"command {path}",
+        {"required": sorted(required), "least arguments": sum(parameter.required for parameter in arguments)},
+    )
     for place, argument in enumerate(arguments, 1):
         yield f"argument {path} {place}", {"many": argument.nargs == -1}
     for option in parameters:
@@ -294,12 +303,12 @@ def is_compatible(aspect, before, after):
 
 
 def parameter_breaks(before, after):
-    by_name = {one[0]: one for one in after}
-    positional = [one for one in after if one[1] in POSITIONAL]
+    by_name = {parameter[0]: parameter for parameter in after}
+    positional = [parameter for parameter in after if parameter[1] in POSITIONAL]
     matched = set()
     for place, (name, kind, *default) in enumerate(before):
         if kind in VARIADIC:
-            if kind not in [one[1] for one in after]:
+            if kind not in [parameter[1] for parameter in after]:
                 yield f"{name} is missing"
             elif kind == "VAR_POSITIONAL" and len(positional) != place:
                 yield f"{name} has moved"

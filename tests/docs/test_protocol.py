@@ -101,15 +101,17 @@ def conversation() -> list[Sent]:
 
 def chosen(sender: str, kind: int, place: int = -1) -> bytes:
     """Return the frame at index `place` among those of one kind from one sender."""
-    return [one.frame for one in conversation() if one.sender == sender and one.kind == kind][place]
+    return [exchange.frame for exchange in conversation() if exchange.sender == sender and exchange.kind == kind][place]
 
 
 def to_client(kind: int) -> bytes:
     """Return the manager's reply of this kind to the client."""
     (frame,) = [
-        one.frame
-        for one in conversation()
-        if one.kind == kind and one.sender == "manager" and wire.decode_header(one.frame).target == CLIENT
+        exchange.frame
+        for exchange in conversation()
+        if exchange.kind == kind
+        and exchange.sender == "manager"
+        and wire.decode_header(exchange.frame).target == CLIENT
     ]
     return frame
 
@@ -139,9 +141,11 @@ def test_frame_vectors_match_sent_frames() -> None:
 def test_sent_bodies_have_documented_fields() -> None:
     fields = {row[1].rstrip("*"): row[2].strip("`") for row in TABLES["kinds"]}
     seen = set()
-    for one in conversation():
-        name = wire.KIND_NAMES[one.kind]
-        body = wire.decode_body(one.frame, wire.HEADER.size + (wire.STREAM.size if one.kind == wire.BATCH else 0))
+    for exchange in conversation():
+        name = wire.KIND_NAMES[exchange.kind]
+        body = wire.decode_body(
+            exchange.frame, wire.HEADER.size + (wire.STREAM.size if exchange.kind == wire.BATCH else 0)
+        )
         documented = fields[name]
         if documented.startswith("[") and "…" not in documented:
             assert len(body) == len(documented.split(",")), name

@@ -48,6 +48,10 @@ def test_signatures_show_what_calls_return():
 
 def test_settings_page_has_all_flags_of_start_and_all_exit_statuses():
     page = settings.to_markdown()
-    assert [one.name for one in start.params if not one.hidden and not any(f"`{x}" in page for x in one.opts)] == []
+    assert [
+        parameter.name
+        for parameter in start.params
+        if not parameter.hidden and not any(f"`{x}" in page for x in parameter.opts)
+    ] == []
     statuses = {value for name, value in vars(options).items() if name.startswith("EXIT_")}
     assert statuses <= set(map(int, re.findall(r"(?m)^\|(\d+)\|", page)))

@@ -48,7 +48,7 @@ def main(frames: int, seed: int, jobs: int, only: tuple[str, str] | None) -> Non
             for engine, share in SHARES.items()
             for name in targets.NAMES
         ]
-    sys.exit(not all(one.result() for one in runs))
+    sys.exit(not all(future.result() for future in runs))
 
 
 if __name__ == "__main__":

@@ -213,7 +213,7 @@ class FuzzedCluster(ManagedCluster):
             try:
                 step(core, inbox, now_ms, rng, self.state)
             except Exception as error:  # noqa: BLE001  # any exception is a finding
-                ours = [one for one in traceback.extract_tb(error.__traceback__) if "/zkv/" in one.filename]
+                ours = [caller for caller in traceback.extract_tb(error.__traceback__) if "/zkv/" in caller.filename]
                 where = f"{kind}: {type(error).__name__} in {ours[-1].filename.split('/zkv/')[-1]}:{ours[-1].lineno}"
                 self.exceptions.setdefault(where, "".join(traceback.format_exception(error)))
                 return
@@ -322,7 +322,7 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
     """Submit some calls on each kind of collection, and a wait for an item."""
     now_ms = client.now_ms()
     calls = [Call(operations.AWAIT, ["deque"], None, now_ms, now_ms + 5000.0)]
-    for one in (
+    for verb_call in (
         ["hash.update", [[b"a", 1], [b"b", "x"]]],
         ["hash.incr", b"a", 1],
         ["deque.push", [1, 2, 3], False, 5],
@@ -332,7 +332,7 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
         ["queue.put", [[b"id", 1, 0, 0, 0, False]]],
         ["queue.take", 1, 100, 3],
     ):
-        key, value = one[0].partition(".")[0], wire.pack(one)
+        key, value = verb_call[0].partition(".")[0], wire.pack(verb_call)
         evaluated = wire.pack([(operations.COLLECTION, value, 0)])
         drafted = wire.pack([b"id", 0, [(operations.COLLECTION, value, 0)] * 2])
         for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated), (operations.DRAFT, drafted)):

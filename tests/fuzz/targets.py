@@ -67,7 +67,7 @@ class _Recorded(FuzzedCluster):
         super().__init__(1, 1.0)
 
     def _fuzz_copy(self, process: Process) -> None:
-        inbox, earlier = [one for one in process.inbox if len(one[1]) <= LONGEST], self._earlier[process]
+        inbox, earlier = [received for received in process.inbox if len(received[1]) <= LONGEST], self._earlier[process]
         for source, frame in inbox:
             earlier[frame[3]].append((source, frame))
             kept = self.snapshots[type(process).__name__][frame[3]]
@@ -75,7 +75,9 @@ class _Recorded(FuzzedCluster):
                 with suppress(TypeError):  # a scan in progress cannot be copied
                     core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
                     kept.append(
-                        Snapshot(core, process.now_ms(), inbox, [one for some in earlier.values() for one in some])
+                        Snapshot(
+                            core, process.now_ms(), inbox, [received for some in earlier.values() for received in some]
+                        )
                     )
 
 
@@ -83,8 +85,11 @@ class _Recorded(FuzzedCluster):
 def _snapshots() -> dict[str, list[Snapshot]]:
     cluster = _Recorded()
     run_workload(cluster)
-    found = {name: [one for some in cluster.snapshots[kind].values() for one in some] for name, kind in CORES.items()}
-    return found | {"decoders": [one for some in found.values() for one in some]}
+    found = {
+        name: [received for some in cluster.snapshots[kind].values() for received in some]
+        for name, kind in CORES.items()
+    }
+    return found | {"decoders": [received for some in found.values() for received in some]}
 
 
 class Target:

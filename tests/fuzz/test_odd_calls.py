@@ -22,9 +22,9 @@ def argument(rng, check):
     for _ in range(3000):
         row = rng.choices(SCALARS, k=rng.choice((2, 3)))
         job = [rng.choice((b"a", b"b", END)), *row[:1], rng.choice((-100, 100)), rng.choice((0, 9)), 0, row[1] is True]
-        if check(one := rng.choice((row[0], row, [row], [row, row], [job]))):
+        if check(candidate := rng.choice((row[0], row, [row], [row, row], [job]))):
             break
-    return one
+    return candidate
 
 
 @pytest.mark.parametrize("kind", PREFIX_OF)
@@ -33,7 +33,10 @@ def test_odd_calls_keep_a_collection_consistent(kind):
     verbs = [name for name, verb in VERBS.items() if verb.kind == kind]
     process = SimpleNamespace(pid="B", core=bench.node("B"))
     for _ in range(100):
-        calls = [(name, *(argument(rng, one) for one in VERBS[name].arguments)) for name in rng.choices(verbs, k=3)]
+        calls = [
+            (name, *(argument(rng, parameter) for parameter in VERBS[name].arguments))
+            for name in rng.choices(verbs, k=3)
+        ]
         asks = bench.op(operations.EVALUATE, "P", [C], [evaluation(*calls)]), send(bench, *calls[0])
         assert {ask.status for ask in asks} <= {"OK", "UNMET", "WRONG_TYPE", "TOO_LARGE"}, calls
         bench.advance(50)

@@ -14,7 +14,10 @@ NOT_INSTALLED = {"dev", "docs", "experiments", "torch"}
 
 def versions(text):
     requirements = [Requirement(line) for line in text.splitlines() if line and not line.startswith("#")]
-    return {(canonicalize_name(one.name), Version(next(iter(one.specifier)).version)) for one in requirements}
+    return {
+        (canonicalize_name(requirement.name), Version(next(iter(requirement.specifier)).version))
+        for requirement in requirements
+    }
 
 
 def test_each_declared_lower_bound_is_pinned():

@@ -40,7 +40,9 @@ def imports_of(module):
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            found.update(name if (name := f"{node.module}.{one.name}") in FILES else node.module for one in node.names)
+            found.update(
+                name if (name := f"{node.module}.{alias.name}") in FILES else node.module for alias in node.names
+            )
     return (found & FILES.keys()) - {module, "zkv"}  # `zkv` has the version, and loads its other names on first use
 
 
@@ -79,7 +81,9 @@ def test_node_runtime_neither_reads_the_state_of_its_core_nor_assigns_to_the_cor
 @pytest.mark.parametrize("old", MOVED)
 def test_old_module_path_provides_the_same_classes(old):
     current, moved = importlib.import_module(MOVED[old]), importlib.import_module(old)
-    classes = {name: one for name, one in vars(current).items() if isinstance(one, type) and not name.startswith("_")}
+    classes = {
+        name: member for name, member in vars(current).items() if isinstance(member, type) and not name.startswith("_")
+    }
     assert {name: getattr(moved, name) for name in classes} == classes
 
 

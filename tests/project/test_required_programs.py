@@ -18,7 +18,7 @@ def test_missing_program_fails_only_in_ci(pytester, monkeypatch, in_ci, outcomes
         f"""
         import pytest
 
-        @pytest.mark.parametrize("_", [pytest.param(0, marks=pytest.mark.skip(reason=one)) for one in {reasons!r}])
+        @pytest.mark.parametrize("_", [pytest.param(0, marks=pytest.mark.skip(reason=why)) for why in {reasons!r}])
         def test(_): ...
         """
     )

@@ -20,7 +20,7 @@ def op(*call, key=C):
 
 def evaluation(*calls):
     """Return the value of an EVALUATE."""
-    return wire.pack([(operations.COLLECTION, wire.pack(one), 0) for one in calls])
+    return wire.pack([(operations.COLLECTION, wire.pack(verb_call), 0) for verb_call in calls])
 
 
 def send(bench, *call, key=C, **how):

@@ -18,10 +18,10 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_every_mutation_has_one_directed_scenario():
-    assert sorted(one.mutation for one in detections()) == sorted(MUTATIONS)
+    assert sorted(detection.mutation for detection in detections()) == sorted(MUTATIONS)
 
 
-@pytest.mark.parametrize("detection", detections(), ids=lambda one: one.mutation)
+@pytest.mark.parametrize("detection", detections(), ids=lambda detection: detection.mutation)
 def test_detection_names_a_known_violation_and_an_existing_test(detection):
     file, name = detection.test.split("::")
     assert detection.violation in KINDS
@@ -47,7 +47,7 @@ def test_mutation_keeps_the_signatures_of_the_functions_that_it_replaces(name: s
         for (owner, method), former in replaced.items():
             if inspect.isfunction(former):
                 arguments = inspect.signature(former).parameters.values()
-                by_name = {one.name: None for one in arguments if one.kind is one.KEYWORD_ONLY}
+                by_name = {parameter.name: None for parameter in arguments if parameter.kind is parameter.KEYWORD_ONLY}
                 inspect.signature(vars(owner)[method]).bind(*(len(arguments) - len(by_name)) * (None,), **by_name)
     finally:
         patch.undo()

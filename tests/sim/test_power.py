@@ -50,7 +50,7 @@ def run_power_failure(seed: int, durability: str) -> int:
     for name, process in list(managed.nodes.items()):
         managed.crash_node(name)
         states = [then[name] for when_ms, then in past if when_ms >= safe_ms and name in then]
-        drives[name] = rng.choice([one for one in states if len(one) >= process.synced])
+        drives[name] = rng.choice([drive for drive in states if len(drive) >= process.synced])
         if durability == "process":
             managed.torn.add(name)
     if is_stable:
@@ -63,7 +63,7 @@ def run_power_failure(seed: int, durability: str) -> int:
 
     replay = f"replay: run_power_failure({seed}, {durability!r})"
     found = managed.get(managed.client("reader"), KEYS)
-    assert not any(isinstance(one, str) for one in found.values()), f"{found}\n{replay}"
+    assert not any(isinstance(recovered, str) for recovered in found.values()), f"{found}\n{replay}"
     for when_ms, key, number in written:
         assert when_ms > safe_ms or (found[key] or 0) >= number, replay
     for shard, entry in enumerate(managed.map.shards):
@@ -89,7 +89,7 @@ def test_rule_34_power_failure_between_batches_and_sync_keeps_replicas_equal(fir
     primary, *backups = replicas = [managed.by_boot[boot] for boot in managed.map.shards[0].replicas]
     primary.loses_power_before_sync = True
     call = client.submit(operations.INCR, ["count"], [1], 20_000.0, (None, None))
-    while any(one.core.state.storage.store.unpacked(0)["count"][1] != 2 for one in backups):
+    while any(node.core.state.storage.store.unpacked(0)["count"][1] != 2 for node in backups):
         assert not call.done
         managed.advance(0.1)
     assert managed.counters["batches sent before a lost sync"] == len(backups)

@@ -45,7 +45,7 @@ def put_all(sim, keys, *, lasting_ms=6000.0, dies_before=None):
 
 
 def open_transactions(sim):
-    return [shard for one in sim.nodes.values() for shard in one.core.state.storage.store.locks.by_shard]
+    return [shard for node in sim.nodes.values() for shard in node.core.state.storage.store.locks.by_shard]
 
 
 def some_keys(prefix, total=12):

@@ -23,7 +23,7 @@ HELD: Final = [bytes(2**20), "honest"]
 def rejected(cluster: LocalCluster) -> Counter[str]:
     """Return the rejection counters of all processes, summed by kind."""
     health = cluster.health()
-    return sum((Counter(one["rejected"]) for one in (health, *health["nodes"])), Counter())
+    return sum((Counter(process["rejected"]) for process in (health, *health["nodes"])), Counter())
 
 
 def run_attack(cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "") -> dict[str, Any]:

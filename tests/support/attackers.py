@@ -133,7 +133,7 @@ def forged_frames(target: Target) -> None:
         messages.Lease(1, 0),
         messages.Fragment(1, 0, 2, batch),
     )
-    frames = [batch, *(target.frame(one, sender) for one in forged for sender in (SENDER_ID, target.peer))]
+    frames = [batch, *(target.frame(message, sender) for message in forged for sender in (SENDER_ID, target.peer))]
     pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
 
 
@@ -197,7 +197,7 @@ def greeting_flood(target: Target) -> None:
     """Flood the manager with HELLOs that each request the whole map, with a client's CURVE key."""
     pour(
         [dial(target.manager, target.keys())],
-        (messages.encode(messages.Hello(0), 0, one, 0, 0) for one in count(SENDER_ID)),
+        (messages.encode(messages.Hello(0), 0, request_id, 0, 0) for request_id in count(SENDER_ID)),
     )
 
 
@@ -217,8 +217,8 @@ def connecting_loop(target: Target) -> None:
 
 
 ATTACKERS: Final[dict[str, Callable[[Target], None]]] = {
-    one.__name__: one
-    for one in (
+    attack.__name__: attack
+    for attack in (
         wrong_keys,
         half_open,
         fat_handshakes,

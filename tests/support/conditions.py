@@ -18,9 +18,11 @@ def parse(owner, method):
     tree, found = ast.parse(source_of(owner, method)), []
     for node in ast.walk(tree):
         if isinstance(node, ast.If) and ast.unparse(node.body[0]) in DECLINING:
-            found += [(one, False) for one in (node.test.values if is_joined(node.test, ast.Or) else [node.test])]
+            found += [
+                (operand, False) for operand in (node.test.values if is_joined(node.test, ast.Or) else [node.test])
+            ]
         elif isinstance(node, ast.Return | ast.Assign) and is_joined(node.value, ast.And):
-            found += [(one, True) for one in node.value.values]
+            found += [(operand, True) for operand in node.value.values]
     return tree, found
 
 
@@ -30,7 +32,7 @@ def is_joined(node, operator):
 
 def conditions_of(owner, method):
     """Return (method, index, source) for each condition of a method."""
-    return [(method, index, ast.unparse(one)) for index, (one, _) in enumerate(parse(owner, method)[1])]
+    return [(method, index, ast.unparse(condition)) for index, (condition, _) in enumerate(parse(owner, method)[1])]
 
 
 def remove(monkeypatch, owner, method, index):

@@ -52,7 +52,7 @@ class Trial:
         fault(node)
         until(lambda: self.is_healthy(nodes, node["boot"]), f"healthy after {what}")
         self.spans_s[what] = began_s, time.monotonic()
-        until(lambda: sum(bool(one["endpoint"]) for one in self.status()["managers"]) == 3, "three managers")
+        until(lambda: sum(bool(manager["endpoint"]) for manager in self.status()["managers"]) == 3, "three managers")
 
     @contextmanager
     def under_load(self) -> Iterator[None]:
@@ -91,7 +91,7 @@ def inject_ssh_faults(trial: Trial) -> None:
     with trial.under_load():
         trial.strike("node killed", "server2", lambda node: os.kill(node["pid"], signal.SIGKILL), 5)
         leader = trial.health()["leader"]
-        beside = next(one["name"] for one in trial.status()["managers"] if one["endpoint"] == leader)
+        beside = next(manager["name"] for manager in trial.status()["managers"] if manager["endpoint"] == leader)
         beside = beside.replace("manager", "server")
         trial.strike("leader's host silent", beside, lambda node: site.network.cut(node["host"]), 4)
         trial.strike("back with another address", beside, bring_back, 5)

@@ -43,10 +43,10 @@ def pytest_pycollect_makeitem():
     if not isinstance(items, list):
         return items
     ids = {item.nodeid for item in items}
-    functions = {one.partition("[")[0] for one in ids}
+    functions = {test_id.partition("[")[0] for test_id in ids}
     if stale := [test for test in _BY_TEST if test.partition("[")[0] in functions and test not in ids]:
         raise ValueError(f"tests/mutations names cases that do not exist: {stale}")
-    return [*items, *(_mutant_of(item, one) for item in items for one in _BY_TEST.get(item.nodeid, ()))]
+    return [*items, *(_mutant_of(item, mutation) for item in items for mutation in _BY_TEST.get(item.nodeid, ()))]
 
 
 def _mutant_of(item, detection):

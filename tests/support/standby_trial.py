@@ -100,7 +100,7 @@ def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) ->
     until(lambda: cluster.leader() != leader, "another manager leads")
     led_s = time.monotonic()
     if node:
-        until(lambda: sum(one["state"] == "up" for one in cluster.link.status()["nodes"]) < NODES, "it is missed")
+        until(lambda: sum(listed["state"] == "up" for listed in cluster.link.status()["nodes"]) < NODES, "it is missed")
     time.sleep(max(0.0, began_s + span_s - time.monotonic()))
     repair()
     if node:

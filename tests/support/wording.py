@@ -70,7 +70,7 @@ def read_golden(path):
     text = path.read_text(encoding="utf-8") if path.exists() else ""
     entries = {}
     for test, body in re.findall(r"(?m)^== (.*)\n((?:[-|].*\n)*)", text):
-        entries[test] = [re.sub(r"(?m)^[-|] ?", "", one)[:-1] for one in re.split(r"(?m)^(?=-)", body)[1:]]
+        entries[test] = [re.sub(r"(?m)^[-|] ?", "", wording)[:-1] for wording in re.split(r"(?m)^(?=-)", body)[1:]]
     return entries
 
 
@@ -93,5 +93,5 @@ def _record(path, test, text):
         entries[test] = list(dict.fromkeys([*messages, text]))
         file.truncate(0)
         for name, accepted in sorted(entries.items()):
-            lines = "\n".join("- " + one.replace("\n", "\n| ") for one in accepted)
+            lines = "\n".join("- " + wording.replace("\n", "\n| ") for wording in accepted)
             file.write(re.sub(r"(?m) +$", "", f"== {name}\n{lines}\n"))

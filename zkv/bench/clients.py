@@ -230,7 +230,7 @@ class _Blocking(_Load):
         plan = self.plan
         with Client(plan.manager, timeout_s=plan.timeout_s, read=plan.read) as kv:
             kv.mget(self.names(), timeout_s=max(plan.timeout_s, READY_S / 2))
-            call = {"one": self._one, "pipeline": self._pipeline, "batch": self._batch}[plan.mode]
+            call = {"one": self._single, "pipeline": self._pipeline, "batch": self._batch}[plan.mode]
             pace = self.begin()
             self._wait(Due(self.tally.began_ns, 0))
             for due in pace:
@@ -242,7 +242,7 @@ class _Blocking(_Load):
         while (left_ns := due.at_ns - self.report_progress()) > 0:
             time.sleep(min(left_ns / SECOND_NS, SLEEP_S))
 
-    def _one(self, kv: Client, due: Due) -> None:
+    def _single(self, kv: Client, due: Due) -> None:
         choices, tally = self.choices, self.tally
         kind = GET if next(choices.reads) else PUT
         try:
@@ -278,7 +278,9 @@ class _Blocking(_Load):
         results = pipeline.execute()
         took_ns = time.monotonic_ns() - due.at_ns
         for kind, wanted in ((GET, True), (PUT, False)):
-            self.tally.took(kind, [one for one, read in zip(results, reads, strict=True) if read is wanted], took_ns)
+            self.tally.took(
+                kind, [result for result, read in zip(results, reads, strict=True) if read is wanted], took_ns
+            )
 
 
 class _Async(_Load):

@@ -52,7 +52,7 @@ class Tally:
     def took(self, kind: str, results: list[Any], took_ns: int) -> None:
         """Count the results of a call with several operations. The results may include errors."""
         failed = 0
-        if any(issubclass(one, ZkvError) for one in set(map(type, results))):
+        if any(issubclass(result_type, ZkvError) for result_type in set(map(type, results))):
             for result in results:
                 if isinstance(result, ZkvError):
                     self.failed(kind, result)
@@ -64,12 +64,12 @@ class Tally:
     @property
     def operations(self) -> int:
         """The number of operations that succeeded."""
-        return sum(one.count for one in self.latencies.values())
+        return sum(histogram.count for histogram in self.latencies.values())
 
     @property
     def failures(self) -> int:
         """The number of operations that failed."""
-        return sum(one.total() for one in self.errors.values())
+        return sum(errors.total() for errors in self.errors.values())
 
     @property
     def seconds(self) -> float:
@@ -107,15 +107,15 @@ def table_of(kinds: Mapping[str, Mapping[str, Any]]) -> str:
     """Format the "kinds" of `Tally.figures` as a table, with one line per kind and right-aligned numbers."""
     head = ("", "operations", "ops/s", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms", "errors")
     rows: list[tuple[str, ...]] = [head]
-    for kind, one in kinds.items():
-        times = (one[name] for name in ("p50_ms", "p90_ms", "p99_ms", "p99_9_ms", "max_ms"))
+    for kind, summary in kinds.items():
+        times = (summary[name] for name in ("p50_ms", "p90_ms", "p99_ms", "p99_9_ms", "max_ms"))
         rows.append(
             (
                 kind,
-                f"{one['count']:,}",
-                f"{one['ops_per_s']:,.0f}",
+                f"{summary['count']:,}",
+                f"{summary['ops_per_s']:,.0f}",
                 *("-" if ms is None else f"{ms:.3f}" for ms in times),
-                f"{sum(one['errors'].values()):,}",
+                f"{sum(summary['errors'].values()):,}",
             )
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

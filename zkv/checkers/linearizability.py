@@ -187,32 +187,41 @@ class History:
         """Raise `Violation` unless each watch delivered every write exactly once, in order."""
         done: dict[int, dict[int, Operation]] = defaultdict(dict)
         for key, found in self.operations.items():
-            for one in found:
-                if one.kind != "get" and one.outcome == OK and one.existed and one.client != MANAGER:
-                    done[shard_of(key)][one.version or 0] = one
+            for operation in found:
+                if (
+                    operation.kind != "get"
+                    and operation.outcome == OK
+                    and operation.existed
+                    and operation.client != MANAGER
+                ):
+                    done[shard_of(key)][operation.version or 0] = operation
         for watched in self.watches:
             versions = [event.version for event in watched.events]
             if versions != sorted(set(versions)) or (versions and versions[0] <= watched.first_token):
                 raise Violation("wrong-watch", f"a watch delivered versions twice or out of order: {watched}")
             delivered = {event.version: event for event in watched.events}
-            for version, one in done[watched.shard].items():
+            for version, operation in done[watched.shard].items():
                 if not watched.first_token < version <= watched.last_token:
                     continue
                 if version not in delivered:
-                    raise Violation("wrong-watch", f"a watch did not deliver {one}: {watched}")
+                    raise Violation("wrong-watch", f"a watch did not deliver {operation}: {watched}")
                 event = delivered[version]
-                if event.key != one.key or (one.kind == "put" and event.value != one.value):
-                    raise Violation("wrong-watch", f"a watch delivered the wrong key or value, {event}, for {one}")
-                if (event.kind == wire.PUT_EVENT) == (one.kind == "delete"):
-                    raise Violation("wrong-watch", f"a watch delivered the wrong kind of event, {event}, for {one}")
+                if event.key != operation.key or (operation.kind == "put" and event.value != operation.value):
+                    raise Violation(
+                        "wrong-watch", f"a watch delivered the wrong key or value, {event}, for {operation}"
+                    )
+                if (event.kind == wire.PUT_EVENT) == (operation.kind == "delete"):
+                    raise Violation(
+                        "wrong-watch", f"a watch delivered the wrong kind of event, {event}, for {operation}"
+                    )
 
     def _check_scan(self, scan: Scan) -> None:
         """Check that a scan returned each key that existed throughout, none twice, and only written keys."""
         for key in scan.seen:
             if scan.seen.count(key) > 1:
                 raise Violation("wrong-scan", f"a scan returned {key} twice: {scan}")
-            written = (one for one in self.operations[key] if one.kind not in ("get", "delete"))
-            if not any(one.start_ms <= scan.end_ms for one in written):
+            written = (operation for operation in self.operations[key] if operation.kind not in ("get", "delete"))
+            if not any(operation.start_ms <= scan.end_ms for operation in written):
                 raise Violation("wrong-scan", f"a scan returned {key}, which was never written: {scan}")
         for key, found in self.operations.items():
             if key.startswith(MAY_EXPIRE):
@@ -223,14 +232,18 @@ class History:
     def _exists_throughout(self, operations: list[Operation], scan: Scan) -> bool:
         """Return whether the key with these operations certainly existed during the whole scan."""
         written = [
-            one.version or 0
-            for one in operations
-            if one.kind not in ("get", "delete") and one.outcome == OK and one.existed and one.end_ms < scan.start_ms
+            operation.version or 0
+            for operation in operations
+            if operation.kind not in ("get", "delete")
+            and operation.outcome == OK
+            and operation.existed
+            and operation.end_ms < scan.start_ms
         ]
         return bool(written) and all(
-            one.start_ms > scan.end_ms or (one.outcome == OK and (not one.existed or (one.version or 0) < max(written)))
-            for one in operations
-            if one.kind == "delete" and one.outcome != NOT_DONE
+            operation.start_ms > scan.end_ms
+            or (operation.outcome == OK and (not operation.existed or (operation.version or 0) < max(written)))
+            for operation in operations
+            if operation.kind == "delete" and operation.outcome != NOT_DONE
         )
 
     def count(self) -> int:
@@ -256,7 +269,9 @@ class _KeyCheck:
 
     def _fail(self, kind: str, text: str, *concerned: Operation) -> None:
         places = [
-            place for place, operation in enumerate(self.operations) if any(operation is one for one in concerned)
+            place
+            for place, operation in enumerate(self.operations)
+            if any(operation is involved for involved in concerned)
         ]
         first, last = max(0, min(places) - CONTEXT_BEFORE), max(places) + CONTEXT_AFTER
         context = "\n".join(
@@ -267,10 +282,12 @@ class _KeyCheck:
 
     def _confirm_early_acks(self) -> None:
         """Treat each write that was acknowledged early and later read as complete at its early acknowledgement."""
-        read = {one.version for one in self.operations if one.kind == "get" and one.outcome == OK}
-        for one in self.operations:
-            if one.early_ack is not None and one.early_ack[1] in read:
-                (one.end_ms, one.version), one.outcome = one.early_ack, OK
+        read = {
+            operation.version for operation in self.operations if operation.kind == "get" and operation.outcome == OK
+        }
+        for operation in self.operations:
+            if operation.early_ack is not None and operation.early_ack[1] in read:
+                (operation.end_ms, operation.version), operation.outcome = operation.early_ack, OK
 
     def _collect_writes(self) -> None:
         self._confirm_early_acks()
@@ -400,20 +417,22 @@ class _CounterCheck(_KeyCheck):
         self._check_order()
         if self.resets:
             return  # a reset restarts the counter, so its sums prove nothing
-        increments = [one for one in self.operations if one.kind == "incr" and one.outcome == OK]
-        increments.sort(key=lambda one: one.version or 0)
-        for one, other in itertools.pairwise(increments):
-            if one.result >= other.result:
-                self._fail("lost-write", "an increment did not raise the counter", one, other)
-        possible = sum(one.kind == "incr" and one.outcome != NOT_DONE for one in self.operations)
-        for one in self.operations:
-            value = one.result if one.kind == "incr" else one.value
-            if one.outcome == OK and value is not None and value > possible:
-                self._fail("duplicate-write", "the counter is higher than the number of increments", one)
-            if one.outcome == OK and one.kind == "get":
-                sure = sum(other.version <= one.version for other in increments)  # type: ignore[operator]
+        increments = [
+            operation for operation in self.operations if operation.kind == "incr" and operation.outcome == OK
+        ]
+        increments.sort(key=lambda operation: operation.version or 0)
+        for operation, other in itertools.pairwise(increments):
+            if operation.result >= other.result:
+                self._fail("lost-write", "an increment did not raise the counter", operation, other)
+        possible = sum(operation.kind == "incr" and operation.outcome != NOT_DONE for operation in self.operations)
+        for operation in self.operations:
+            value = operation.result if operation.kind == "incr" else operation.value
+            if operation.outcome == OK and value is not None and value > possible:
+                self._fail("duplicate-write", "the counter is higher than the number of increments", operation)
+            if operation.outcome == OK and operation.kind == "get":
+                sure = sum(other.version <= operation.version for other in increments)  # type: ignore[operator]
                 if (value or 0) < sure:
-                    self._fail("lost-write", "a read does not include an acknowledged increment", one)
+                    self._fail("lost-write", "a read does not include an acknowledged increment", operation)
 
 
 class _AppendCheck(_KeyCheck):
@@ -425,9 +444,12 @@ class _AppendCheck(_KeyCheck):
         self._check_order()
         if self.resets:
             return
-        appends = [one for one in self.operations if one.kind == "append"]
-        done = sorted((one for one in appends if one.outcome == OK), key=lambda one: one.version or 0)
-        denied = {one.value: one for one in appends if one.outcome == NOT_DONE}
+        appends = [operation for operation in self.operations if operation.kind == "append"]
+        done = sorted(
+            (operation for operation in appends if operation.outcome == OK),
+            key=lambda operation: operation.version or 0,
+        )
+        denied = {operation.value: operation for operation in appends if operation.outcome == NOT_DONE}
         for read in self.operations:
             if read.kind != "get" or read.outcome != OK:
                 continue
@@ -442,7 +464,7 @@ class _AppendCheck(_KeyCheck):
                         read,
                         denied[word],
                     )
-            sure = [one.value for one in done if one.version <= read.version]  # type: ignore[operator]
+            sure = [operation.value for operation in done if operation.version <= read.version]  # type: ignore[operator]
             if [word for word in words if word in set(sure)] != sure:
                 self._fail("lost-write", "acknowledged words are missing or out of order", read)
 
@@ -458,9 +480,9 @@ class _ExpiryCheck(_KeyCheck):
             return
         first_ms: dict[Any, float] = {}
         """Value -> start time of the first write of that value that may have been applied."""
-        for one in self.operations:
-            if one.kind == "put" and one.outcome != NOT_DONE:
-                first_ms[one.value] = min(one.start_ms, first_ms.get(one.value, one.start_ms))
+        for operation in self.operations:
+            if operation.kind == "put" and operation.outcome != NOT_DONE:
+                first_ms[operation.value] = min(operation.start_ms, first_ms.get(operation.value, operation.start_ms))
         for read in self.operations:
             if read.kind != "get" or read.outcome != OK or read.from_watch:
                 continue
@@ -483,17 +505,23 @@ class _ExpiryCheck(_KeyCheck):
 
     def _check_missing(self, read: Operation) -> None:
         """Check that an entry that a read did not find was deleted or may have expired."""
-        before = [one for one in self.writer_of.values() if one.end_ms < read.start_ms]
-        last = self._ttl_setter(max(before, key=lambda one: one.version or 0, default=None))
+        before = [operation for operation in self.writer_of.values() if operation.end_ms < read.start_ms]
+        last = self._ttl_setter(max(before, key=lambda operation: operation.version or 0, default=None))
         if last is None or last.kind == "delete" or read.stale:
             return
-        for one in self.operations:
-            if one.kind == "get" or one.outcome == NOT_DONE or one.start_ms > read.end_ms or one.client == EXPIRED:
+        for operation in self.operations:
+            if (
+                operation.kind == "get"
+                or operation.outcome == NOT_DONE
+                or operation.start_ms > read.end_ms
+                or operation.client == EXPIRED
+            ):
                 continue
-            if one is not last and one.outcome == OK and (one.version or 0) <= (last.version or 0):
+            if operation is not last and operation.outcome == OK and (operation.version or 0) <= (last.version or 0):
                 continue
-            if one.kind == "delete" or (
-                one.ttl_ms and one.start_ms + one.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS <= read.end_ms
+            if operation.kind == "delete" or (
+                operation.ttl_ms
+                and operation.start_ms + operation.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS <= read.end_ms
             ):
                 return
         self._fail("early-expiry", "an entry is missing before its expiry", read, last)
@@ -508,32 +536,39 @@ class _ExpiringCounterCheck(_KeyCheck):
         self._check_order()
         if self.resets:
             return
-        expiries = [one.version or 0 for one in self.operations if one.client == EXPIRED]
-        unknown = sum(one.kind == "incr" and one.outcome == UNKNOWN for one in self.operations)
+        expiries = [operation.version or 0 for operation in self.operations if operation.client == EXPIRED]
+        unknown = sum(operation.kind == "incr" and operation.outcome == UNKNOWN for operation in self.operations)
         done = [self.writer_of[version] for version in sorted(self.writer_of)]
-        for one, other in itertools.pairwise(done):
-            step = other.result - one.result
+        for operation, other in itertools.pairwise(done):
+            step = other.result - operation.result
             if step > 1 + unknown:
-                self._fail("duplicate-write", "an increment was counted twice", one, other)
-            if step < 1 and not any((one.version or 0) < version < (other.version or 0) for version in expiries):
-                self._fail("lost-write", "an increment did not raise the counter", one, other)
-        for creator in (one for one in done if one.result == 1):
+                self._fail("duplicate-write", "an increment was counted twice", operation, other)
+            if step < 1 and not any((operation.version or 0) < version < (other.version or 0) for version in expiries):
+                self._fail("lost-write", "an increment did not raise the counter", operation, other)
+        for creator in (operation for operation in done if operation.result == 1):
             if not creator.ttl_ms:
                 self._fail("wrong-result", "an increment without a TTL created a counter", creator)
             self._check_lifetime(creator, expiries)
-        for one in self.operations:
-            if one.kind == "incr" and one.outcome == OK and one.ttl_ms and not one.existed:
-                self._fail("wrong-result", "an increment with a TTL did not create a missing counter", one)
+        for operation in self.operations:
+            if operation.kind == "incr" and operation.outcome == OK and operation.ttl_ms and not operation.existed:
+                self._fail("wrong-result", "an increment with a TTL did not create a missing counter", operation)
 
     def _check_lifetime(self, creator: Operation, expiries: list[int]) -> None:
         first = creator.version or 0
         end = min((version for version in expiries if version > first), default=float("inf"))
-        for one in self.operations:
-            if one.outcome != OK or one.stale or one.from_watch or one.start_ms <= creator.end_ms:
+        for operation in self.operations:
+            if (
+                operation.outcome != OK
+                or operation.stale
+                or operation.from_watch
+                or operation.start_ms <= creator.end_ms
+            ):
                 continue
-            found = one.value is not None if one.kind == "get" else one.existed and one.result > 1
-            if not found and one.end_ms < creator.start_ms + creator.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS:
-                self._fail("early-expiry", "a counter is missing before its expiry", one, creator)
-            is_late = one.start_ms > creator.end_ms + creator.ttl_ms / MIN_CLOCK_RATE + CLOCK_SKEW_MS
-            if found and is_late and (one.version or 0) < end:
-                self._fail("late-expiry", "a counter was returned long after its expiry", one, creator)
+            found = (
+                operation.value is not None if operation.kind == "get" else operation.existed and operation.result > 1
+            )
+            if not found and operation.end_ms < creator.start_ms + creator.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS:
+                self._fail("early-expiry", "a counter is missing before its expiry", operation, creator)
+            is_late = operation.start_ms > creator.end_ms + creator.ttl_ms / MIN_CLOCK_RATE + CLOCK_SKEW_MS
+            if found and is_late and (operation.version or 0) < end:
+                self._fail("late-expiry", "a counter was returned long after its expiry", operation, creator)

@@ -111,18 +111,21 @@ class _HistoryCheck:
     def __init__(self, transactions: list[Transaction]) -> None:
         self.lists: dict[Hashable, _List] = defaultdict(_List)
         self.writer_of: dict[Hashable, Transaction] = {}
-        acknowledged = sorted((one for one in transactions if one.outcome == OK), key=lambda one: one.end_ms)
-        self.witness_of = {one: one for one in acknowledged}
+        acknowledged = sorted(
+            (transaction for transaction in transactions if transaction.outcome == OK),
+            key=lambda transaction: transaction.end_ms,
+        )
+        self.witness_of = {transaction: transaction for transaction in acknowledged}
         """For each committed transaction, the first acknowledged one that proves the commit."""
-        for one in transactions:
-            if one.outcome not in (OK, NOT_DONE, UNKNOWN) or one.end_ms < one.start_ms:
-                raise ValueError(f"a transaction has an invalid outcome or ends before it starts: {one}")
-            for step in one.steps:
+        for transaction in transactions:
+            if transaction.outcome not in (OK, NOT_DONE, UNKNOWN) or transaction.end_ms < transaction.start_ms:
+                raise ValueError(f"a transaction has an invalid outcome or ends before it starts: {transaction}")
+            for step in transaction.steps:
                 if isinstance(step, Append):
                     if step.element in self.writer_of:
                         raise ValueError(f"element {step.element!r} is appended twice; make all elements unique")
-                    self.writer_of[step.element] = one
-                    self.lists[step.key].appends.setdefault(one, []).append(step.element)
+                    self.writer_of[step.element] = transaction
+                    self.lists[step.key].appends.setdefault(transaction, []).append(step.element)
 
     def collect_reads(self) -> None:
         """Check the reads of the acknowledged transactions, and of those that these reads prove to be committed."""
@@ -171,8 +174,8 @@ class _HistoryCheck:
             raise _fail("duplicate-write", f"{element!r} occurs twice in {key!r}", self.writer_of[element], reader)
         if not is_prefix:
             assert found.longest_reader is not None
-            one, other = next(pair for pair in zip(found.longest, elements, strict=False) if pair[0] != pair[1])
-            problem = f"two reads of {key!r} have {one!r} and {other!r} at the same position"
+            expected, other = next(pair for pair in zip(found.longest, elements, strict=False) if pair[0] != pair[1])
+            problem = f"two reads of {key!r} have {expected!r} and {other!r} at the same position"
             raise _fail("incompatible-order", problem, found.longest_reader, reader)
         if writers:
             found.longest, found.longest_reader = elements, reader
@@ -182,7 +185,7 @@ class _HistoryCheck:
         """Check that each read of a key lies between two transactions and is recent, and add the key's dependencies."""
         writers, writers_within = self._order_writers(key, found)
         position_of = {writer: position for position, writer in enumerate(writers)}
-        unread = [one for one in found.appends if one in self.witness_of and one not in position_of]
+        unread = [element for element in found.appends if element in self.witness_of and element not in position_of]
         first_missing = self._first_proven(writers, unread)
         last_readers = []
         for reader, length in found.readers.items():
@@ -228,8 +231,8 @@ class _HistoryCheck:
     def _first_proven(self, writers: list[Transaction], unread: list[Transaction]) -> list[Transaction | None]:
         """Return, for a read of the first n writers, the missing writer that was first known to be committed."""
 
-        def proven_ms(one: Transaction | None) -> float:
-            return self.witness_of[one].end_ms if one else math.inf
+        def proven_ms(transaction: Transaction | None) -> float:
+            return self.witness_of[transaction].end_ms if transaction else math.inf
 
         first = [min(unread, key=proven_ms, default=None)]
         for writer in reversed(writers):
@@ -269,7 +272,7 @@ class _Graph:
 
     def __init__(self, transactions: list[Transaction]) -> None:
         self.transactions = transactions
-        self.node_of = {one: node for node, one in enumerate(transactions)}
+        self.node_of = {transaction: node for node, transaction in enumerate(transactions)}
         self.edges: list[list[_Edge]] = [[] for _ in transactions]
 
     def add(self, source: Transaction, target: Transaction, kind: str, key: Hashable) -> None:
@@ -282,24 +285,27 @@ class _Graph:
         if not sources or not targets:
             return
         # A transaction on both sides would reach itself through a junction, so it takes the junction's place.
-        both = min((self.node_of[one] for one in set(sources).intersection(targets)), default=None)
+        both = min((self.node_of[transaction] for transaction in set(sources).intersection(targets)), default=None)
         middle = self._add_junction() if both is None else both
-        for one in sources:
-            self._link(self.node_of[one], middle, kind, key)
-        for one in targets:
-            self._link(middle, self.node_of[one], kind, key)
+        for transaction in sources:
+            self._link(self.node_of[transaction], middle, kind, key)
+        for transaction in targets:
+            self._link(middle, self.node_of[transaction], kind, key)
 
     def add_real_time(self) -> None:
         """Order each acknowledged transaction before all that began later, through a chain of one junction for each."""
-        acknowledged = sorted((one for one in self.transactions if one.outcome == OK), key=lambda one: one.end_ms)
+        acknowledged = sorted(
+            (transaction for transaction in self.transactions if transaction.outcome == OK),
+            key=lambda transaction: transaction.end_ms,
+        )
         junctions = [self._add_junction() for _ in acknowledged]
-        for one, junction in zip(acknowledged, junctions, strict=True):
-            self._link(self.node_of[one], junction, REAL_TIME)
+        for transaction, junction in zip(acknowledged, junctions, strict=True):
+            self._link(self.node_of[transaction], junction, REAL_TIME)
         for junction, following in itertools.pairwise(junctions):
             self._link(junction, following, REAL_TIME)
-        ends_ms = [one.end_ms for one in acknowledged]
-        for node, one in enumerate(self.transactions):
-            if ended := bisect.bisect_left(ends_ms, one.start_ms):
+        ends_ms = [transaction.end_ms for transaction in acknowledged]
+        for node, transaction in enumerate(self.transactions):
+            if ended := bisect.bisect_left(ends_ms, transaction.start_ms):
                 self._link(junctions[ended - 1], node, REAL_TIME)
 
     def _add_junction(self) -> int:
@@ -370,9 +376,9 @@ def _cycle_violation(cycle: _Cycle) -> Violation:
     kinds = Counter(edge.kind for _, edge in cycle)
     anomaly = "G2" if kinds[RW] > 1 else "G-single" if kinds[RW] else "G1c" if kinds[WR] else "G0"
     lines = [f"{anomaly}{'-realtime' if kinds[REAL_TIME] else ''}: {len(cycle)} transactions form a cycle:"]
-    for number, (one, edge) in enumerate(cycle[:MAX_SHOWN], 1):
+    for number, (transaction, edge) in enumerate(cycle[:MAX_SHOWN], 1):
         reason = _REASONS[edge.kind].format(source=f"T{number}", target=f"T{number % len(cycle) + 1}", key=edge.key)
-        lines += [f"T{number} = {one}", f"  {edge.kind}: {reason}"]
+        lines += [f"T{number} = {transaction}", f"  {edge.kind}: {reason}"]
     if len(cycle) > MAX_SHOWN:
         lines.append(f"and {len(cycle) - MAX_SHOWN} more")
     return Violation("dependency-cycle", "\n  ".join(lines))

@@ -152,7 +152,11 @@ def main(
 ) -> None:
     """Measure the throughput and latency of a running cluster."""
     if ctx.invoked_subcommand is not None:
-        given = [one for one in ctx.params if ctx.get_parameter_source(one) is click.core.ParameterSource.COMMANDLINE]
+        given = [
+            parameter
+            for parameter in ctx.params
+            if ctx.get_parameter_source(parameter) is click.core.ParameterSource.COMMANDLINE
+        ]
         if given:
             raise click.UsageError(f"options must follow the name of the subcommand `{ctx.invoked_subcommand}`")
         return

@@ -96,8 +96,12 @@ class _AllCommands(CommandGroup):
 
         from zkv.cli.client import REDIS_NAMES
 
-        usages = {one: f"{group} {one}" for group in ("bench", "admin", "launch") for one in _subcommands(group)}
-        usages |= {one: one for one in self.list_commands(ctx)} | REDIS_NAMES
+        usages = {
+            subcommand: f"{group} {subcommand}"
+            for group in ("bench", "admin", "launch")
+            for subcommand in _subcommands(group)
+        }
+        usages |= {subcommand: subcommand for subcommand in self.list_commands(ctx)} | REDIS_NAMES
         usages |= {"help": "--help", "version": "--version", "backup": "admin dump", "restore": "admin load"}
         if close := get_close_matches(name.lower(), usages, n=1, cutoff=0.65):
             ctx.fail(f"no such command {name!r}: did you mean `{ctx.info_name} {usages[close[0]]}`?")

@@ -414,14 +414,14 @@ class AsyncClient(
             call = call_of(sent, now_ms(), self._timeout_ms(sent.timeout_s))
             return connection.begin(call, self._user)
         if kind is Cancel:
-            for one in plan.pending:
-                one.connection.give_up((one,))
+            for pending in plan.pending:
+                pending.connection.give_up((pending,))
             return None
         return await self._run_procedure(plan)
 
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_connection()
-        if any(one.connection is not connection for one in plan.pending):
+        if any(pending.connection is not connection for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
         await connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
         return connection.map

@@ -53,7 +53,7 @@ def in_namespace(namespace: str, plan: Any) -> Any:
     """Return a copy of `plan` with prefixed keys. Raise TooLarge if the prefix makes a key too long."""
     prefix = prefix_of(namespace)
     if type(plan) is One:
-        return plan if is_internal(plan.key) else _prefix_one(prefix, plan)
+        return plan if is_internal(plan.key) else _prefix_single(prefix, plan)
     return _prefix_many(prefix, plan) if type(plan) is Many and not plan.stored else plan
 
 
@@ -77,7 +77,7 @@ def strip_namespace(prefix: StoredKey, keys: Sequence[Any], *columns: Sequence[A
     return [keys, *columns]
 
 
-def _prefix_one(prefix: str, plan: One[Any]) -> One[Any]:
+def _prefix_single(prefix: str, plan: One[Any]) -> One[Any]:
     def finish(reply: OpResult, shard_map: ShardMap) -> Any:
         if reply.status == wire.TOO_LARGE:
             _add_prefix_length(reply.value, prefix)

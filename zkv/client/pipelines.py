@@ -56,15 +56,15 @@ class PipelineOperations(KeyOperations, Queueing):
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {len(self)} queued>"
 
-    def _enqueue(self, one: One[Any]) -> Handle[Any]:
-        if one.timeout_s is not None or one.ack:
+    def _enqueue(self, plan: One[Any]) -> Handle[Any]:
+        if plan.timeout_s is not None or plan.ack:
             raise UsageError("cannot set timeout_s or ack for one queued operation: use pipeline(timeout_s=…, ack=…)")
-        if one.op in operations.REPLICA_READS:
+        if plan.op in operations.REPLICA_READS:
             raise UsageError(
                 "cannot set read for a queued operation: a pipeline reads from primaries to preserve order"
             )
         handle: Handle[Any] = Handle()
-        self._queued.append((one, handle))
+        self._queued.append((plan, handle))
         return handle
 
     def _take_plan(self) -> Plan[list[Any]]:
@@ -76,15 +76,15 @@ class PipelineOperations(KeyOperations, Queueing):
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
             return self._finish(replies_of(call, self._client.manager), shard_map, queued)
 
-        plans = [one for one, _ in queued]
-        ttls = [one.ttl_ms for one in plans]
-        conditions = any(one.operand is not None for one in plans)
+        plans = [plan for plan, _ in queued]
+        ttls = [plan.ttl_ms for plan in plans]
+        conditions = any(plan.operand is not None for plan in plans)
         return Many(
-            bytes(one.op for one in plans),
-            [one.key for one in plans],
+            bytes(plan.op for plan in plans),
+            [plan.key for plan in plans],
             finish,
-            values=[one.value for one in plans],
-            operands=[one.operand or 0 for one in plans] if conditions else None,
+            values=[plan.value for plan in plans],
+            operands=[plan.operand or 0 for plan in plans] if conditions else None,
             timeout_s=self._timeout_s,
             ack=self._pipeline_ack,
             ttls=ttls if any(ttls) else None,
@@ -94,7 +94,7 @@ class PipelineOperations(KeyOperations, Queueing):
         limit_ms = self._client._timeout_ms(self._timeout_s)
         replies: Iterable[OpResult | ZkvError]
         try:
-            _, replies, shard_map = yield from execute_atomically(self._client, [one for one, _ in queued], limit_ms)
+            _, replies, shard_map = yield from execute_atomically(self._client, [plan for plan, _ in queued], limit_ms)
         except ZkvError as error:
             replies, shard_map = [error] * len(queued), ShardMap.empty()
         return self._finish(replies, shard_map, queued)
@@ -103,11 +103,11 @@ class PipelineOperations(KeyOperations, Queueing):
         """Set the result or exception of each handle. Raise the first exception unless `return_exceptions` is true."""
         self.results = results = []
         first: ZkvError | None = None
-        for reply, (one, handle) in zip(replies, queued, strict=True):
+        for reply, (plan, handle) in zip(replies, queued, strict=True):
             try:
                 if isinstance(reply, ZkvError):
                     raise reply
-                handle._result = one.finish(reply, shard_map)
+                handle._result = plan.finish(reply, shard_map)
                 results.append(handle._result)
             except ZkvError as error:
                 handle._error = error
@@ -199,5 +199,5 @@ class AsyncPipeline(PipelineOperations):
             await self.execute()
 
 
-for _face in (Pipeline, AsyncPipeline):
-    bind_operations(_face, PipelineOperations._enqueue)
+for _front_end in (Pipeline, AsyncPipeline):
+    bind_operations(_front_end, PipelineOperations._enqueue)

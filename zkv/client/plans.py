@@ -277,8 +277,8 @@ def bind_operations(front_end: type, runner: Callable[[Any, Any], Any]) -> None:
             setattr(front_end, name, _make_method(found, runner, f"{front_end.__qualname__}.{name}"))
 
 
-def _make_method(one: Operation[..., Any], runner: Callable[[Any, Any], Any], name: str) -> Callable[..., Any]:
-    plan = _copy_with_name(one.plan, name)
+def _make_method(declared: Operation[..., Any], runner: Callable[[Any, Any], Any], name: str) -> Callable[..., Any]:
+    plan = _copy_with_name(declared.plan, name)
 
     @wraps(plan)
     def method(self: Any, /, *arguments: Any, **options: Any) -> Any:

@@ -378,7 +378,7 @@ class WatchOperations:
     def _handle_reply(self, poll: _Poll, call: Call, replies: Mapping[int, _ShardReply]) -> None:
         now_s = now_ms() / 1000
         # A node without events delays its reply, unless it has too many watches or is being replaced.
-        returned_early = now_s - poll.started_s < BACKOFF_S and not any(one.value for one in replies.values())
+        returned_early = now_s - poll.started_s < BACKOFF_S and not any(reply.value for reply in replies.values())
         for place, shard in enumerate(poll.shards):
             failure = call.failures.get(place)
             reply = replies.get(place)
@@ -417,7 +417,7 @@ class WatchOperations:
             return
         events = self._events_of(value)
         fetched = [_Fetched(shard, at, (kind, key, what)) for at, kind, key, what in events if at > token]
-        fetched.append(_Fetched(shard, max(version, token, *(one.version for one in fetched)), None))
+        fetched.append(_Fetched(shard, max(version, token, *(change.version for change in fetched)), None))
         self._ready.extend(fetched)
         self._tokens[shard] = fetched[-1].version
 

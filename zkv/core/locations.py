@@ -37,12 +37,12 @@ def parse_location(text: str, name: str = "manager") -> Location:
         raise SettingError(f"{name} has a user name or a password: zkv takes a secret file instead, as ?secret=FILE")
     place, _, query = text.strip().partition("?")
     hosts, _, path = _SCHEMES.sub(r"\1", place).partition("/")
-    addresses = [one.strip() for one in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []
-    if not all((found := _ADDRESS.fullmatch(one)) and int(found["port"]) <= 65535 for one in addresses):
+    addresses = [host.strip() for host in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []
+    if not all((found := _ADDRESS.fullmatch(address)) and int(found["port"]) <= 65535 for address in addresses):
         raise invalid
     namespace = path.removesuffix("/")
     location = Location(
-        ",".join(f"tcp://{one}" for one in addresses), checked_namespace(namespace) if namespace else None
+        ",".join(f"tcp://{address}" for address in addresses), checked_namespace(namespace) if namespace else None
     )
     return _with_options(location, query, name) if query else location
 

@@ -171,9 +171,9 @@ def _touch(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcom
     return UNMET if value is None else Outcome(changes=True, value=value, expires_ms=args.expires_ms)
 
 
-def is_same_value(one: Any, other: Any) -> bool:
+def is_same_value(value: Any, other: Any) -> bool:
     """Return whether two encoded values are identical. Unlike `==`, this tells 1 from 1.0, and NaN equals itself."""
-    return wire.pack(one) == wire.pack(other)
+    return wire.pack(value) == wire.pack(other)
 
 
 def _renew(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:

@@ -651,7 +651,7 @@ def check_connectable(name: str, endpoint: str) -> None:
 def managers_in(text: str) -> list[str]:
     """Split `tcp://A:1,tcp://B:2` or `tcp://A:1,B:2` into distinct endpoints, without validating them."""
     first, *others = map(str.strip, text.split(","))
-    return list(dict.fromkeys([first, *(one if "://" in one else f"tcp://{one}" for one in others)]))
+    return list(dict.fromkeys([first, *(address if "://" in address else f"tcp://{address}" for address in others)]))
 
 
 def check_managers(text: str) -> None:

@@ -322,7 +322,8 @@ _DEFAULT_EXTRAS: Final = Shard(0, 0, ())[3:]
 
 def _encode_members(members: Iterable[Member]) -> list[list[Any]]:
     return [
-        list(one if one.host else one[: _DISK_MEMBER_FIELDS if one.disk else _MEMORY_MEMBER_FIELDS]) for one in members
+        list(member if member.host else member[: _DISK_MEMBER_FIELDS if member.disk else _MEMORY_MEMBER_FIELDS])
+        for member in members
     ]
 
 

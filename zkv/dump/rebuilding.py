@@ -106,7 +106,7 @@ class Rebuilder:
         kept = len(group)
         if self._if_absent:
             found = self._send(operations.EXISTS, group)
-            group = [one for one, reply in zip(group, found, strict=True) if not reply.value]
+            group = [collection for collection, reply in zip(group, found, strict=True) if not reply.value]
         kept -= len(group)
         self._tally.end(0, Counts(skipped=kept))
         self._tally.begin(len(group))
@@ -122,22 +122,24 @@ class Rebuilder:
         return Loaded(len(group), 0, kept, 0)
 
     def _add_items(self, group: list[_Begun]) -> None:
-        self._send(operations.COLLECTION, group, values=[one.first for one in group])
+        self._send(operations.COLLECTION, group, values=[collection.first for collection in group])
         self._set_expiries(group)
-        for one in group:
+        for collection in group:
             has_more = False
-            for call, _ in one.rest:
-                self._send(operations.COLLECTION, [one], values=[call])
+            for call, _ in collection.rest:
+                self._send(operations.COLLECTION, [collection], values=[call])
                 has_more = True
             if has_more:  # if it has expired meanwhile, the later calls have created it again
-                self._set_expiries([one])
+                self._set_expiries([collection])
 
     def _set_expiries(self, group: list[_Begun]) -> None:
-        expiring = [one for one in group if one.expires_ms]
-        self._send(operations.TOUCH, expiring, ttls=[max(1, one.expires_ms - self._now_ms()) for one in expiring])
+        expiring = [collection for collection in group if collection.expires_ms]
+        self._send(
+            operations.TOUCH, expiring, ttls=[max(1, collection.expires_ms - self._now_ms()) for collection in expiring]
+        )
 
     def _send(self, op: int, group: Sequence[_Begun], **options: Any) -> list[OpResult]:
-        keys = [one.key for one in group]
+        keys = [collection.key for collection in group]
 
         def finish(call: Call, shard_map: ShardMap) -> list[OpResult]:
             replies = replies_of(call, self._kv.manager)

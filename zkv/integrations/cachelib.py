@@ -51,7 +51,7 @@ class ZkvCache(BaseCache):
         self._flask_prefix = _flask_prefix(self)
 
     def _prefix(self) -> str:
-        site, own = (f"{one() if callable(one) else one}" for one in (self._flask_prefix, self.key_prefix))
+        site, own = (f"{prefix() if callable(prefix) else prefix}" for prefix in (self._flask_prefix, self.key_prefix))
         return f"cachelib:{site}/{own}:" if site and own and site != own else f"cachelib:{site or own}:"
 
     def _key(self, key: object) -> str:

@@ -160,14 +160,14 @@ class Nodes:
 
     def _update_additions(self, name: str, failure: str = "") -> None:
         """Record that a node is listening or has failed, and reply to the requests that were waiting only for it."""
-        for addition in [one for one in self._additions if name in one.missing]:
+        for addition in [addition for addition in self._additions if name in addition.missing]:
             addition.missing.remove(name)
             if failure:
                 addition.failures[name] = failure
             if addition.missing:
                 continue
             self._additions.remove(addition)
-            started = [one for one in addition.names if one not in addition.failures]
+            started = [added for added in addition.names if added not in addition.failures]
             if addition.failures:
                 why = "; ".join(addition.failures.values())
                 addition.reply.error(why + _started_suffix(started), nodes=self._rows_of(started))

@@ -337,7 +337,7 @@ class Supervisor(ABC):
             self._log.write("the data of some shards is missing")
             self._enter_running()
         else:
-            lines = [last_line(self.run_dir.log(one.name)) for one in self._managers()[:1]]
+            lines = [last_line(self.run_dir.log(manager.name)) for manager in self._managers()[:1]]
             detail = "".join(f" ({line})" for line in lines if line)
             self._fail(f"not every shard was served within {self.spec.start_timeout_s:g} s{detail}")
 
@@ -376,7 +376,7 @@ class Supervisor(ABC):
             self._on_manager_exit(child, how)
         else:
             self._report_death(child)
-            if self.phase == "starting" and not (self._is_resuming and any(one.up for one in self.nodes.children())):
+            if self.phase == "starting" and not (self._is_resuming and any(node.up for node in self.nodes.children())):
                 self._fail_on_early_exit(child, how)
             else:
                 if self.phase == "starting":  # one bad disk must not keep the other nodes from serving
@@ -467,7 +467,7 @@ class Supervisor(ABC):
 
     def status(self) -> dict[str, Any]:
         """Return the state of the processes, as `zkv-launch status --json`. A process that has exited has no pid."""
-        manager = next((one for one in self._managers() if one.up), None)
+        manager = next((manager for manager in self._managers() if manager.up), None)
         return (
             {
                 "manager": {
@@ -549,7 +549,7 @@ class Supervisor(ABC):
         """Schedule the durable files to be written, unless this launcher has lost the lock on the directory."""
         if self.phase != "stopping":
             self._members = self.nodes.members()
-        own = [Path(one) for one in (self.spec.data_dir, self.spec.run_dir) if one]
+        own = [Path(directory) for directory in (self.spec.data_dir, self.spec.run_dir) if directory]
         for file in map(Path, filter(None, (self.spec.secret_file, self.spec.shard_map))):
             if file.parent in own:
                 with suppress(OSError):  # read each time, because operators change both files

@@ -57,7 +57,7 @@ class RollingUpgrade:
         """
         self._resume()
         status = self._await_health()
-        versions = {one["version"] for one in self._link.standbys(status)} | {_version_of(status)}
+        versions = {standby["version"] for standby in self._link.standbys(status)} | {_version_of(status)}
         if force or versions != {__version__}:
             self._restart_managers()
         status = self._await_versions()
@@ -88,17 +88,19 @@ class RollingUpgrade:
             self._finish(MANAGER, _version_of(self._await_health()))
             return
         # On other machines, the launcher replaces each manager that exits.
-        for manager in [one for one in managers if one["up"]]:
+        for manager in [manager for manager in managers if manager["up"]]:
             self.current = manager["name"]
             self._request(do="kill", names=[manager["name"]], signal="TERM")
-            self._await_replacement(manager, sum(one["up"] for one in managers))
+            self._await_replacement(manager, sum(manager["up"] for manager in managers))
             self._await_health()
             self._finish(manager["name"], __version__)
         self._check_version(MANAGER, _version_of(self._await_health()))
 
     def _await_replacement(self, manager: Row, count: int) -> None:
         def is_replaced() -> bool:
-            running = [(one["name"], one["pid"]) for one in self._launcher_status()["managers"] if one["up"]]
+            running = [
+                (listed["name"], listed["pid"]) for listed in self._launcher_status()["managers"] if listed["up"]
+            ]
             return len(running) >= count and (manager["name"], manager["pid"]) not in running
 
         self._wait(f"the replacement of {manager['name']}", is_replaced)
@@ -118,7 +120,17 @@ class RollingUpgrade:
         self._wait(f"{name} to start", lambda: self._node(name)["up"])
         self._progress_file.unlink(missing_ok=True)
         nodes = self._await_health()["nodes"]
-        self._finish(name, next((one["version"] for one in nodes if (one["name"], one["state"]) == (name, "up")), None))
+        self._finish(
+            name,
+            next(
+                (
+                    node_status["version"]
+                    for node_status in nodes
+                    if (node_status["name"], node_status["state"]) == (name, "up")
+                ),
+                None,
+            ),
+        )
 
     def _drain_if_needed(self, name: str, boot: int) -> bool:
         """Begin to drain a node whose restart would block calls or lose writes. Return whether it is being drained."""

@@ -70,54 +70,56 @@ class Summarizer:
         """Add an event of the manager to the timeline."""
         kind, time_ms, node = event["kind"], event["time_ms"], event.get("node", "")
         text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
-        one = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
+        entry = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
         self.counts[kind] += 1
         if kind == "suspect":
             self._last_heard_ms[node] = time_ms - event["silence_ms"]
-            one = one._replace(write_impact="writes to it may have been delayed")
+            entry = entry._replace(write_impact="writes to it may have been delayed")
         elif kind in _FAILURES and node not in self._failures:
-            self._failures[node] = one = one._replace(write_impact="no takeover followed")
+            self._failures[node] = entry = entry._replace(write_impact="no takeover followed")
             heard_ms = self._last_heard_ms.pop(node, 0)
             was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPICION_WINDOW_MS)
-            self._unserved[one] = heard_ms if was_silent else time_ms
+            self._unserved[entry] = heard_ms if was_silent else time_ms
         elif kind == "takeover":
-            one = one._replace(write_impact=self._record_takeover(time_ms, time_ms - event["duration_ms"]))
+            entry = entry._replace(write_impact=self._record_takeover(time_ms, time_ms - event["duration_ms"]))
         elif kind in ("lost", "reset"):
-            one = one._replace(
+            entry = entry._replace(
                 write_impact="writes to these shards fail" if kind == "lost" else "the keys of these shards are lost"
             )
         elif kind in ("back", "join"):
             self._failures.pop(node, None)
         elif kind == "formed":
             self.timeline.clear()  # it holds only the initial joins
-            one = one._replace(write_impact="writes are accepted")
+            entry = entry._replace(write_impact="writes are accepted")
         elif kind == "healed":
             self._failures.clear()
             self._unserved.clear()
         elif kind in _MOVE_KINDS and "shards" in event:
-            one = self._merge_moves(one, event["shards"])
-        self.timeline.append(one)
+            entry = self._merge_moves(entry, event["shards"])
+        self.timeline.append(entry)
 
     def _record_takeover(self, time_ms: int, decided_ms: float) -> str:
         """Add the duration of the write outage to each failure that a takeover resolved, and return that text."""
-        causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < CAUSE_WINDOW_MS}
-        about = "about" if causes and all(one.kind != "isolated" for one in causes) else "at least"
+        causes = {
+            entry: since for entry, since in self._unserved.items() if decided_ms - entry.time_ms < CAUSE_WINDOW_MS
+        }
+        about = "about" if causes and all(entry.kind != "isolated" for entry in causes) else "at least"
         writes = f"writes interrupted for {about} {format_duration(time_ms - min([decided_ms, *causes.values()]))}"
-        for place, one in enumerate(list(self.timeline)):
-            if one in causes:
-                self.timeline[place] = one._replace(write_impact=writes)
+        for place, entry in enumerate(list(self.timeline)):
+            if entry in causes:
+                self.timeline[place] = entry._replace(write_impact=writes)
         self._unserved.clear()
         return writes
 
-    def _merge_moves(self, one: TimelineEntry, shards: int) -> TimelineEntry:
+    def _merge_moves(self, entry: TimelineEntry, shards: int) -> TimelineEntry:
         if self.timeline and self.timeline[-1].kind == "fill":
-            one = one._replace(time_ms=self.timeline.pop().time_ms)
+            entry = entry._replace(time_ms=self.timeline.pop().time_ms)
         else:
             self._move_counts.clear()
-        self._move_counts[one.kind] += shards
+        self._move_counts[entry.kind] += shards
         done = [f"{counted(self._move_counts['fill'], 'replica')} backfilled"] * bool(self._move_counts["fill"])
         done += [f"{counted(self._move_counts['handover'], 'shard')} handed over"] * bool(self._move_counts["handover"])
-        return TimelineEntry(one.time_ms, "fill", ", ".join(done) or "replicas started to move")
+        return TimelineEntry(entry.time_ms, "fill", ", ".join(done) or "replicas started to move")
 
     def summarize(self, status: Mapping[str, Any], now_ms: float) -> str:
         """Return a one-line summary of the cluster's state. Call this with every status, because it tracks progress."""
@@ -130,9 +132,9 @@ class Summarizer:
             parts = [f"healthy: {count} of every key"]
             parts += [f"{name} is being drained" for name in status["draining"][:3]]
             full = [
-                one["name"]
-                for one in status["nodes"]
-                if one["bytes"] - one["loose_bytes"] >= 0.95 * one["limit_bytes"] > 0
+                node["name"]
+                for node in status["nodes"]
+                if node["bytes"] - node["loose_bytes"] >= 0.95 * node["limit_bytes"] > 0
             ]
             parts += [f"out of memory: {', '.join(full[:3])}"] * bool(full and status["eviction"] == "none")
             return "; ".join(parts + ["rebalancing"] * bool(status["moving"]["shards"] and len(parts) == 1))
@@ -142,8 +144,8 @@ class Summarizer:
             return "; ".join(refusals + ["rebalancing"] * bool(status["moving"]["shards"]))
         failed = [*self._failures.values()]
         parts = [
-            f"{one.node} {_FAILURES[one.kind]} {format_duration(max(1000, now_ms - one.time_ms))} ago"
-            for one in failed[-2:]
+            f"{entry.node} {_FAILURES[entry.kind]} {format_duration(max(1000, now_ms - entry.time_ms))} ago"
+            for entry in failed[-2:]
         ]
         parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
         if unserved := lost + status["withheld_shards"]:
@@ -155,11 +157,13 @@ class Summarizer:
             parts.append(
                 "takeover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
-        parts += [describe(one["name"], one["disk_trouble"]) for one in status["nodes"] if one.get("disk_trouble")][:2]
+        parts += [describe(node["name"], node["disk_trouble"]) for node in status["nodes"] if node.get("disk_trouble")][
+            :2
+        ]
         parts += refusals
         if health == "degraded" and status["short_shards"]:
             parts.append(f"{counted(status['short_shards'], 'shard')} under-replicated until a node is added")
-            parts += ["only ONE node is left"] * (sum(one["state"] == "up" for one in status["nodes"]) == 1)
+            parts += ["only ONE node is left"] * (sum(node["state"] == "up" for node in status["nodes"]) == 1)
         elif progress:
             parts.append(progress)
         return "; ".join(parts)

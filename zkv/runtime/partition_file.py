@@ -49,10 +49,10 @@ class Partition:
         side = "all others" if self.apart_from is None else ", ".join(self.apart_from)
         return f"{', '.join(self.names)} partitioned from {side}"
 
-    def separates(self, one: str, other: str) -> bool:
+    def separates(self, name: str, other: str) -> bool:
         """Return whether the two processes are on opposite sides."""
-        return (one in self.names and self._is_on_other_side(other)) or (
-            other in self.names and self._is_on_other_side(one)
+        return (name in self.names and self._is_on_other_side(other)) or (
+            other in self.names and self._is_on_other_side(name)
         )
 
     def _is_on_other_side(self, name: str) -> bool:
@@ -69,9 +69,9 @@ class PartitionTable:
     boots: Mapping[int, str] = field(default_factory=dict)
     """The name of each node by boot id. Frames carry boot ids, whereas partitions are defined by name."""
 
-    def separates(self, one: str, other: str) -> bool:
+    def separates(self, name: str, other: str) -> bool:
         """Return whether any partition separates the two processes."""
-        return any(partition.separates(one, other) for partition in self.partitions)
+        return any(partition.separates(name, other) for partition in self.partitions)
 
     def reaches_manager(self, name: str) -> bool | None:
         """Return whether a node can reach the manager.

@@ -273,13 +273,15 @@ def run_seeds(
     """
     each = ((seed, mutation, variant_of(seed, mix)) for seed in numbers)
     if jobs == 1:
-        yield from (_run_with_time_limit(*one) for one in takewhile(lambda _: not over(), each))
+        yield from (_run_with_time_limit(*arguments) for arguments in takewhile(lambda _: not over(), each))
         return
     waiting: deque[Future[Outcome]] = deque()
     pool = ProcessPoolExecutor(jobs, initializer=_init_worker)
     try:
         while not over():
-            waiting += (pool.submit(_run_with_time_limit, *one) for one in islice(each, 2 * jobs + 1 - len(waiting)))
+            waiting += (
+                pool.submit(_run_with_time_limit, *arguments) for arguments in islice(each, 2 * jobs + 1 - len(waiting))
+            )
             if not waiting:
                 break
             if wait([waiting[0]], POLL_S).done:

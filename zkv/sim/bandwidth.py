@@ -93,5 +93,5 @@ class ThrottledNetwork(Network):
 
     def waiting_ms(self, sender: str) -> int:
         """Return how long a process needs to send all its queued frames."""
-        waiting = (one[0] for name, flow in self._waiting.items() if name[0] == sender for one in flow)
+        waiting = (packet[0] for name, flow in self._waiting.items() if name[0] == sender for packet in flow)
         return int(sum(waiting) / self.bytes_per_ms)

@@ -357,19 +357,19 @@ class SimCluster:
         """Return whether the port of any manager is open."""
         return self.manager.alive
 
-    def reset(self, one: str, other: str) -> None:
+    def reset(self, first: str, other: str) -> None:
         """Break the connection between two processes."""
-        self.network.reset((one, other))
-        self.network.reset((other, one))
-        self.direct.reset(one, other)
-        ends = self.processes[one], self.processes[other]
+        self.network.reset((first, other))
+        self.network.reset((other, first))
+        self.direct.reset(first, other)
+        ends = self.processes[first], self.processes[other]
         for client, peer in (ends, ends[::-1]):
             if isinstance(client, ClientProcess) and not isinstance(peer, ClientProcess):
                 self.disconnect(client, peer.boot if isinstance(peer, NodeProcess) else MANAGER)
 
     def _disconnect_clients(self, peer: int) -> None:
         """Break the connections of all clients to a process that has exited."""
-        for client in [one for one in self.processes.values() if isinstance(one, ClientProcess)]:
+        for client in [process for process in self.processes.values() if isinstance(process, ClientProcess)]:
             self.disconnect(client, peer)
 
     def disconnect(self, client: ClientProcess, peer: int) -> None:
@@ -565,8 +565,8 @@ class SimCluster:
             value = value is not None
         if value and op in (operations.EXISTS, operations.TTL):
             # The reply has only a version. If the write of that version is not known yet, the read proves nothing.
-            written = [one for one in self.history.operations[operation.key] if one.version == operation.version]
-            operation.value = next((one.value for one in written if one.kind == "put" and one.existed), None)
+            written = [write for write in self.history.operations[operation.key] if write.version == operation.version]
+            operation.value = next((write.value for write in written if write.kind == "put" and write.existed), None)
             operation.outcome = OK if operation.value is not None else UNKNOWN
             self.counters["existence seen"] += 1
         elif op in (operations.EXISTS, operations.TTL):

@@ -121,8 +121,8 @@ class CpuScheduler:
 
         def over() -> None:
             self._free += 1
-            for one in sent:
-                network.send(*one)
+            for transmission in sent:
+                network.send(*transmission)
             if self._busy.pop(process):
                 self.request_step(process)
             self._dispatch()

@@ -445,7 +445,9 @@ class ManagerProcess(Process):
         if self._wakeups % forged_frames.STEP_INTERVAL == 0:
             frames += forged_frames.for_manager(self.core.map)
         effects = self.core.step(frames, self.now_ms(), probes, wall_ms)
-        effects = [one for one in effects if not (isinstance(one, Send) and one.route == forged_frames.ROUTE)]
+        effects = [
+            effect for effect in effects if not (isinstance(effect, Send) and effect.route == forged_frames.ROUTE)
+        ]
         die_at = len(effects) + 1
         if self.crash_in_effects and any(isinstance(effect, Persist) for effect in effects):
             die_at = self.sim.rng.randrange(len(effects) + 1)

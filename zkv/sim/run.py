@@ -312,21 +312,21 @@ class SimRun:
         values: list[Any] | None = None
         operands: list[int] | None = None
         if not operations.TAKES_VALUE.isdisjoint(ops):
-            values = [self._value(one) if one in operations.TAKES_VALUE else None for one in ops]
+            values = [self._value(op_code) if op_code in operations.TAKES_VALUE else None for op_code in ops]
         if not operations.COMPARING.isdisjoint(ops):
             pairs = zip(ops, keys, strict=True)
-            operands = [self._known_version(key) if one in operations.COMPARING else 0 for one, key in pairs]
+            operands = [self._known_version(key) if op_code in operations.COMPARING else 0 for op_code, key in pairs]
         ttls: list[int] | None = None
         if keys[0].startswith(EXPIRING) and not operations.TAKES_TTL.isdisjoint(ops):
-            ttls = [rng.choice(self.workload.ttls_ms) if one in operations.TAKES_TTL else 0 for one in ops]
+            ttls = [rng.choice(self.workload.ttls_ms) if op_code in operations.TAKES_TTL else 0 for op_code in ops]
         now_ms = sim.clock.now_ms
         recorded = []
-        for place, (one, key) in enumerate(zip(ops, keys, strict=True)):
-            kind = operations.TABLE[one].effect
+        for place, (op_code, key) in enumerate(zip(ops, keys, strict=True)):
+            kind = operations.TABLE[op_code].effect
             value = None if values is None else values[place]
             recorded.append(sim.history.begin(client.pid, kind, key, _recorded_value(kind, value), now_ms))
             recorded[-1].ttl_ms = 0.0 if ttls is None else ttls[place]
-            recorded[-1].keeps_ttl = one == operations.PUT_KEEPING_TTL
+            recorded[-1].keeps_ttl = op_code == operations.PUT_KEEPING_TTL
         writes = not operations.WRITES.isdisjoint(ops)
         client.submit(
             bytes(ops) if isinstance(op, list) else op,
@@ -348,7 +348,7 @@ class SimRun:
 
     def _known_version(self, key: str) -> int:
         """Return a version for a conditional write, usually one that a client has seen recently."""
-        known = [one.version for one in self.sim.history.operations[key][-6:] if one.version]
+        known = [operation.version for operation in self.sim.history.operations[key][-6:] if operation.version]
         return self.rng.choice(known) if known and self.rng.random() < 0.9 else 0
 
     def when(self, condition: Callable[[], bool], action: Callable[[], None]) -> None:
@@ -403,7 +403,7 @@ class SimRun:
         sim, manager = self.sim, self.sim.manager
         if manager.alive and manager.core.recovery.is_stuck:
             members = manager.core.roster.members.values()
-            gone = [one.boot for one in members if one.state != DEAD and not sim.by_boot[one.boot].alive]
+            gone = [member.boot for member in members if member.state != DEAD and not sim.by_boot[member.boot].alive]
             if gone:
                 sim.send_admin("declare-dead", boots=gone)
 
@@ -463,11 +463,14 @@ class SimRun:
         """
         sim, settings = self.sim, self.sim.settings
         reader, sets = sim.processes.get("reader"), [shard.replicas for shard in sim.map.shards]
-        pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[one].alive for one in members)]
+        pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[boot].alive for boot in members)]
         if not pairs or not isinstance(reader, ClientProcess):
             return
         # Prefer a primary with few peers, so that few other events prompt the manager to reconsider.
-        sharing = {members: len(set().union(*(one for one in sets if members[0] in one))) for members in pairs}
+        sharing = {
+            members: len(set().union(*(replica_set for replica_set in sets if members[0] in replica_set)))
+            for members in pairs
+        }
         least = min(sharing.values())
         chosen = self.rng.choice([members for members in pairs if sharing[members] == least])
         gone, absent = (sim.by_boot[boot] for boot in chosen[:2])
@@ -493,7 +496,7 @@ class SimRun:
         recorded = [self.sim.history.begin(client.pid, "get", key, None, now_ms) for key in keys]
         ended: list[bool] = []
         client.submit(operations.GET, keys, None, 3900.0, (recorded, lambda: ended.append(True)))
-        return self._wait(lambda: bool(ended), 4500.0) and all(one.outcome == OK for one in recorded)
+        return self._wait(lambda: bool(ended), 4500.0) and all(operation.outcome == OK for operation in recorded)
 
     def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
         """Write all `keys`, which must succeed once every shard has all its replicas."""
@@ -529,8 +532,12 @@ class SimRun:
         history, shards = self.sim.history, self.sim.settings.shards
         newest: dict[int, int] = {}
         for key in keys:
-            writes = (one for one in history.operations[key] if one.outcome == "ok" and one.kind != "get")
-            versions = [one.version or 0 for one in writes]
+            writes = (
+                operation
+                for operation in history.operations[key]
+                if operation.outcome == "ok" and operation.kind != "get"
+            )
+            versions = [operation.version or 0 for operation in writes]
             shard = shard_of(key, shards)
             newest[shard] = max(newest.get(shard, 0), *versions, 0)
         late = self._lagging_watch(newest)
@@ -594,7 +601,7 @@ class SimRun:
         """Return the live nodes that do not follow the manager's current map."""
         newest = self.sim.map.version
         living = (process for process in self.sim.nodes.values() if process.alive)
-        return [one.pid for one in living if one.core.manager_link.trouble or one.core.map.version != newest]
+        return [node.pid for node in living if node.core.manager_link.trouble or node.core.map.version != newest]
 
     def _is_fully_replicated(self) -> bool:
         sim = self.sim

@@ -56,7 +56,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     if "leader" in status:
         lines.append(f"leading manager: {status['leader']}")
     problems = [f"{name} is replaying its WAL: {100 * part:.0f} %" for name, part in sorted(status["reading"].items())]
-    problems += [one["reason"] for one in status["unreachable"][:REASONS_SHOWN]]
+    problems += [node["reason"] for node in status["unreachable"][:REASONS_SHOWN]]
     problems += _foreign_nodes(status) + _other_protocols(status) + _disk_troubles(status)
     if status["health"] == "forming":
         return [*lines, f"{len(status['nodes'])} of {status['expected_nodes']} nodes have joined", *problems]
@@ -98,8 +98,8 @@ def _foreign_nodes(status: Mapping[str, Any]) -> list[str]:
     from zkv.core.manager.event_log import join_names
 
     names: dict[str, list[str]] = {}
-    for one in status["visitors"]:
-        names.setdefault(one["cluster"], []).append(as_text(one["name"]))
+    for visitor in status["visitors"]:
+        names.setdefault(visitor["cluster"], []).append(as_text(visitor["name"]))
     return [
         f"nodes of another cluster ({cluster}) are waiting here for their manager: {join_names(waiting)}"
         for cluster, waiting in names.items()
@@ -152,7 +152,7 @@ def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]
     """
     if len(stakes) < 2:
         return []
-    worst, fatal = stakes[0], sum(one["lost_shards"] > 0 for one in stakes)
+    worst, fatal = stakes[0], sum(stake["lost_shards"] > 0 for stake in stakes)
     lost, short = (
         f"{counted(worst[f'{how}_shards'], 'shard')} (about {counted(worst[f'{how}_keys'], 'key')})"
         for how in ("lost", "short")
@@ -224,7 +224,7 @@ def _access(status: Mapping[str, Any]) -> list[str]:
 def _rejected(status: Mapping[str, Any]) -> Counter[str]:
     """Count the frames that the manager and the nodes that are up have rejected, by kind."""
     nodes = [node for node in status["nodes"] if node["state"] == "up"]
-    return sum((Counter(one["rejected"]) for one in (status, *nodes)), Counter[str]())
+    return sum((Counter(process["rejected"]) for process in (status, *nodes)), Counter[str]())
 
 
 def _memory_usage(node: Mapping[str, Any]) -> str:
@@ -355,13 +355,13 @@ def resolve_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
 
     found: dict[int, Member] = {}
     for word in words:
-        named = [one for one in map.members.values() if f"{one.boot:016x}" == word.lower()]
-        named = named or [one for one in map.members.values() if one.name == word and one.state != DEAD]
+        named = [member for member in map.members.values() if f"{member.boot:016x}" == word.lower()]
+        named = named or [member for member in map.members.values() if member.name == word and member.state != DEAD]
         if not named:
-            known = sorted({one.name for one in map.members.values() if one.state != DEAD})
+            known = sorted({member.name for member in map.members.values() if member.state != DEAD})
             raise UsageError(f"no node named {word} is up or down: choose one of {join_names(known)}")
-        named = [one for one in named if one.state != UP] or named
-        found.update((one.boot, one) for one in named)
+        named = [member for member in named if member.state != UP] or named
+        found.update((member.boot, member) for member in named)
     return list(found.values())
 
 
@@ -371,9 +371,9 @@ def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
 
     copies = Counter(boot for shard in map.shards for boot in shard.replicas)
     lines = [
-        f"  {one.name} (boot {one.boot:016x}) at {one.endpoint}: {STATE_NAMES[one.state]}, "
-        f"holds {counted(copies[one.boot], 'shard')}"
-        for one in members
+        f"  {member.name} (boot {member.boot:016x}) at {member.endpoint}: {STATE_NAMES[member.state]}, "
+        f"holds {counted(copies[member.boot], 'shard')}"
+        for member in members
     ]
     what = "Make sure that these processes have exited. One that still runs may serve stale data and will lose its own."
     return "\n".join([what, *lines])

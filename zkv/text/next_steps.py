@@ -56,7 +56,7 @@ def _lost_shard_step(status: Mapping[str, Any]) -> str:
     from zkv.core.manager.shards.lost_shards import describe_awaited
 
     if status["awaited"]:
-        return describe_awaited(one["name"] for one in status["awaited"])
+        return describe_awaited(node["name"] for node in status["awaited"])
     reset = "`zkv-admin reset-shards --all-lost` recreates the shards empty"
     held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
     if names := sorted({node["name"] for node in held if node["disk"]}):

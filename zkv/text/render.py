@@ -134,6 +134,6 @@ def collection_text(kind: str, length: int) -> str:
     return f"{kind} of {counted(length, 'job' if kind == 'queue' else 'item')}"
 
 
-def counted(number: int, one: str, many: str = "") -> str:
-    """Format a count with its noun: '1 shard', '2 shards'. `many` is the plural if it is irregular."""
-    return f"{number} {one if number == 1 else many or one + 's'}"
+def counted(number: int, singular: str, plural: str = "") -> str:
+    """Format a count with its noun: '1 shard', '2 shards'. `plural` is needed if it is irregular."""
+    return f"{number} {singular if number == 1 else plural or singular + 's'}"

@@ -32,13 +32,13 @@ def item_to_json(kind: int, item: Item) -> dict[str, Any]:
     name, value, *job = item
     values = (value,) if kind == DEQUE else (name if kind == QUEUE else unpacked_element(name), value)
     fields: dict[str, Any] = {}
-    for field, one in zip(_TYPED_FIELDS[kind], values, strict=True):
-        type_name, fields[field] = to_json(one)
+    for field, field_value in zip(_TYPED_FIELDS[kind], values, strict=True):
+        type_name, fields[field] = to_json(field_value)
         if type_name:
             fields[_type_field(field)] = type_name
     if job:
         job[1] /= 1000
-        fields |= {field: one for field, one in zip(_JOB_FIELDS, job, strict=True) if one}
+        fields |= {field: field_value for field, field_value in zip(_JOB_FIELDS, job, strict=True) if field_value}
     return fields
 
 

@@ -136,7 +136,9 @@ class RedisSource:
         """Return the next cursor, which is 0 at the end, and the items at `cursor`."""
         if kind == b"list":
             values = server.lrange(key, cursor, cursor + _SCAN_ITEMS - 1)
-            return (cursor + len(values)) * (len(values) == _SCAN_ITEMS), [(b"", self._decode(one)) for one in values]
+            return (cursor + len(values)) * (len(values) == _SCAN_ITEMS), [
+                (b"", self._decode(value)) for value in values
+            ]
         if kind == b"hash":
             cursor, fields = server.hscan(key, cursor, count=_SCAN_ITEMS)
             pairs: list[Item] = [(field, self._decode(value)) for field, value in fields.items()]

@@ -55,7 +55,10 @@ def shard_strips(map: ShardMap) -> dict[str, str]:
                 columns[boot, role].add(number * width // len(map.shards))
 
     def bars(boot: int, role: str) -> str:
-        runs = [[*run] for _, run in groupby(enumerate(sorted(columns[boot, role])), lambda one: one[1] - one[0])]
+        runs = [
+            [*run]
+            for _, run in groupby(enumerate(sorted(columns[boot, role])), lambda numbered: numbered[1] - numbered[0])
+        ]
         path = "".join(f"M{run[0][1]} 12h{len(run)}v-{HEIGHTS[role]}h-{len(run)}z" for run in runs)
         return f'<path class="{role}" d="{path}"/>'
 
@@ -73,7 +76,7 @@ def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     parts = ["<small>primaries + backups · memory</small>"] * is_small
     for zone, members in groupby(known, lambda node: node["zone"]):
         rows = "".join(
-            _node(one, strips.get(one["boot"], ""), is_small=is_small, has_host=has_hosts) for one in members
+            _node(member, strips.get(member["boot"], ""), is_small=is_small, has_host=has_hosts) for member in members
         )
         parts.append(
             f"<h3>zone {escape(zone)}</h3>" * bool(zone) + f'<ul class="nodes{" many" * is_small}">{rows}</ul>'
@@ -100,17 +103,17 @@ def _node(node: Mapping[str, Any], strip: str, *, is_small: bool, has_host: bool
     return f'<li class="{state}" title="{details}"><b>{name}</b><small>{shown}</small>{strip}</li>'
 
 
-def _affected_writes(one: TimelineEntry) -> bool:
-    return "interrupted" in one.write_impact or one.kind in ("lost", "reset")
+def _affected_writes(entry: TimelineEntry) -> bool:
+    return "interrupted" in entry.write_impact or entry.kind in ("lost", "reset")
 
 
 def timeline(entries: Sequence[TimelineEntry]) -> str:
     """Render the timeline, newest entry first."""
     rows = [
-        f"<li><time>{time.strftime('%H:%M:%S', time.localtime(one.time_ms / 1000))}</time>{icon(one.kind)}"
-        f'<div>{escape(one.text)}<small class="{"felt" * _affected_writes(one)}">{one.write_impact}</small>'
+        f"<li><time>{time.strftime('%H:%M:%S', time.localtime(entry.time_ms / 1000))}</time>{icon(entry.kind)}"
+        f'<div>{escape(entry.text)}<small class="{"felt" * _affected_writes(entry)}">{entry.write_impact}</small>'
         "</div></li>"
-        for one in reversed(entries)
+        for entry in reversed(entries)
     ]
     return f'<ol class="timeline">{"".join(rows)}</ol>'
 
@@ -146,16 +149,16 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     series += [line("p50", op, 1, LINES[-1], "solid"), line("p99", op, 2, LINES[-2], "dashed")]
     marks = [
         {
-            "xAxis": one.time_ms,
-            "lineStyle": {"color": (colour := COLOURS[ICONS[one.kind][1]])},
+            "xAxis": entry.time_ms,
+            "lineStyle": {"color": (colour := COLOURS[ICONS[entry.kind][1]])},
             "label": {
-                "formatter": ICONS[one.kind][0],
+                "formatter": ICONS[entry.kind][0],
                 "color": colour,
-                "distance": {"takeover": 12, "fill": 23}.get(one.kind, 1),
+                "distance": {"takeover": 12, "fill": 23}.get(entry.kind, 1),
             },
         }
-        for one in view.timeline
-        if one.kind in MARKED and one.time_ms >= first_ms
+        for entry in view.timeline
+        if entry.kind in MARKED and entry.time_ms >= first_ms
     ]
     for place in (0, -1):
         series[place]["markLine"] = {"symbol": "none", "silent": True, "label": {"show": not place}, "data": marks}

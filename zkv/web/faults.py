@@ -73,8 +73,8 @@ class FaultInjector:
         with AdminLink(self._kv.manager, secret=self._secret) as link, fault_lock(self._kv):
             check_spare_memory(link.status())
             found, shard_map = self._call_launcher(do="status"), link.map()
-            reachable = [one for one in found["status"]["nodes"] if one["up"] and found["heard"][one["name"]]]
-            others = {int(one["boot"], 16) for one in reachable if one["name"] != name}
+            reachable = [node for node in found["status"]["nodes"] if node["up"] and found["heard"][node["name"]]]
+            others = {int(node["boot"], 16) for node in reachable if node["name"] != name}
             if action != DRAIN and any(others.isdisjoint(shard.replicas) for shard in shard_map.shards):
                 raise UsageError(f"Without {name}, some keys would have no replica: wait for healing, or add a node.")
             if action == PARTITION and "managers" in found["status"]:

@@ -69,17 +69,19 @@ class Metrics(Collector):
         view = self._view
         yield _family("manager_up", "Whether a manager replied to the last poll.", [], [[view.is_fresh]])
         # If several members have the same name, prefer the one that is up.
-        nodes = {one["name"]: one for one in sorted(view.status.get("nodes", ()), key=lambda one: one["state"] == "up")}
-        reports = {name: view.reports[one["boot"]] for name, one in nodes.items() if one["boot"] in view.reports}
+        nodes = {
+            node["name"]: node for node in sorted(view.status.get("nodes", ()), key=lambda node: node["state"] == "up")
+        }
+        reports = {name: view.reports[node["boot"]] for name, node in nodes.items() if node["boot"] in view.reports}
         if view.is_fresh:
             yield from self._cluster_metrics()
-            rows = [(name, one["host"], one["zone"], one["state"] == "up") for name, one in nodes.items()]
+            rows = [(name, node["host"], node["zone"], node["state"] == "up") for name, node in nodes.items()]
             yield _family("node_up", "Whether the manager considers the node up.", ["node", "host", "zone"], rows)
             troubles = [
-                (name, state, one.get("disk_trouble") == state) for name, one in nodes.items() for state in TROUBLES
+                (name, state, node.get("disk_trouble") == state) for name, node in nodes.items() for state in TROUBLES
             ]
             yield _family("disk_trouble", "1 while the node's disk is in this state.", ["node", "state"], troubles)
-            versions = [(name, one["version"], 1) for name, one in nodes.items() if one.get("version")]
+            versions = [(name, node["version"], 1) for name, node in nodes.items() if node.get("version")]
             yield _family("node_info", "The version of zkv that the node runs.", ["node", "version"], versions)
         # For each node that is up: its own report, and the manager's status of it unless that is stale.
         known = {
@@ -89,7 +91,10 @@ class Metrics(Collector):
         }
         for name, field, factor, text in NODE_METRICS:
             yield _family(
-                name, text, ["node"], [(node, one[field] * factor) for node, one in known.items() if field in one]
+                name,
+                text,
+                ["node"],
+                [(node, report[field] * factor) for node, report in known.items() if field in report],
             )
 
         def each(field: str) -> list[tuple[str, str, Any]]:
@@ -99,7 +104,7 @@ class Metrics(Collector):
             "operations_total", "Operations that the node has replied to.", ["node", "op"], each("operations")
         )
         refusals = [
-            (node, why, one["refusals"].get(why, 0)) for node, one in reports.items() for why in REFUSALS.values()
+            (node, why, report["refusals"].get(why, 0)) for node, report in reports.items() for why in REFUSALS.values()
         ]
         yield _family(
             "refusals_total", "Operations that were refused. Clients retry most of them.", ["node", "reason"], refusals
@@ -111,7 +116,7 @@ class Metrics(Collector):
             ("wait", "Time from the arrival of a request to its execution."),
             ("commit", "Time from the execution of a write to its reply."),
         ):
-            yield _histograms(name, text, ["node"], [(node, one[f"{name}s"]) for node, one in reports.items()])
+            yield _histograms(name, text, ["node"], [(node, report[f"{name}s"]) for node, report in reports.items()])
 
     def _cluster_metrics(self) -> Iterator[Metric]:
         status, counts = self._view.status, self._view.counts
@@ -119,7 +124,7 @@ class Metrics(Collector):
             "health",
             "1 for the cluster's current health state.",
             ["state"],
-            [(one, status["health"] == one) for one in HEALTHS],
+            [(health, status["health"] == health) for health in HEALTHS],
         )
         shards = [(state, status[f"{state}_shards"]) for state in ("inactive", "short", "lost", "withheld")]
         shards += [("moving", status["moving"]["shards"]), ("all", status["shards"])]
@@ -130,5 +135,5 @@ class Metrics(Collector):
             "events_total",
             "Events in the manager's event log, by kind.",
             ["kind"],
-            [(one, counts.get(one, 0)) for one in sorted(KINDS)],
+            [(kind, counts.get(kind, 0)) for kind in sorted(KINDS)],
         )

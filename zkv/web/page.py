@@ -92,7 +92,12 @@ class Page:
             set_choices(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)])
             set_choices(
                 self._op,
-                [ALL, *sorted({op for one in view.reports.values() for op in one["operations"] | one["requests"]})],
+                [
+                    ALL,
+                    *sorted(
+                        {op for report in view.reports.values() for op in report["operations"] | report["requests"]}
+                    ),
+                ],
             )
             self._plot()
 

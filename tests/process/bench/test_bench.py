@@ -43,7 +43,7 @@ def test_every_mode_reports_latencies_and_deletes_its_keys(local_cluster: Make) 
             kinds = figures["kinds"]
             assert kinds["all"]["count"] == 200 or mode == "batch"  # a batch drops duplicate keys
             assert ("get" in kinds) is (mode != "one")
-            assert all(0 < one["p50_ms"] <= one["p99_9_ms"] <= one["max_ms"] for one in kinds.values())
+            assert all(0 < latency["p50_ms"] <= latency["p99_9_ms"] <= latency["max_ms"] for latency in kinds.values())
             assert list(kv.keys("")) == ["mine"]
     check_table_and_interruption(cluster)
 

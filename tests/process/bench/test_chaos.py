@@ -102,7 +102,7 @@ def check_history(lines: list[dict[str, Any]]) -> None:
             by_key[line["key"]].append(line)
     for key, done in by_key.items():
         for line in done:
-            ended = [one["version"] for one in done if one["end_ms"] < line["begin_ms"]]
+            ended = [write["version"] for write in done if write["end_ms"] < line["begin_ms"]]
             assert line["value"] is None or line["version"] >= max(ended, default=0), (key, line)
 
 

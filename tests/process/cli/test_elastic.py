@@ -90,7 +90,7 @@ def test_respawn_replaces_crashed_node_under_same_name(local_cluster: Make) -> N
         assert kv.mget(list(KEYS)) == list(KEYS.values())
     after = cluster.status()["nodes"]
     assert [node["name"] for node in after] == ["server1", "server2", "server3"]
-    assert [one["boot"] == other["boot"] for one, other in zip(before, after, strict=True)] == [False, False, True]
+    assert [node["boot"] == other["boot"] for node, other in zip(before, after, strict=True)] == [False, False, True]
     assert [node["state"] for node in after] == ["up"] * 3
     cluster.kill("server3", signal="TERM")  # a node that gets SIGTERM leaves, and is not respawned
     eventually(lambda: cluster.status()["nodes"][2]["state"] == "left", "server3 leaves")
@@ -226,7 +226,7 @@ def test_manually_started_node_joins_and_exits_after_drain(local_cluster: Make) 
 
         def share() -> bool:
             status = cluster.health()
-            held = {one["name"]: one["primaries"] + one["backups"] for one in status["nodes"]}
+            held = {listed["name"]: listed["primaries"] + listed["backups"] for listed in status["nodes"]}
             return held == {"server1": 8, "server2": 8, "extra": 16} and not status["moving"]["shards"]
 
         eventually(share, "extra is given twice the share of the others")

@@ -68,7 +68,7 @@ def lose_reply(monkeypatch):
 
     def drain(self, ready, replies):
         result = real_drain(self, ready, replies)
-        for reply in [one for one in replies if wire.decode_header(one[1]).kind == wire.ADMIN_REPLY]:
+        for reply in [received for received in replies if wire.decode_header(received[1]).kind == wire.ADMIN_REPLY]:
             if state["left"] and state["asked"] == state["verb"]:
                 state["left"] -= 1
                 replies.remove(reply)

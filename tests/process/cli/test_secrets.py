@@ -119,7 +119,9 @@ def test_secret_rotation_under_load_locks_out_only_old_secret(tmp_path: Path) ->
 
     def is_reloaded() -> bool:
         health = cluster.health()
-        return {one["secrets"] for one in (health, *health["nodes"])} == {Keyring(cluster.secret, MEMBER).fingerprint()}
+        return {process["secrets"] for process in (health, *health["nodes"])} == {
+            Keyring(cluster.secret, MEMBER).fingerprint()
+        }
 
     stop = threading.Event()
     with LocalCluster(3, shards=8, secure=True) as cluster, ThreadPoolExecutor() as pool:

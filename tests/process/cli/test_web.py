@@ -186,7 +186,11 @@ def test_metrics_are_public_and_page_requires_token() -> None:
 
         def total(name: str, **labels: str) -> float:
             return float(
-                sum(one.value for one in samples() if one.name == name and labels.items() <= one.labels.items())
+                sum(
+                    sample.value
+                    for sample in samples()
+                    if sample.name == name and labels.items() <= sample.labels.items()
+                )
             )
 
         kv.mput({"large": bytes(2**21)}, return_exceptions=True)
@@ -206,7 +210,7 @@ def test_metrics_are_public_and_page_requires_token() -> None:
             path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), ROOT / "docs/operating/monitoring.md"]
         )
         assert set(re.findall(r"\bzkv_\w+", used)) <= {
-            name for one in samples() for name in (one.name, one.name.removesuffix("_sum"))
+            name for sample in samples() for name in (sample.name, sample.name.removesuffix("_sum"))
         }
         cluster.kill("server1")
         eventually(
@@ -245,7 +249,9 @@ def test_drill_checks_preconditions_and_loses_no_writes() -> None:
         assert (result["lost"], result["errors"], result["needed_the_node"]) == (0, 0, False)
         assert [node["state"] for node in cluster.wait_healthy()["nodes"]] == ["up"] * 3
         assert kv.count() == 0
-        assert any(one["key"].startswith(PREFIX) for one in json.loads(succeed("admin", "slow", "--json", **variables)))
+        assert any(
+            request["key"].startswith(PREFIX) for request in json.loads(succeed("admin", "slow", "--json", **variables))
+        )
         for number in range(1500):
             kv.put(f"key{number}", bytes(1000))
         eventually(lambda: cluster.health()["memory"]["fits_after_loss"] is False, "the cluster is nearly full")
@@ -277,4 +283,4 @@ def test_on_call_receives_errors_and_cannot_fail_a_call() -> None:
         cluster.pause("server1")
         with cluster.client(on_call=reports.append) as reporting, pytest.raises(TimedOut):
             reporting.put("key", 1, if_absent=True, timeout_s=0.05)
-        assert [(one.op, one.keys, one.error) for one in reports] == [("put_if_absent", 1, "timed_out")]
+        assert [(report.op, report.keys, report.error) for report in reports] == [("put_if_absent", 1, "timed_out")]

@@ -48,18 +48,18 @@ def hash_change(rng):
         return model[field]
 
     same = [
-        lambda one: one.__setitem__(field, value),
-        lambda one: one.__delitem__(field),
-        lambda one: one[field],
-        lambda one: (one.get(field, "default"), field in one, len(one)),
-        lambda one: one.update(items),
-        lambda one: one.setdefault(field, value),
-        lambda one: one.pop(field),
-        lambda one: one.clear() if value is None else dict(one.items()),
+        lambda mapping: mapping.__setitem__(field, value),
+        lambda mapping: mapping.__delitem__(field),
+        lambda mapping: mapping[field],
+        lambda mapping: (mapping.get(field, "default"), field in mapping, len(mapping)),
+        lambda mapping: mapping.update(items),
+        lambda mapping: mapping.setdefault(field, value),
+        lambda mapping: mapping.pop(field),
+        lambda mapping: mapping.clear() if value is None else dict(mapping.items()),
     ]
     return rng.choice(
-        [(one, one) for one in same]
-        + [(lambda one: one.incr(field, 2), incr), (list, lambda one: sorted(one, key=order))]
+        [(change, change) for change in same]
+        + [(lambda mapping: mapping.incr(field, 2), incr), (list, lambda mapping: sorted(mapping, key=order))]
     )
 
 
@@ -67,17 +67,22 @@ def deque_change(rng):
     value, values, index = rng.choice(VALUES), rng.sample(VALUES, 4), rng.choice(INDICES[1:])
     part = slice(rng.choice(INDICES), rng.choice(INDICES), rng.choice((None, 2, -1, -3)))
     same = [
-        lambda one: one.append(value),
-        lambda one: one.appendleft(value),
-        lambda one: one.extend(values),
-        lambda one: one.extendleft(values),
-        lambda one: (one.pop(), one.pop()),
-        lambda one: (one.popleft(), one.popleft(), one.popleft()),
-        lambda one: one[index],
-        lambda one: one.__setitem__(index, value),
-        lambda one: one.clear() if value is None else (len(one), list(one), list(reversed(one))),
+        lambda sequence: sequence.append(value),
+        lambda sequence: sequence.appendleft(value),
+        lambda sequence: sequence.extend(values),
+        lambda sequence: sequence.extendleft(values),
+        lambda sequence: (sequence.pop(), sequence.pop()),
+        lambda sequence: (sequence.popleft(), sequence.popleft(), sequence.popleft()),
+        lambda sequence: sequence[index],
+        lambda sequence: sequence.__setitem__(index, value),
+        lambda sequence: (
+            sequence.clear() if value is None else (len(sequence), list(sequence), list(reversed(sequence)))
+        ),
     ]
-    return rng.choice([(one, one) for one in same] + [(lambda one: one[part], lambda one: list(one)[part])])
+    return rng.choice(
+        [(change, change) for change in same]
+        + [(lambda sequence: sequence[part], lambda sequence: list(sequence)[part])]
+    )
 
 
 def sorted_set_change(rng):
@@ -100,20 +105,35 @@ def sorted_set_change(rng):
 
     return rng.choice(
         [
-            (lambda one: one.add(member, score), lambda model: model.update({member: score})),
-            (lambda one: one.update(scores), lambda model: model.update(scores)),
-            (lambda one: one.update(scores), lambda model: model.update(scores)),
-            (lambda one: one.remove(member, member), lambda model: int(model.pop(member, None) is not None)),
-            (lambda one: (one.score(member), member in one), lambda model: (model.get(member), member in model)),
-            (lambda one: one.rank(member, reverse=reverse), rank),
-            (lambda one: one.top(3), lambda model: ranked(model, True)[:3]),
-            (lambda one: (len(one), list(one)), lambda model: (len(model), [*dict(ranked(model, False))])),
-            (lambda one: one.range_by_rank(start, stop, reverse=reverse), lambda model: ranked(model)[start:stop]),
-            (lambda one: one.range_by_score(low, high, reverse=reverse, limit=limit), lambda m: between(m)[:limit]),
-            (lambda one: one.count(low, high), lambda model: len(between(model))),
-            (lambda one: one.remove_by_score(low, high), lambda model: removed(model, between(model))),
+            (lambda sorted_set: sorted_set.add(member, score), lambda model: model.update({member: score})),
+            (lambda sorted_set: sorted_set.update(scores), lambda model: model.update(scores)),
+            (lambda sorted_set: sorted_set.update(scores), lambda model: model.update(scores)),
             (
-                lambda one: one.remove_by_rank(start, stop, reverse=reverse),
+                lambda sorted_set: sorted_set.remove(member, member),
+                lambda model: int(model.pop(member, None) is not None),
+            ),
+            (
+                lambda sorted_set: (sorted_set.score(member), member in sorted_set),
+                lambda model: (model.get(member), member in model),
+            ),
+            (lambda sorted_set: sorted_set.rank(member, reverse=reverse), rank),
+            (lambda sorted_set: sorted_set.top(3), lambda model: ranked(model, True)[:3]),
+            (
+                lambda sorted_set: (len(sorted_set), list(sorted_set)),
+                lambda model: (len(model), [*dict(ranked(model, False))]),
+            ),
+            (
+                lambda sorted_set: sorted_set.range_by_rank(start, stop, reverse=reverse),
+                lambda model: ranked(model)[start:stop],
+            ),
+            (
+                lambda sorted_set: sorted_set.range_by_score(low, high, reverse=reverse, limit=limit),
+                lambda m: between(m)[:limit],
+            ),
+            (lambda sorted_set: sorted_set.count(low, high), lambda model: len(between(model))),
+            (lambda sorted_set: sorted_set.remove_by_score(low, high), lambda model: removed(model, between(model))),
+            (
+                lambda sorted_set: sorted_set.remove_by_rank(start, stop, reverse=reverse),
                 lambda model: removed(model, ranked(model)[start:stop]),
             ),
         ]

@@ -152,8 +152,8 @@ def test_dump_and_load_keep_all_namespaces_whatever_the_client_has(setup_client,
 @pytest.mark.parametrize("scheme", ["zkv://", "tcp://", ""])
 def test_url_gives_manager_namespace_and_timeout_which_survive_pickling(kind, scheme):
     client = kind(f"{scheme}127.0.0.1:1/shop?timeout_s=2")
-    for one in (client, pickle.loads(pickle.dumps(client))):
-        assert (one.manager, one.namespace, one.timeout_s) == ("tcp://127.0.0.1:1", "shop", 2)
+    for instance in (client, pickle.loads(pickle.dumps(client))):
+        assert (instance.manager, instance.namespace, instance.timeout_s) == ("tcp://127.0.0.1:1", "shop", 2)
     assert kind(f"{scheme}127.0.0.1:1?timeout_s=2", timeout_s=5.0).timeout_s == 5
 
 

@@ -112,7 +112,7 @@ def test_audits_see_the_same_total_during_concurrent_transfers(cluster, kv, keys
             totals += [kv.transact(lambda tx: sum(map(tx.get, keys))) for _ in range(5)]
         finally:
             stop.set()
-    assert ([one.exception() for one in tellers], set(totals), sum(kv.mget(keys))) == ([None] * 4, {8000}, 8000)
+    assert ([future.exception() for future in tellers], set(totals), sum(kv.mget(keys))) == ([None] * 4, {8000}, 8000)
 
 
 @both_layouts

@@ -123,11 +123,11 @@ def test_local_cluster_accepts_timedelta():
 @pytest.mark.parametrize(("name", "ours"), [("set", "put"), ("expire", "touch")])
 def test_method_of_other_stores_is_missing_and_points_to_ours(kind, name, ours):
     client = kind("127.0.0.1:1")
-    for one in (client, client.pipeline()):
-        assert not hasattr(one, name)
-        assert name not in dir(one)
+    for front_end in (client, client.pipeline()):
+        assert not hasattr(front_end, name)
+        assert name not in dir(front_end)
         with pytest.raises(AttributeError, match=rf"{ours}\("):
-            getattr(one, name)
+            getattr(front_end, name)
 
 
 def test_update_does_not_change_a_default_that_the_function_mutates(kv):

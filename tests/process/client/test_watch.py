@@ -86,13 +86,13 @@ def test_watch_delivers_expirations(kv: Client) -> None:
 
 
 def test_watch_filters_by_prefix(kv: Client) -> None:
-    with kv.watch("user:") as events, kv.watch(b"user:") as of_bytes, kv.watch("user:1") as of_one:
+    with kv.watch("user:") as events, kv.watch(b"user:") as of_bytes, kv.watch("user:1") as key_watch:
         stored: dict[str | bytes, int] = {"user:1": 1, "other": 2, "user": 3, b"user:1": 4, "user:2": 5}
         kv.mput(stored)
         assert sorted(summarize(next_events(events, 2))) == [("put", "user:1", 1), ("put", "user:2", 5)]
         assert summarize(next_events(of_bytes, 1)) == [("put", b"user:1", 4)]
-        assert summarize(next_events(of_one, 1)) == [("put", "user:1", 1)]
-        assert [watch.poll(0.01) for watch in (events, of_bytes, of_one)] == [None, None, None]
+        assert summarize(next_events(key_watch, 1)) == [("put", "user:1", 1)]
+        assert [watch.poll(0.01) for watch in (events, of_bytes, key_watch)] == [None, None, None]
 
 
 def test_watch_delivers_many_events_from_all_nodes(kv: Client, cluster: LocalCluster) -> None:

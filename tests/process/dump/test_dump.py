@@ -134,8 +134,8 @@ def write_dump(path: Path, *, keys: list[Any], values: list[Any] | None = None, 
     with path.open("wb") as file:
         writer = Writer(file)
         writer.head(Head(1, 1, 0, "a test"))
-        ones = wire.pack_u64([1] * len(keys))
-        writer.entries(Entries(0, 1, keys, ones, values or keys, wire.pack_u64([expires] * len(keys))))
+        versions = wire.pack_u64([1] * len(keys))
+        writer.entries(Entries(0, 1, keys, versions, values or keys, wire.pack_u64([expires] * len(keys))))
         writer.end(0, 1, 1)
         writer.foot()
     return path
@@ -453,20 +453,23 @@ def run_interrupted(number: signal.Signals, begun: Callable[[], Any], *arguments
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_dump_removes_partial_file_and_keeps_old_file(tmp_path: Path, number: signal.Signals) -> None:
     file = tmp_path / "file.zkv"
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as one, one.client(timeout_s=WAIT_S) as kv:
+    with (
+        LocalCluster(nodes=1, replicas=1, shards=SHARDS) as small_cluster,
+        small_cluster.client(timeout_s=WAIT_S) as kv,
+    ):
         kv.put("a", 1)
-        one.pause("server1")  # so that the dump cannot finish
+        small_cluster.pause("server1")  # so that the dump cannot finish
         begun = (tmp_path / "file.zkv.partial").exists
-        err = run_interrupted(number, begun, "dump", str(file), "--manager", one.manager)
+        err = run_interrupted(number, begun, "dump", str(file), "--manager", small_cluster.manager)
         assert str(file) in err
         assert not [*tmp_path.glob("file*")]
-        one.resume("server1")
-        assert run_dump(one, file)["keys"] == 1
+        small_cluster.resume("server1")
+        assert run_dump(small_cluster, file)["keys"] == 1
         assert [path.name for path in tmp_path.glob("file*")] == ["file.zkv"]
 
         old = file.read_bytes()
-        one.pause("server1")
-        check_wording(err + run_interrupted(number, begun, "dump", str(file), "--manager", one.manager))
+        small_cluster.pause("server1")
+        check_wording(err + run_interrupted(number, begun, "dump", str(file), "--manager", small_cluster.manager))
         assert file.read_bytes() == old
 
 
@@ -474,7 +477,7 @@ def test_interrupted_load_can_be_repeated(tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(1000)]
     os.mkfifo(tmp_path / "pipe")
     write_dump(tmp_path / "file", keys=keys)
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as one:
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as small_cluster:
         # The pipe holds the whole dump but stays open, so the load waits for more.
         fed: list[Any] = []
 
@@ -484,19 +487,19 @@ def test_interrupted_load_can_be_repeated(tmp_path: Path) -> None:
                 fed[0].write((tmp_path / "file").read_bytes())
             return True
 
-        err = run_interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", one.manager)
+        err = run_interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", small_cluster.manager)
         fed[0].close()
         check_wording(err)
-        assert run_load(one, tmp_path / "file")["keys"] == 1000
-        with one.client(timeout_s=WAIT_S) as kv:
+        assert run_load(small_cluster, tmp_path / "file")["keys"] == 1000
+        with small_cluster.client(timeout_s=WAIT_S) as kv:
             assert kv.count() == 1000
 
 
 def test_load_into_full_cluster_reports_lack_of_memory(tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(4000)]
     file = write_dump(tmp_path / "file", keys=keys, values=[bytes(1000)] * 4000)
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB") as one:
-        assert "--memory-limit" in run_failing(3, "load", str(file), "--manager", one.manager)
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB") as small_cluster:
+        assert "--memory-limit" in run_failing(3, "load", str(file), "--manager", small_cluster.manager)
 
 
 def test_failed_dump_keeps_old_file(tmp_path: Path) -> None:
@@ -505,7 +508,7 @@ def test_failed_dump_keeps_old_file(tmp_path: Path) -> None:
     error = run_failing(3, "dump", str(file), "--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
     assert re.search(r"tcp://127\.0\.0\.1:1\b.*--manager", error)
     assert file.read_bytes() == b"old"
-    assert [one.name for one in tmp_path.glob("file*")] == ["file.zkv"]
+    assert [path.name for path in tmp_path.glob("file*")] == ["file.zkv"]
 
 
 def test_dump_to_unusable_path_is_refused(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def test_dumps_during_transfers_have_the_right_total():
                 stop.set()
         for writer in writers:
             writer.result()
-    assert [(len(one), sum(one)) for one in dumps] == [(40, 4000)] * 4
+    assert [(len(balances), sum(balances)) for balances in dumps] == [(40, 4000)] * 4
 
 
 def test_tuple_keys_are_loaded_into_another_number_of_shards(tmp_path):

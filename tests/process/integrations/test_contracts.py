@@ -64,28 +64,28 @@ def test_caches_in_two_namespaces_are_separate(url, scheme):
     here, there = (f"{url.replace('zkv://', scheme)}/{uuid4().hex}" for _ in range(2))
     with django_site(here) as first, django_site(there) as second:
         pairs = [(first, second), (ZkvCache(here), ZkvCache(there))]
-    for one, other in pairs:
-        one.set("page", "one")
+    for cache, other in pairs:
+        cache.set("page", "one")
         other.set("page", "other")
         other.clear()
-        assert (one.get("page"), other.get("page")) == ("one", None)
+        assert (cache.get("page"), other.get("page")) == ("one", None)
     region_at(here).set("page", "one")
     assert (region_at(here).get("page"), region_at(there).get("page")) == ("one", NO_VALUE)
 
 
 def test_celery_and_kombu_in_two_namespaces_are_separate(url):
     with (
-        Celery(backend=f"{url}/a", set_as_current=False) as one,
+        Celery(backend=f"{url}/a", set_as_current=False) as first,
         Celery(backend=f"{url}/b", set_as_current=False) as other,
     ):
-        one.backend.mark_as_done("id", 7)
-        assert (one.backend.get_state("id"), other.backend.get_state("id")) == ("SUCCESS", "PENDING")
+        first.backend.mark_as_done("id", 7)
+        assert (first.backend.get_state("id"), other.backend.get_state("id")) == ("SUCCESS", "PENDING")
     with (
-        Connection(f"{url}/a", transport_options={"hide_s": HOUR}) as one,
+        Connection(f"{url}/a", transport_options={"hide_s": HOUR}) as first,
         Connection(f"{url.removeprefix('zkv://')}/b", transport=Transport) as other,
     ):
-        one.SimpleQueue("jobs").put(1)
-        assert (other.SimpleQueue("jobs").qsize(), one.SimpleQueue("jobs").qsize()) == (0, 1)
+        first.SimpleQueue("jobs").put(1)
+        assert (other.SimpleQueue("jobs").qsize(), first.SimpleQueue("jobs").qsize()) == (0, 1)
 
 
 # --- Django ----------------------------------------------------------------------------------------------------------

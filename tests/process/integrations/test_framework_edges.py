@@ -76,10 +76,10 @@ def test_django_session_survives_cache_clear_but_not_logout(cache: Any) -> None:
 
 def test_caches_preserve_types_and_clear_only_their_own_keys(cache: Any, url: str) -> None:
     values = {"none": None, "bool": True, "zero": 0, "large": 2**70, "bytes": b""}
-    for one in (cache, ZkvCache(url, key_prefix="shop")):
-        one.set_many(values)
+    for backend in (cache, ZkvCache(url, key_prefix="shop")):
+        backend.set_many(values)
         ZkvCache(url).clear()
-        assert repr({key: one.get(key) for key in values}) == repr(values)
+        assert repr({key: backend.get(key) for key in values}) == repr(values)
 
 
 def test_starlette_session_resists_fixation_and_revival(cluster: LocalCluster, kv: Client) -> None:
@@ -123,7 +123,7 @@ def test_rate_limit_is_exact_for_each_caller(cluster: LocalCluster, kv: Client) 
             return await asyncio.gather(*map(limit, requests), return_exceptions=True)
 
     outcomes = asyncio.run(main())
-    assert (outcomes.count(None), sum(isinstance(one, HTTPException) for one in outcomes)) == (6, 14)
+    assert (outcomes.count(None), sum(isinstance(outcome, HTTPException) for outcome in outcomes)) == (6, 14)
     assert inf not in map(kv.ttl, kv.keys())
 
 

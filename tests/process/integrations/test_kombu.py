@@ -33,7 +33,7 @@ def url(nothing_is_left):  # noqa: F811
 
 
 @pytest.fixture
-def one(url):
+def connection(url):
     with Connection(url) as connection:
         yield connection
 
@@ -115,10 +115,10 @@ message = kombu.Connection({url!r}, transport_options=dict(hide_s=600)).SimpleQu
     assert payloads(other, "jobs") == [1]
 
 
-def test_job_that_is_not_a_message_is_skipped_and_kept(one, kv, caplog):
+def test_job_that_is_not_a_message_is_skipped_and_kept(connection, kv, caplog):
     kv.queue("kombu.jobs").put_many(["{", 7, "[]", '{"properties": {"expiration": "soon"}}'])
-    publish(one, "jobs", "good")
-    assert payloads(one, "jobs") == ["good"]
+    publish(connection, "jobs", "good")
+    assert payloads(connection, "jobs") == ["good"]
     assert (kv.queue("kombu.jobs").counts()["delayed"], len(caplog.records)) == (4, 4)
 
 
@@ -132,42 +132,42 @@ def test_consumer_warns_when_a_stall_has_cost_it_a_message(url, other, monkeypat
         assert eventually(lambda: caplog.records, "the consumer warns")[0].args == (1, "kombu.jobs")
 
 
-def test_one_timeout_does_not_fail_the_connection(one):
+def test_one_timeout_does_not_fail_the_connection(connection):
     """A call times out if its process is paused. Celery would reconnect, and miss the commands sent meanwhile."""
     work = Mock(side_effect=[TimedOut("paused"), "result", TimedOut("down"), TimedOut("still down")])
-    assert one.transport.keeper.with_retries(work) == "result"
+    assert connection.transport.keeper.with_retries(work) == "result"
     with pytest.raises(TimedOut):
-        one.transport.keeper.with_retries(work)
+        connection.transport.keeper.with_retries(work)
 
 
-def test_oversized_message_is_refused_with_its_size(one):
+def test_oversized_message_is_refused_with_its_size(connection):
     with pytest.raises(TooLarge, match=r"\b1747\d{4} bytes"):
-        publish(one, "jobs", "x" * (25 * 2**19))
+        publish(connection, "jobs", "x" * (25 * 2**19))
 
 
 # --- broadcasts
 
 
-def test_subscription_outlasts_a_short_expires(one, kv):
-    Queue("inbox", NEWS, auto_delete=True, expires=10)(one).declare()
+def test_subscription_outlasts_a_short_expires(connection, kv):
+    Queue("inbox", NEWS, auto_delete=True, expires=10)(connection).declare()
     (key,) = kv.keys(QUEUES + "inbox#")
-    assert kv.ttl(key) > one.transport.hide_s
+    assert kv.ttl(key) > connection.transport.hide_s
 
 
-def test_broadcast_reaches_every_subscriber_of_one_name_but_no_later_one(url, one, other):
+def test_broadcast_reaches_every_subscriber_of_one_name_but_no_later_one(url, connection, other):
     inbox = Queue("inbox", NEWS, auto_delete=True)
-    for connection in (one, other):
-        inbox(connection).declare()
-    one.Producer(exchange=NEWS).publish("before")
+    for subscriber in (connection, other):
+        inbox(subscriber).declare()
+    connection.Producer(exchange=NEWS).publish("before")
     with Connection(url) as late:
         inbox(late).declare()
-        one.Producer(exchange=NEWS).publish("after")
-        received = [payloads(connection, "inbox") for connection in (one, other, late)]
+        connection.Producer(exchange=NEWS).publish("after")
+        received = [payloads(subscriber, "inbox") for subscriber in (connection, other, late)]
     assert received == [["before", "after"], ["before", "after"], ["after"]]
 
 
-def test_durable_queue_keeps_broadcasts_for_a_later_consumer(one, other):
-    one.Producer(exchange=NEWS).publish(1, declare=[Queue("archive", NEWS)])
+def test_durable_queue_keeps_broadcasts_for_a_later_consumer(connection, other):
+    connection.Producer(exchange=NEWS).publish(1, declare=[Queue("archive", NEWS)])
     Queue("archive", NEWS)(other).declare()
     assert payloads(other, "archive") == [1]
 
@@ -197,13 +197,13 @@ def test_subscription_that_is_never_read_is_emptied(url, kv):
 # --- expiry
 
 
-def test_expired_messages_are_dropped(one, kv):
-    publish(one, "jobs", "expired", expiration=0.001)
-    publish(one, "jobs", "fresh", expiration=600)
-    publish(one, "brief", "expired")
-    Queue("brief", message_ttl=0.001)(one).declare()
+def test_expired_messages_are_dropped(connection, kv):
+    publish(connection, "jobs", "expired", expiration=0.001)
+    publish(connection, "jobs", "fresh", expiration=600)
+    publish(connection, "brief", "expired")
+    Queue("brief", message_ttl=0.001)(connection).declare()
     time.sleep(0.01)
-    assert (payloads(one, "jobs"), payloads(one, "brief"), kv.keys("zkv:queue:")) == (["fresh"], [], [])
+    assert (payloads(connection, "jobs"), payloads(connection, "brief"), kv.keys("zkv:queue:")) == (["fresh"], [], [])
 
 
 # --- applications and declarations
@@ -232,40 +232,40 @@ def test_alternative_url_keeps_its_namespace():
         assert kv.queue("kombu.jobs").counts()["ready"] == 1
 
 
-def test_publisher_reads_no_jobs_of_the_backlog(one, kv):
+def test_publisher_reads_no_jobs_of_the_backlog(connection, kv):
     backlog = kv.queue("kombu.backlog")
     backlog.put_many(range(1000))
     before = kv.stats()["operations"]
-    one.Producer().publish(1, routing_key="backlog", declare=[Queue("backlog", ORDERS, "key")])
+    connection.Producer().publish(1, routing_key="backlog", declare=[Queue("backlog", ORDERS, "key")])
     assert kv.stats()["operations"] - before < 12
     assert not backlog._migration.progress.has_scanned
 
 
 @pytest.mark.parametrize("flushed", ["", "kombu:", EXCHANGES, QUEUES])
-def test_publisher_restores_its_bindings_after_a_flush(one, kv, flushed):
-    producer, declare = one.Producer(exchange=ORDERS, routing_key="key"), [Queue("jobs", ORDERS, "key")]
+def test_publisher_restores_its_bindings_after_a_flush(connection, kv, flushed):
+    producer, declare = connection.Producer(exchange=ORDERS, routing_key="key"), [Queue("jobs", ORDERS, "key")]
     producer.publish("before", declare=declare)
     kv.flush(flushed)
     producer.publish("after", declare=declare)
-    assert payloads(one, "jobs") == ["before", "after"][not flushed :]
+    assert payloads(connection, "jobs") == ["before", "after"][not flushed :]
 
 
 @pytest.mark.parametrize("auto_delete", [False, True])
-def test_consumer_restores_its_bindings_after_a_flush(one, other, kv, auto_delete):
-    with one.Consumer(Queue("inbox", NEWS, auto_delete=auto_delete)):
+def test_consumer_restores_its_bindings_after_a_flush(connection, other, kv, auto_delete):
+    with connection.Consumer(Queue("inbox", NEWS, auto_delete=auto_delete)):
         kv.flush("")
         eventually(lambda: other.default_channel.get_table("news"), "the binding is back")
         other.Producer(exchange=NEWS).publish(1)
-        assert payloads(one, "inbox") == [1]
+        assert payloads(connection, "inbox") == [1]
 
 
 @pytest.mark.parametrize("remove", [Queue.delete, lambda queue: queue.unbind_from(ORDERS, "key")])
-def test_binding_that_another_connection_removes_is_not_restored(one, other, remove):
+def test_binding_that_another_connection_removes_is_not_restored(connection, other, remove):
     queue = Queue("jobs", ORDERS, "key")
-    queue(one).declare()
+    queue(connection).declare()
     remove(queue(other))
-    one.Producer(exchange=ORDERS).publish(1, routing_key="key")
-    assert (one.default_channel.get_table("orders"), payloads(one, "jobs")) == ([], [])
+    connection.Producer(exchange=ORDERS).publish(1, routing_key="key")
+    assert (connection.default_channel.get_table("orders"), payloads(connection, "jobs")) == ([], [])
 
 
 # --- consuming
@@ -285,11 +285,11 @@ def test_queue_order_strategy(url, order, expected):
     assert "".join(received) == expected
 
 
-def test_event_loop_keeps_order_and_prefetch_limit(one, other, kv):
+def test_event_loop_keeps_order_and_prefetch_limit(connection, other, kv):
     held, received = [], []
     publish(other, "jobs", *range(100))
-    with closing(Hub()) as hub, one.Consumer(Queue("jobs"), on_message=held.append, prefetch_count=20):
-        one.register_with_event_loop(hub)
+    with closing(Hub()) as hub, connection.Consumer(Queue("jobs"), on_message=held.append, prefetch_count=20):
+        connection.register_with_event_loop(hub)
         while len(received) < 100:
             run_until(hub, lambda: len(held) >= 20)
             assert (len(held), kv.queue("kombu.jobs").counts()["taken"]) == (20, 20)
@@ -299,20 +299,20 @@ def test_event_loop_keeps_order_and_prefetch_limit(one, other, kv):
     assert (received, kv.keys("zkv:queue:")) == ([*range(100)], [])
 
 
-def test_event_loop_serves_a_consumer_that_is_added_while_it_waits(one, other):
+def test_event_loop_serves_a_consumer_that_is_added_while_it_waits(connection, other):
     received = []
-    with closing(Hub()) as hub, one.Consumer(Queue("first"), on_message=received.append):
-        one.register_with_event_loop(hub)
+    with closing(Hub()) as hub, connection.Consumer(Queue("first"), on_message=received.append):
+        connection.register_with_event_loop(hub)
         publish(other, "first", 1)
         run_until(hub, lambda: received)
-        with one.Consumer(Queue("second"), on_message=received.append):
+        with connection.Consumer(Queue("second"), on_message=received.append):
             for count in (2, 3):
                 publish(other, "second", count)
                 run_until(hub, lambda count=count: len(received) == count)
     assert [message.payload for message in received] == [1, 2, 3]
 
 
-def test_consumer_that_is_cancelled_in_a_batch_returns_the_rest(one, other):
+def test_consumer_that_is_cancelled_in_a_batch_returns_the_rest(connection, other):
     received = []
 
     def on_message(message):
@@ -322,15 +322,15 @@ def test_consumer_that_is_cancelled_in_a_batch_returns_the_rest(one, other):
             consumer.cancel()
 
     publish(other, "jobs", *range(60))
-    with closing(Hub()) as hub, one.Consumer(Queue("jobs"), on_message=on_message) as consumer:
-        one.register_with_event_loop(hub)
+    with closing(Hub()) as hub, connection.Consumer(Queue("jobs"), on_message=on_message) as consumer:
+        connection.register_with_event_loop(hub)
         run_until(hub, lambda: len(received) >= 30)
     assert (received, payloads(other, "jobs")) == ([*range(30)], [*range(30, 60)])
 
 
-def test_reply_queue_is_read_without_a_scan(one, monkeypatch):
+def test_reply_queue_is_read_without_a_scan(connection, monkeypatch):
     monkeypatch.setattr("zkv.client.recipes.queues.old_format.OldJobs.scan", None)
-    with one.SimpleQueue(Queue("replies", ORDERS, "key", auto_delete=True, expires=10)) as replies:
+    with connection.SimpleQueue(Queue("replies", ORDERS, "key", auto_delete=True, expires=10)) as replies:
         with pytest.raises(replies.Empty):
             replies.get(timeout=0.01)
         replies.put(1)

@@ -52,12 +52,12 @@ def test_recipe_loses_no_trial_during_node_crash(local_cluster: Callable[..., Lo
     write_recipe("search.py", tmp_path)
     with (
         cluster.client(timeout_s=WAIT_S) as kv,
-        python(tmp_path, "search.py", ZKV_MANAGER=cluster.manager) as one,
+        python(tmp_path, "search.py", ZKV_MANAGER=cluster.manager) as search,
         python(tmp_path, "search.py", ZKV_MANAGER=cluster.manager) as other,
     ):
         kv.wait("optuna:log:20")
         cluster.kill(kv.locate("optuna:log:20"))
-        assert all("'x'" in wait_for_output(worker) for worker in (one, other))
+        assert all("'x'" in wait_for_output(worker) for worker in (search, other))
         study = optuna.load_study(study_name="parabola", storage=JournalStorage(JournalBackend(kv)))
         assert [trial.state.name for trial in study.trials] == ["COMPLETE"] * 60
 

@@ -152,7 +152,7 @@ def test_remaining_shards_are_served_after_disk_loss(tmp_path: Path) -> None:
         assert "zkv-launch restart server2" in succeed("admin", "status", "--manager", cluster.manager)
         found = kv.mget(keys, return_exceptions=True)
     assert found.count(1) > 5
-    assert sum(isinstance(one, ShardUnavailable) for one in found) > 5
+    assert sum(isinstance(result, ShardUnavailable) for result in found) > 5
 
 
 def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:
@@ -172,7 +172,9 @@ def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:
             f"key{number}": value(number) for number in (1, *range(10, 20), *range(100, 200))
         }
         eventually(  # the manager's figures come from the last heartbeats
-            lambda: all(one["bytes"] < 4 * 2**20 < 15 * 10**6 < one["away_bytes"] for one in cluster.health()["nodes"]),
+            lambda: all(
+                node["bytes"] < 4 * 2**20 < 15 * 10**6 < node["away_bytes"] for node in cluster.health()["nodes"]
+            ),
             "values have left memory",
         )
     with LocalCluster(2, 2, **options) as cluster, cluster.client(timeout_s=20) as kv:
@@ -219,7 +221,7 @@ def test_resume_uses_options_of_last_successful_start(tmp_path: Path) -> None:
     wanted = [("server2", "b", 1, 0, "disk"), ("server3", "c", 2, 2**30, "disk")]
     with LocalCluster(data_dir=tmp_path) as cluster:
         eventually(
-            lambda: [traits(one) for one in cluster.health()["nodes"] if one["state"] == "up"] == wanted,
+            lambda: [traits(node) for node in cluster.health()["nodes"] if node["state"] == "up"] == wanted,
             "all as before",
         )
     (tmp_path / "plan.json").write_text("")

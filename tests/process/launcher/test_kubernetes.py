@@ -35,9 +35,13 @@ from zkv.runtime.client.admin_link import AdminLink
 
 FOLDER: Final = ROOT / "launch" / "kubernetes"
 KUSTOMIZATION: Final = yaml.safe_load((FOLDER / "kustomization.yaml").read_text())
-OBJECTS: Final = [one for file in KUSTOMIZATION["resources"] for one in yaml.safe_load_all((FOLDER / file).read_text())]
-SETS: Final = {one["metadata"]["name"]: one["spec"] for one in OBJECTS if "template" in one.get("spec", {})}
-SETTINGS: Final = next(one["data"] for one in OBJECTS if one["kind"] == "ConfigMap")
+OBJECTS: Final = [
+    manifest for file in KUSTOMIZATION["resources"] for manifest in yaml.safe_load_all((FOLDER / file).read_text())
+]
+SETS: Final = {
+    manifest["metadata"]["name"]: manifest["spec"] for manifest in OBJECTS if "template" in manifest.get("spec", {})
+}
+SETTINGS: Final = next(manifest["data"] for manifest in OBJECTS if manifest["kind"] == "ConfigMap")
 PODS: Final = {f"{name}-{number}": spec for name, spec in SETS.items() for number in range(spec.get("replicas", 7))}
 ETCD, MANAGERS, _ALL_NODES = ([pod for pod in PODS if kind in pod] for kind in ("etcd", "manager", "node"))
 NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
@@ -46,8 +50,8 @@ NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("version", ["1.33", pytest.param("1.27", marks=pytest.mark.slow)])
 def test_manifests_match_kubernetes_schemas(version: str) -> None:
-    for one in OBJECTS:
-        validate(one, version, strict=True)
+    for manifest in OBJECTS:
+        validate(manifest, version, strict=True)
     with pytest.raises(Exception, match="sepc"):
         validate(OBJECTS[-1] | {"sepc": {}}, version, strict=True)
 
@@ -128,8 +132,8 @@ class Kubelet:
     def _inside(self, pod: str, command: list[str]) -> list[str]:
         fields = {"status.podIP": self.network.address_of(pod), "metadata.name": pod, "spec.nodeName": f"vm{pod[-1]}"}
         variables = SETTINGS | {
-            one["name"]: fields.get(one["valueFrom"]["fieldRef"]["fieldPath"], "")
-            for one in _container(pod).get("env", ())
+            variable["name"]: fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
+            for variable in _container(pod).get("env", ())
         }
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         variables |= {"ZKV_SHARDS": "16", "PATH": path, "ETCD_UNSUPPORTED_ARCH": "arm64"}
@@ -212,7 +216,7 @@ def test_scaling_down_by_three_keeps_every_shard_available(kubelet: Kubelet) -> 
         kubelet.start(*MORE_NODES)
         until(lambda: link.plan()["balanced"], "the new nodes have their share")
         assert kubelet.delete(*MORE_NODES) == [0, 0, 0]
-        until(lambda: all(one["state"] != "up" for one in link.status()["nodes"][len(NODES) :]), "they have left")
+        until(lambda: all(node["state"] != "up" for node in link.status()["nodes"][len(NODES) :]), "they have left")
         until(lambda: link.status()["health"] == "healthy", "all copies exist again")
         assert "lost" not in {event["kind"] for event in link.events()[0]}
 
@@ -235,7 +239,9 @@ def test_stopping_many_pods_at_once_loses_no_acknowledged_write(kubelet: Kubelet
 @pytest.mark.slow
 def test_web_deployment_serves_metrics_on_the_service_port(kubelet: Kubelet) -> None:
     pytest.importorskip("nicegui")
-    service = next(one for one in OBJECTS if (one["kind"], one["metadata"]["name"]) == ("Service", "zkv-web"))
+    service = next(
+        manifest for manifest in OBJECTS if (manifest["kind"], manifest["metadata"]["name"]) == ("Service", "zkv-web")
+    )
     port = service["spec"]["ports"][0]["port"]
     kubelet.start("zkv-web-0")
     until(lambda: NODES[0].encode() in kubelet.get("zkv-web-0", "/metrics", port)[1], "the metrics name a node")

@@ -55,8 +55,8 @@ def test_cluster_serves_until_close_and_then_leaves_nothing(tmp_path: Path) -> N
 
 def test_two_clusters_are_independent(local_cluster: Make) -> None:
     first, second = (local_cluster(nodes=1, replicas=1, shards=16) for _ in range(2))
-    with first.client() as one, second.client() as two:
-        one.put("key", "first")
+    with first.client() as first_client, second.client() as two:
+        first_client.put("key", "first")
         assert two.get("key") is None
 
 

@@ -139,7 +139,7 @@ def test_slurm_cluster_survives_cancelled_steps_and_launcher_exits_with_job(site
     site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
     trial = Trial(site)
     leader = trial.health()["leader"]
-    first, second, _ = sorted(trial.status()["managers"], key=lambda one: one["endpoint"] != leader)
+    first, second, _ = sorted(trial.status()["managers"], key=lambda manager: manager["endpoint"] != leader)
     name = first["name"].replace("manager", "server")
     trial.strike("two", name, lambda _: site.run(f"scancel {first['job']} {second['job']}"), 3)
     site.run("zkv-client get key && zkv-launch stop && salloc -N2 zkv-launch start --on allocation --detach")

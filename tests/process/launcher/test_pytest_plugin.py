@@ -214,10 +214,10 @@ def test_shared(zkv_cluster):
     note(zkv_cluster)
 """
     passed(run, text, 7)
-    one, two, three, one_again, four, two_again, one_last = clusters(run)
-    assert one == one_again == one_last
-    assert two != two_again  # it was evicted when the one with 4 shards started
-    assert len({one, two, three, four, two_again}) == 5
+    first, second, third, first_again, fourth, second_again, first_last = clusters(run)
+    assert first == first_again == first_last
+    assert second != second_again  # it was evicted when the one with 4 shards started
+    assert len({first, second, third, fourth, second_again}) == 5
 
 
 def test_plugin_import_loads_no_other_zkv_module() -> None:

@@ -134,7 +134,8 @@ def state(cluster=7, nodes=3, shards=4, replicas=3, moving=False):
     }
     replica_sets = (tuple(rng.sample(boots, replicas + moving)) for _ in range(shards))
     entries = tuple(
-        Shard(rng.randint(1, 99), rng.randint(1, 999), one[:replicas], one[replicas:]) for one in replica_sets
+        Shard(rng.randint(1, 99), rng.randint(1, 999), replica_set[:replicas], replica_set[replicas:])
+        for replica_set in replica_sets
     )
     settings = ClusterSettings(nodes=nodes, shards=shards, replicas=replicas)
     stored = StoredState(cluster, settings, ShardMap(cluster, 999, members, entries))

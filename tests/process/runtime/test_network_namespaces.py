@@ -41,17 +41,17 @@ def arrives(sender: socket.socket, receiver: socket.socket, wait_s: float) -> bo
 
 
 def test_partition_drops_packets_until_healed(namespaces: Any) -> None:
-    with namespaces.Network("one", "two") as network, bound(network, "one") as one, bound(network, "two") as two:
-        assert arrives(one, two, WAIT_S)
-        assert arrives(two, one, WAIT_S)
+    with namespaces.Network("one", "two") as network, bound(network, "one") as first, bound(network, "two") as second:
+        assert arrives(first, second, WAIT_S)
+        assert arrives(second, first, WAIT_S)
         network.cut("two")
-        assert not arrives(one, two, 0.2)
-        assert not arrives(two, one, 0.2)
+        assert not arrives(first, second, 0.2)
+        assert not arrives(second, first, 0.2)
         network.add("three")
-        with bound(network, "three") as three:
-            assert arrives(one, three, WAIT_S)
+        with bound(network, "three") as third:
+            assert arrives(first, third, WAIT_S)
         network.heal("two")
-        eventually(lambda: arrives(one, two, 0.05), "a datagram arrives after the partition is healed")
+        eventually(lambda: arrives(first, second, 0.05), "a datagram arrives after the partition is healed")
 
 
 def test_only_threads_and_processes_started_inside_use_namespace(namespaces: Any) -> None:

@@ -29,7 +29,7 @@ def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any) -
     with Cluster(shards=16) as cluster:
         standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
         status = json.loads(run("admin", "status", "--json", f"--manager={standby}").stdout)
-        assert {one["endpoint"]: one["version"] for one in status["standbys"]} == dict.fromkeys(
+        assert {listed["endpoint"]: listed["version"] for listed in status["standbys"]} == dict.fromkeys(
             set(cluster.endpoints.values()) - {status["leader"]}, __version__
         )
         with loaded(standby, 1, pace_s=0.01) as load:  # one address is enough
@@ -59,7 +59,7 @@ def test_cluster_survives_wiped_etcd_and_loss_of_leader_and_most_nodes(namespace
         with closing(Etcd(cluster._state)) as store:
             store._client.call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
         eventually(
-            lambda: any(one["kind"] == "manager" and "version" in one for one in cluster.link.events()[0]),
+            lambda: any(event["kind"] == "manager" and "version" in event for event in cluster.link.events()[0]),
             "the map is recovered from the nodes",
         )
         cluster.settle()
@@ -78,19 +78,19 @@ def test_etcd_store_works_with_tls_and_password(monkeypatch: pytest.MonkeyPatch)
         url, _ = start_etcd(
             children, 1, scheme="https", flags=["--cert-file=cert", "--key-file=key", "--bcrypt-cost=4"]
         )
-        with closing(Etcd(url)) as one, closing(Etcd(f"{url}/other")) as other:
-            version = one.swap(0, {HEAD: b"1", "shards/0": b"a"})
-            assert one.swap(0, {HEAD: b"2", "shards/0": b"b"}) is None
+        with closing(Etcd(url)) as first_store, closing(Etcd(f"{url}/other")) as other:
+            version = first_store.swap(0, {HEAD: b"1", "shards/0": b"a"})
+            assert first_store.swap(0, {HEAD: b"2", "shards/0": b"b"}) is None
             assert other.swap(0, {HEAD: b"3"})
-            assert one.read() == (version, {HEAD: b"1", "shards/0": b"a"})
+            assert first_store.read() == (version, {HEAD: b"1", "shards/0": b"a"})
 
-            one._client.call("auth/user/add", {"name": "root", "password": "sesame"})
-            one._client.call("auth/user/grant", {"user": "root", "role": "root"})
-            one._client.call("auth/enable", {})
+            first_store._client.call("auth/user/add", {"name": "root", "password": "sesame"})
+            first_store._client.call("auth/user/grant", {"user": "root", "role": "root"})
+            first_store._client.call("auth/enable", {})
             with pytest.raises(StoreUnavailable, match="ETCDCTL_USER"):
-                one.read()
+                first_store.read()
             monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
-            assert one.read(whole=False) == (version, {HEAD: b"1"})
+            assert first_store.read(whole=False) == (version, {HEAD: b"1"})
         monkeypatch.delenv("ETCDCTL_CACERT")
         with closing(Etcd(url)) as untrusting, pytest.raises(StoreUnavailable, match="CERTIFICATE_VERIFY_FAILED"):
             untrusting.read()

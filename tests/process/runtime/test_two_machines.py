@@ -57,5 +57,5 @@ def test_nodes_advertise_addresses_reachable_from_both_machines(
         with network.entered("one"), AdminLink(manager, timeout_s=WAIT_S) as link:
             eventually(lambda: link.status()["awaited"], "the node is missing, but its death is not proven")
             done = CliRunner().invoke(admin, ["declare-dead", "server3", "--yes", "--json", "--manager", manager])
-            assert [one["name"] for one in json.loads(done.stdout)["dead"]] == ["server3"]
+            assert [dead_node["name"] for dead_node in json.loads(done.stdout)["dead"]] == ["server3"]
             assert len(link.reset(None)) == 2

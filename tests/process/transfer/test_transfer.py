@@ -50,7 +50,7 @@ def run(cluster):
 
 
 def stored(kv):
-    return {(one.namespace, one.key): wire.pack(one.value) for one in scan_records(kv, "")}
+    return {(record.namespace, record.key): wire.pack(record.value) for record in scan_records(kv, "")}
 
 
 def test_export_and_import_keep_all_keys_values_and_ttls(cluster, kv, run, tmp_path):
@@ -165,7 +165,7 @@ def test_redis_strings_and_collections_are_copied_and_other_types_are_counted(kv
         assert kv.keys(b"k") == [b"k7"]
         failed = run("import", url.replace("hunter2", "hunter3"), status=3)
         invalid = run("import", url.replace("hunter2", "hunter/2"), status=2)
-        assert not any("hunter" in one.stdout + one.stderr for one in (result, failed, invalid))
+        assert not any("hunter" in command.stdout + command.stderr for command in (result, failed, invalid))
 
 
 @needs_redis
@@ -178,7 +178,7 @@ def test_redis_cluster_is_read_from_all_primaries(kv, run):
         a.execute_command("CLUSTER", "ADDSLOTS", *range(8192))
         b.execute_command("CLUSTER", "ADDSLOTS", *range(8192, 16384))
         a.execute_command("CLUSTER", "MEET", "127.0.0.1", second, buses[1])
-        until(lambda: all(one.cluster("info")["cluster_state"] == "ok" for one in (a, b)), "the cluster forms")
+        until(lambda: all(side.cluster("info")["cluster_state"] == "ok" for side in (a, b)), "the cluster forms")
         a.set("b", 1)  # slot 3300
         b.set("a", 2)  # slot 15495
         b.sadd("d", 3)  # slot 11298

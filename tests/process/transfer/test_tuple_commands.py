@@ -130,6 +130,6 @@ def test_import_of_csv_parses_listed_keys(kv, run):
 
 @pytest.mark.parametrize("key", [[], [1], ["a", None], ["a", ["b"]], ["\0zkv:ns:shop:a"], ["a", "x" * 5000]])
 def test_import_refuses_an_invalid_tuple_before_it_writes(kv, run, key):
-    lines = "".join(json.dumps({"key": one, "value": 1}) + "\n" for one in (["a", 1], key))
+    lines = "".join(json.dumps({"key": line_key, "value": 1}) + "\n" for line_key in (["a", 1], key))
     assert json.loads(run("import", "-", "--json", stdin=lines, status=2).stdout)["line"] == 2
     assert contents(kv) == {}

@@ -132,7 +132,7 @@ def test_rule_53_only_the_latest_claim_completes_a_job_in_a_transaction():
     bench.advance(2 * HIDE_MS)
     latest = take(bench)
     effect = put(S, "+")._replace(op=operations.APPEND)
-    statuses = [Steps(bench).atomic("s", effect, op("queue.done", [one], True)).status for one in (paused, latest)]
+    statuses = [Steps(bench).atomic("s", effect, op("queue.done", [job], True)).status for job in (paused, latest)]
     assert statuses == ["UNMET", "OK"]
     assert values(bench)[0] == "old+"
     assert not all_members(bench)

@@ -154,7 +154,7 @@ def test_nodes_keep_serving_while_foreign_manager_has_the_port() -> None:
     assert f"{own.map.cluster:016x}" in trouble
     assert f"{own.map.cluster:016x}" in str(managed.manager.core.log.after(0, 100))
     waiting = managed.manager.core.status()["visitors"]
-    assert [(one["name"], one["cluster"]) for one in waiting] == [
+    assert [(visitor["name"], visitor["cluster"]) for visitor in waiting] == [
         (name, f"{own.map.cluster:016x}") for name in ("server1", "server2", "server3")
     ]
     managed.restore_manager(own)
@@ -207,8 +207,8 @@ def test_member_that_saw_lost_change_replicates_again() -> None:
     for value in range(5):
         managed.put(client, dict.fromkeys(KEYS, value))
         for number, shard in enumerate(managed.durable.map.shards):
-            one, other = (managed.by_boot[boot].core.state.storage.store.unpacked(number) for boot in shard.replicas)
-            assert one == other, "every replica has all acknowledged writes"
+            first, other = (managed.by_boot[boot].core.state.storage.store.unpacked(number) for boot in shard.replicas)
+            assert first == other, "every replica has all acknowledged writes"
 
 
 def test_empty_node_returns_from_foreign_cluster() -> None:
@@ -276,7 +276,7 @@ def test_manager_without_state_forms_no_cluster_beside_live_data() -> None:
         managed.start_node(f"server{number}")
     managed.advance(3000)
     assert managed.get(client, list(KEYS)) == KEYS
-    assert len([one for one in managed.durable.map.members.values() if one.state == UP]) == 6
+    assert len([member for member in managed.durable.map.members.values() if member.state == UP]) == 6
 
 
 def test_restarted_manager_without_state_forms_no_cluster_beside_live_data() -> None:

@@ -25,7 +25,7 @@ def test_rule_38_ack_counts_only_from_the_backup() -> None:
 
     def commits(source: Address, cluster: int) -> bool:
         frame = encode(Ack(node.state.peers.outgoing[backup].last_seq, False, ()), cluster, backup, 0, node.map.version)
-        return any(one[3] == wire.REPLY for _, one in node.step([(source, frame)], node.state.now_ms))
+        return any(sent[3] == wire.REPLY for _, sent in node.step([(source, frame)], node.state.now_ms))
 
     assert not commits(ClientRoute(b"client"), node.map.cluster)
     assert not commits(b"anybody", node.map.cluster)
@@ -73,7 +73,7 @@ def test_watch_replies_to_one_write_are_limited_per_step() -> None:
     token = bench.put("P", S, "short").version
     watches = [bench.watch("P", {"s": token}) for _ in range(100)]
     bench.put("P", S, LARGE)
-    assert sum(one.status == "BUSY" for one in watches) == 100 - MAX_STEP_REPLY_BYTES // len(LARGE)
+    assert sum(watch.status == "BUSY" for watch in watches) == 100 - MAX_STEP_REPLY_BYTES // len(LARGE)
 
 
 def test_multi_shard_scan_rejects_repeated_shards() -> None:

@@ -128,7 +128,7 @@ def test_rule_07_stream_changes_connection_without_gap(cluster, slow):
     else:
         cluster.network.latency_ms, values = (10.0, 10.0), (large, small, small)
     calls = [
-        cluster.call(PUT, one, wait_ms=6.0, fast=False, client=by) for one, by in zip(values, clients, strict=True)
+        cluster.call(PUT, value, wait_ms=6.0, fast=False, client=by) for value, by in zip(values, clients, strict=True)
     ]
     for call in calls:
         cluster.value_of(call)

@@ -31,7 +31,7 @@ def snapshot(item: Any, seen: dict[int, int]) -> Any:
     if item is None or isinstance(item, int | float | str | bytes):
         return item
     if isinstance(item, tuple | list | set | frozenset | bytearray | deque):
-        return [snapshot(one, seen) for one in item]
+        return [snapshot(element, seen) for element in item]
     if isinstance(item, dict):
         return [(snapshot(key, seen), snapshot(value, seen)) for key, value in item.items()]
     if id(item) in seen:
@@ -42,11 +42,11 @@ def snapshot(item: Any, seen: dict[int, int]) -> Any:
     return [(name, snapshot(getattr(item, name), seen)) for name in names if name not in APART and hasattr(item, name)]
 
 
-def difference(one: Any, other: Any, where: str = "") -> str | None:
+def difference(first: Any, other: Any, where: str = "") -> str | None:
     """Describe the first difference between two snapshots, or return None if they are equal."""
-    if type(one) is not type(other) or not isinstance(one, list | tuple) or len(one) != len(other):
-        return None if one == other else f"{where}: {one!r:.200} and {other!r:.200}"
-    for place, (left, right) in enumerate(zip(one, other, strict=True)):
+    if type(first) is not type(other) or not isinstance(first, list | tuple) or len(first) != len(other):
+        return None if first == other else f"{where}: {first!r:.200} and {other!r:.200}"
+    for place, (left, right) in enumerate(zip(first, other, strict=True)):
         name = left[0] if isinstance(left, tuple) and isinstance(left[0], str) else place
         if found := difference(left, right, f"{where}.{name}"):
             return found

@@ -150,7 +150,8 @@ def test_fast_path_accepts_unchanged_frame(monkeypatch, case):
 
 
 @pytest.mark.parametrize(
-    ("method", "index", "text"), [one for method, owner in METHODS.items() for one in conditions_of(owner, method)]
+    ("method", "index", "text"),
+    [condition for method, owner in METHODS.items() for condition in conditions_of(owner, method)],
 )
 def test_condition_alone_declines_its_case(monkeypatch, method, index, text):
     parts = [part for part in CASES[method] if part in text]

@@ -466,13 +466,13 @@ def test_unwatched_shards_stop_being_tracked() -> None:
 def test_two_watches_of_one_shard_receive_same_events() -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, 0)
-    one = Watcher(bench, "P")
+    watcher = Watcher(bench, "P")
     bench.put("P", S, 1)
     two = Watcher(bench, "P")
     late = two.ask("P")
     bench.put("P", T2, "elsewhere")
     bench.put("P", S, 2)
-    assert one.read("P") == [("put", S, 1), ("put", S, 2)]
+    assert watcher.read("P") == [("put", S, 1), ("put", S, 2)]
     assert two.take(late) == [("put", S, 2)]
 
 

@@ -160,19 +160,19 @@ class Schedule:
 
     def repeat(self) -> None:
         """Retry a write that has had no reply."""
-        waiting = [one for one in self.open if one[0].batch and one[0].status == "UNANSWERED"]
+        waiting = [submitted for submitted in self.open if submitted[0].batch and submitted[0].status == "UNANSWERED"]
         if waiting:
-            ask, operations = one = self.rng.choice(waiting)
-            self.open.remove(one)
+            ask, operations = submitted = self.rng.choice(waiting)
+            self.open.remove(submitted)
             self.open.append((self.bench.again(ask, self.believed_primary(ask.keys[0])), operations))
             self.story.append(f"{self.now} again {ask.keys}: {self.open[-1][0].statuses}")
 
     def take_answers(self) -> None:
         """Add newly received replies to the history."""
-        answered = [one for one in self.open if one[0].status != "UNANSWERED"]
-        for one in answered:
-            self.open.remove(one)
-            ask, operations = one
+        answered = [submitted for submitted in self.open if submitted[0].status != "UNANSWERED"]
+        for submitted in answered:
+            self.open.remove(submitted)
+            ask, operations = submitted
             for place, operation in enumerate(operations):
                 self.take_answer(ask, place, operation)
 
@@ -261,14 +261,14 @@ class Schedule:
         """Hold or drop one kind of frame on a link, usually between two replicas of a shard."""
         rng = self.rng
         pids = self.names(self.some_shard().replicas)
-        one, other = rng.sample([*pids, "*"] if rng.random() < 0.6 else self.living(), 2)
+        source, other = rng.sample([*pids, "*"] if rng.random() < 0.6 else self.living(), 2)
         if len(self.bench.faults) < 6:
             kind = rng.choice(self.kinds)
-            self.story.append(f"{self.now} trouble from {one} to {other}: {kind}")
+            self.story.append(f"{self.now} trouble from {source} to {other}: {kind}")
             if rng.random() < 0.7:
-                self.bench.hold(one, other, kind)
+                self.bench.hold(source, other, kind)
             else:
-                self.bench.drop(one, other, kind)
+                self.bench.drop(source, other, kind)
 
     def heal(self) -> None:
         if self.bench.faults:

@@ -69,9 +69,9 @@ def test_small_values_are_exact_and_buckets_are_contiguous() -> None:
 
 
 @given(latencies, latencies)
-def test_merged_histogram_equals_one_with_all_values(ones: list[int], others: list[int]) -> None:
-    whole = merged([recorded(ones), Histogram(), recorded(others)])
-    assert whole == recorded(ones + others)
+def test_merged_histogram_equals_one_with_all_values(counts: list[int], others: list[int]) -> None:
+    whole = merged([recorded(counts), Histogram(), recorded(others)])
+    assert whole == recorded(counts + others)
     assert pickle.loads(pickle.dumps(whole)) == whole
 
 
@@ -151,7 +151,7 @@ def test_shares_add_up_to_total() -> None:
 def test_choices_depend_only_on_seed_and_client() -> None:
     def first(client: int, seed: int) -> list[object]:
         choices = Choices(Workload(keys=50, seed=seed), client)
-        return [list(islice(one, 2000)) for one in (choices.keys, choices.values, choices.reads)]
+        return [list(islice(stream, 2000)) for stream in (choices.keys, choices.values, choices.reads)]
 
     assert first(0, 1) == first(0, 1)
     assert first(0, 1) != first(1, 1)
@@ -176,15 +176,15 @@ def test_choices_follow_workload_distribution() -> None:
 
 
 def test_tallies_count_errors_by_kind_and_add_up() -> None:
-    one, other = Tally(began_ns=10, ended_ns=2 * SECOND_NS + 10), Tally(began_ns=20, ended_ns=SECOND_NS)
-    one.took(GET, [b"x", None, ShardUnavailable("gone"), b"y"], 1_000_000)
-    one.took(PUT, [TimedOut("late")], 2_000_000)
+    first, other = Tally(began_ns=10, ended_ns=2 * SECOND_NS + 10), Tally(began_ns=20, ended_ns=SECOND_NS)
+    first.took(GET, [b"x", None, ShardUnavailable("gone"), b"y"], 1_000_000)
+    first.took(PUT, [TimedOut("late")], 2_000_000)
     other.failed(GET, ShardUnavailable("gone"))
     other.failed(PUT, TimedOut("late", outcome_unknown=False))
     other.succeeded(PUT, 3_000_000, 5)
     other.skipped = 4
     whole = Tally()
-    for tally in (one, other):
+    for tally in (first, other):
         whole.add(tally)
     assert (whole.operations, whole.failures, whole.missed, whole.skipped, whole.seconds) == (8, 4, 1, 4, 2.0)
     assert whole.errors == {

@@ -121,15 +121,18 @@ def is_serializable_by_search(history):
     """Try every order of the acknowledged transactions and any of those with an unknown outcome."""
 
     def search(remaining, lists):
-        acknowledged = [one for one in remaining if one.outcome == OK]
-        for one in remaining:
+        acknowledged = [transaction for transaction in remaining if transaction.outcome == OK]
+        for transaction in remaining:
             after = lists.copy()
-            fits = all(other.end_ms >= one.start_ms for other in acknowledged) and execute(one, after) == one.steps
-            if fits and search([other for other in remaining if other is not one], after):
+            fits = (
+                all(other.end_ms >= transaction.start_ms for other in acknowledged)
+                and execute(transaction, after) == transaction.steps
+            )
+            if fits and search([other for other in remaining if other is not transaction], after):
                 return True
         return not acknowledged
 
-    return search([one for one in history if one.outcome != NOT_DONE], defaultdict(tuple))
+    return search([transaction for transaction in history if transaction.outcome != NOT_DONE], defaultdict(tuple))
 
 
 def serial_history(rng, size, keys_at):
@@ -139,22 +142,22 @@ def serial_history(rng, size, keys_at):
         keys = rng.choices(keys_at(now), k=rng.randint(1, 4))
         steps = [Append(key, next(elements)) if rng.random() < 0.5 else Read(key, []) for key in keys]
         outcome = rng.choice([OK, OK, OK, OK, UNKNOWN, NOT_DONE])
-        one = Transaction("client", now - rng.randrange(4), now + rng.randrange(4), outcome, steps)
+        transaction = Transaction("client", now - rng.randrange(4), now + rng.randrange(4), outcome, steps)
         commits = outcome == OK or (outcome == UNKNOWN and rng.random() < 0.7)
-        one.steps = execute(one, lists if commits else defaultdict(tuple))
-        history.append(one)
+        transaction.steps = execute(transaction, lists if commits else defaultdict(tuple))
+        history.append(transaction)
     return history
 
 
 def damage(rng, history):
     """Change the time, the outcome or a read of one transaction."""
-    one = rng.choice(history)
-    reads = [step for step in one.steps if isinstance(step, Read)]
+    transaction = rng.choice(history)
+    reads = [step for step in transaction.steps if isinstance(step, Read)]
     choice = rng.random()
     if choice < 0.25 or not reads:
-        one.start_ms = one.end_ms = rng.randrange(len(history))
+        transaction.start_ms = transaction.end_ms = rng.randrange(len(history))
     elif choice < 0.35:
-        one.outcome = rng.choice([OK, UNKNOWN, NOT_DONE])
+        transaction.outcome = rng.choice([OK, UNKNOWN, NOT_DONE])
     else:
         key, elements = rng.choice(reads)
         appends = [step for other in history for step in other.steps if isinstance(step, Append)]

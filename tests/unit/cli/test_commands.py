@@ -195,7 +195,7 @@ def test_usage_error_from_click_names_the_argument(line: str, offender: str, tmp
 def test_usage_error_from_zkv_names_the_argument(line: str, offenders: list[str], tmp_path: Path) -> None:
     name, *arguments = shlex.split(line)
     message = usage_error(name, arguments, tmp_path).splitlines()[-1]  # the lines before it are click's
-    assert [one for one in offenders if one not in message] == []
+    assert [offender for offender in offenders if offender not in message] == []
     check_wording(message)
 
 

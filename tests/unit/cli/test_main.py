@@ -87,7 +87,7 @@ def test_commands_are_respelled_but_other_names_are_not(program):
 
 
 def test_all_common_client_options_may_precede_the_command():
-    assert {one.opts[0]: 1 if one.is_flag else 2 for one in common_options()} == _WORDS_OF_OPTION
+    assert {option.opts[0]: 1 if option.is_flag else 2 for option in common_options()} == _WORDS_OF_OPTION
 
 
 @pytest.mark.parametrize(

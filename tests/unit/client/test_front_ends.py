@@ -32,7 +32,7 @@ def methods(front_end: type) -> dict[str, Callable[..., Any]]:
 def parameters(method: Callable[..., Any]) -> list[str]:
     """Return the parameters as text. A callback that the asyncio client awaits counts as a blocking one."""
     found = inspect.signature(method).parameters.values()
-    return [f"{one.kind}: {one}".replace("Awaitable[T]", "T") for one in found]
+    return [f"{parameter.kind}: {parameter}".replace("Awaitable[T]", "T") for parameter in found]
 
 
 @pytest.mark.parametrize(("blocking", "awaiting"), PAIRS)

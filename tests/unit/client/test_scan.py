@@ -40,7 +40,9 @@ class ScanHarness:
             multi_shard = request.op == operations.SURVEY
             assert isinstance(request.op, int)
             shards = (
-                [shard for one in request.values for shard in wire.unpack_u16(one)] if multi_shard else request.shards
+                [shard for packed in request.values for shard in wire.unpack_u16(packed)]
+                if multi_shard
+                else request.shards
             )
             self.sent.append((boot, request.op, shards))
             self.harness.reply(request, [0] * len(values), None, values)

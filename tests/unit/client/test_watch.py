@@ -84,7 +84,7 @@ class FakeFrontEnd:
                 elif type(step) is Begin:
                     outcome = FakePendingCall(self.begin(step.plan))
                 elif type(step) is WaitAny:
-                    while not any(one.done for one in step.pending) and left:
+                    while not any(pending.done for pending in step.pending) and left:
                         left.pop(0)()
                     outcome = self.harness.core.map
                 elif type(step) is Pause:
@@ -169,12 +169,12 @@ def test_watch_starts_from_current_tokens() -> None:
 
 
 def test_events_are_delivered_in_order_and_advance_tokens(watched: WatchHarness) -> None:
-    one = watched.next(
+    first = watched.next(
         lambda: watched.reply(
             {A: [(112, events((105, PUT, S, 1), (110, DELETE, S, None)))], B: [(107, events((107, EXPIRE, T, None)))]}
         )
     )
-    assert one == Event("put", S, 1, 105)
+    assert first == Event("put", S, 1, 105)
     assert watched.watch.position["versions"] == [105, 100]  # what was delivered, not what was fetched
     assert [watched.next(), watched.next()] == [Event("delete", S, None, 110), Event("expire", T, None, 107)]
     assert watched.sent() == {}
@@ -379,17 +379,17 @@ def test_wait_polls_each_shard_once() -> None:
 
         return reply
 
-    one, two, other = S, S2, S3.encode()  # a str key and a bytes key have no common prefix
+    first, second, other = S, S2, S3.encode()  # a str key and a bytes key have no common prefix
     front_end.run(
-        Waiter()._wait_steps([one, other, two], 60.0),
+        Waiter()._wait_steps([first, other, second], 60.0),
         responder(False),
         responder(None),
         responder(False),
-        responder(events((103, PUT, one, 1)), 103),
+        responder(events((103, PUT, first, 1)), 103),
         responder([wire.pack_u64([101]), bytes([PUT]), [other], [1], wire.pack_u64([0])], 105),
-        responder(events((105, PUT, two, 1)), 105),
+        responder(events((105, PUT, second, 1)), 105),
     )
-    assert sent[2:] == [([one, other, two], None), (["k"], [100]), ([other], [100]), ([two], [103])]
+    assert sent[2:] == [([first, other, second], None), (["k"], [100]), ([other], [100]), ([second], [103])]
 
 
 def test_wait_with_zero_timeout_raises_without_request() -> None:

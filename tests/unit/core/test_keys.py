@@ -20,7 +20,7 @@ TUPLES = st.builds(lambda first, rest: (first, *rest), STRINGS, st.lists(STRINGS
 
 
 def rank(key):
-    return [(0 if type(one) is bytes else 1 if type(one) is str else 2, one) for one in key]
+    return [(0 if type(element) is bytes else 1 if type(element) is str else 2, element) for element in key]
 
 
 @given(TUPLES)
@@ -29,15 +29,15 @@ def test_tuple_is_restored_from_its_stored_form(key):
 
 
 @given(TUPLES, TUPLES)
-def test_stored_forms_have_the_order_and_the_prefixes_of_their_tuples(one, other):
-    a, b = keys.pack_tuple(one), keys.pack_tuple(other)
-    assert (a < b, a == b) == (rank(one) < rank(other), one == other)
-    assert b.startswith(a) == (other[: len(one)] == one) == (a <= b < a + keys.END)
+def test_stored_forms_have_the_order_and_the_prefixes_of_their_tuples(left, other):
+    a, b = keys.pack_tuple(left), keys.pack_tuple(other)
+    assert (a < b, a == b) == (rank(left) < rank(other), left == other)
+    assert b.startswith(a) == (other[: len(left)] == left) == (a <= b < a + keys.END)
 
 
 @given(NUMBERS, NUMBERS)
-def test_ints_and_floats_are_ordered_together(one, other):
-    assert (keys.pack_elements([one]) < keys.pack_elements([other])) == (one < other)
+def test_ints_and_floats_are_ordered_together(left, other):
+    assert (keys.pack_elements([left]) < keys.pack_elements([other])) == (left < other)
 
 
 @given(TUPLES)

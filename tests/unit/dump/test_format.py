@@ -206,11 +206,11 @@ def test_large_page_is_split_into_blocks() -> None:
     writer.end(0, 1, 1)
     writer.foot()
     read = [content for content in contents_of(sink.getvalue()) if isinstance(content, Entries)]
-    assert [key for one in read for key in one.keys] == keys
-    assert [value for one in read for value in one.values] == values
-    assert [version for one in read for version in wire.unpack_u64(one.versions)] == list(range(1, 10))
-    sizes = [sum(map(len, one.values)) for one in read]
-    assert all(len(one.keys) == 1 or size <= BLOCK_BYTES for one, size in zip(read, sizes, strict=True))
+    assert [key for block in read for key in block.keys] == keys
+    assert [value for block in read for value in block.values] == values
+    assert [version for block in read for version in wire.unpack_u64(block.versions)] == list(range(1, 10))
+    sizes = [sum(map(len, block.values)) for block in read]
+    assert all(len(block.keys) == 1 or size <= BLOCK_BYTES for block, size in zip(read, sizes, strict=True))
 
 
 # --- damage -------------------------------------------------------------------------------------------------------
@@ -424,9 +424,9 @@ def test_atomic_file_appears_on_commit(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with AtomicFile(path) as file:
         file.write(b"new")
-        assert [one.name for one in tmp_path.iterdir()] == ["file.partial"]
+        assert [entry.name for entry in tmp_path.iterdir()] == ["file.partial"]
         file.commit()
-    assert [one.name for one in tmp_path.iterdir()] == ["file"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
     assert path.stat().st_mode & 0o777 == 0o600
 
@@ -437,7 +437,7 @@ def test_atomic_file_keeps_old_content_when_interrupted(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt), AtomicFile(path) as file:  # noqa: PT012
         file.write(bytes(2**21))
         raise KeyboardInterrupt
-    assert [one.name for one in tmp_path.iterdir()] == ["file"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"old"
     with AtomicFile(path) as file:
         file.write(b"new")
@@ -453,7 +453,7 @@ def test_atomic_file_refuses_second_writer(tmp_path: Path) -> None:
         file.write(b"first")
         file.commit()
     assert path.read_bytes() == b"first"
-    assert [one.name for one in tmp_path.iterdir()] == ["file"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
 def test_atomic_file_replaces_partial_file_of_killed_writer(tmp_path: Path) -> None:
@@ -465,11 +465,11 @@ def test_atomic_file_replaces_partial_file_of_killed_writer(tmp_path: Path) -> N
     )
     done = subprocess.run([sys.executable, "-c", script, str(path)], check=False)
     assert done.returncode == -9
-    assert [one.name for one in tmp_path.iterdir()] == ["file.partial"]
+    assert [file.name for file in tmp_path.iterdir()] == ["file.partial"]
     with AtomicFile(path) as file:
         file.write(b"new")
         file.commit()
-    assert [one.name for one in tmp_path.iterdir()] == ["file"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
 
 

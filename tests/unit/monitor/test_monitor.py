@@ -46,7 +46,7 @@ def test_slow_request_shows_a_tuple_key_unpacked() -> None:
     stats = LatencyStats()
     stats.replied = [(PUT, 1, pack_tuple(("a", 1)), 0, 0, None), (PUT, 1, pack_tuple(("a", 1))[:-1], 1, 1, None)]
     stats.record_sent(1000)
-    assert [one["key"] for one in stats.report(1000)["slow"]] == ["('a', 1)", "(…)"]
+    assert [request["key"] for request in stats.report(1000)["slow"]] == ["('a', 1)", "(…)"]
 
 
 @pytest.mark.parametrize(("how", "least_ms", "most_ms"), [("crash", 0, 100), ("pause", 800, 999)])
@@ -65,7 +65,7 @@ def test_summary_and_timeline_follow_node_failure(how: str, least_ms: int, most_
     check_wording(healing)  # server4, 1 s ago, 0 of 12 replicas
     assert summaries[-1].startswith("healthy")
     check_wording(summaries[-1])
-    failure = next(one for one in summarizer.timeline if one.kind in ("death", "down"))
+    failure = next(entry for entry in summarizer.timeline if entry.kind in ("death", "down"))
     assert least_ms <= interruption_ms(failure) <= most_ms
 
     status: dict[str, Any] = manager.status()

@@ -133,7 +133,7 @@ CONDITIONS = {
         ]
     },
     "one node without durability": {"nodes": [TWO[0], node("server2", 8, 8, durability="disk", log_bytes=2048)]},
-    "same secret": {"secrets": 0x1D825E16, "nodes": [one | {"secrets": 0x1D825E16} for one in TWO]},
+    "same secret": {"secrets": 0x1D825E16, "nodes": [node | {"secrets": 0x1D825E16} for node in TWO]},
     "different secrets": {"secrets": 0x1D825E16, "nodes": [TWO[0] | {"secrets": 0x1D825E16}, TWO[1]]},
     "WAL replay": {"reading": {"server2": 0.417}},
     "resets": {"resets": 4},
@@ -209,7 +209,7 @@ def test_loss_text_lists_lost_shards_and_their_replicas() -> None:
 
 
 def test_resolve_members_accepts_names_and_boot_ids() -> None:
-    assert [one.boot for one in resolve_members(MAP, ["server3", "0000000000000001"])] == [3, 1]
+    assert [member.boot for member in resolve_members(MAP, ["server3", "0000000000000001"])] == [3, 1]
     check_golden(GOLDEN / "declare-dead.txt", declare_dead_text(MAP, resolve_members(MAP, ["server3"])))
     with raises(UsageError) as refused:
         resolve_members(MAP, ["server4"])
@@ -219,7 +219,7 @@ def test_resolve_members_accepts_names_and_boot_ids() -> None:
 
 def test_resolve_members_with_reused_name_returns_old_member() -> None:
     both = {**MEMBERS, 5: MEMBERS[3]._replace(boot=5, state=UP)}
-    assert [one.boot for one in resolve_members(ShardMap(9, 7, both, MAP.shards), ["server3"])] == [3]
+    assert [member.boot for member in resolve_members(ShardMap(9, 7, both, MAP.shards), ["server3"])] == [3]
 
 
 def test_spans_merges_ranges_and_truncates() -> None:

@@ -34,7 +34,10 @@ STATES = {
     "degraded, too few nodes": DEGRADED | {"nodes": TWO[:1]},
     "degraded, drain": DEGRADED | second_node(draining=True) | {"draining": ["server2"]},
     "degraded, shard map file": DEGRADED | LAYOUT | second_node(state="dead"),
-    **{f"degraded, disk {one}": {"health": "degraded"} | second_node(disk_trouble=one) for one in (*TROUBLES, "new")},
+    **{
+        f"degraded, disk {trouble}": {"health": "degraded"} | second_node(disk_trouble=trouble)
+        for trouble in (*TROUBLES, "new")
+    },
     "unavailable, replicas dead": UNAVAILABLE,
     "unavailable, data on disk": UNAVAILABLE | second_node(state="dead", disk=True),
     "unavailable, node awaited": UNAVAILABLE | {"awaited": [{"name": "server2"}]},

@@ -189,7 +189,7 @@ def test_invalid_collection_is_refused_with_its_line(rest):
 @pytest.mark.parametrize("name", ["mail", "a:b%3A", "zkv:queue:mail:0"])
 def test_queue_is_accepted_only_with_jobs_that_workers_would_receive(name):
     def read(key, ids):
-        line = {"key": key, "collection": "queue", "items": [{"id": one, "value": 1} for one in ids]}
+        line = {"key": key, "collection": "queue", "items": [{"id": job_id, "value": 1} for job_id in ids]}
         return list(read_jsonl([(1, json.dumps(line))], ReadOptions()))
 
     key = QueueKeys(name).collection

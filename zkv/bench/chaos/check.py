@@ -147,8 +147,8 @@ def check(site: ClusterRecords, show: Callable[[int, int], object]) -> tuple[lis
     notes.violations += check_locks(notes.locks)
     groups, found = groups_of(site), list[GroupResult]()
     with multiprocessing.get_context("spawn").Pool(2, _init_worker, (site,)) as pool:
-        for one in pool.imap_unordered(_check_one, groups):
-            found.append(one)
+        for result in pool.imap_unordered(_check_group, groups):
+            found.append(result)
             show(len(found), len(groups))
     return found, notes
 
@@ -163,7 +163,7 @@ def _init_worker(site: ClusterRecords) -> None:
     _site, _notes = site, read_global_records(site)
 
 
-def _check_one(group: str) -> GroupResult:
+def _check_group(group: str) -> GroupResult:
     return GroupChecker(group, _site, _notes).check()
 
 
@@ -202,7 +202,7 @@ class GroupChecker:
             self.history.operations[key] = self._operations(rows)
         self._add_events()
         for key in self.history.operations:
-            self.history.operations[key].sort(key=lambda one: one.start_ms)
+            self.history.operations[key].sort(key=lambda operation: operation.start_ms)
         self._add_scans()
         # Check each key separately, so that one violation does not hide another.
         for key, operations in self.history.operations.items():
@@ -262,14 +262,14 @@ class GroupChecker:
                 if event.end_ms > self.until_ms:
                     continue
                 self.found.events += 1
-                one = watched[shard_of(event.key, shards)]
-                one.events.append(WatchEvent(event.version, event.kind, event.key, event.value))
+                shard_watch = watched[shard_of(event.key, shards)]
+                shard_watch.events.append(WatchEvent(event.version, event.kind, event.key, event.value))
                 read = Operation(
                     event.stretch, "get", event.key, event.end_ms, event.value, event.end_ms, OK, event.version
                 )
                 read.from_watch = True
                 self.history.operations[event.key].append(read)
-                if event.version > one.last_token or (event.kind == 0) == (event.value is None):
+                if event.version > shard_watch.last_token or (event.kind == 0) == (event.value is None):
                     self._report(
                         "wrong-watch",
                         f"a watch event is newer than its token or has the wrong kind for its value: {event}",
@@ -336,7 +336,10 @@ class GroupChecker:
                 if not key.startswith("ttl")
             )
             may_live = sum(
-                any(one.kind not in ("get", "delete") and one.start_ms <= scan.end_ms for one in operations)
+                any(
+                    operation.kind not in ("get", "delete") and operation.start_ms <= scan.end_ms
+                    for operation in operations
+                )
                 for operations in self.history.operations.values()
             )
             if not lived <= note["count"] <= may_live:
@@ -370,11 +373,13 @@ def check_locks(notes: Iterable[dict[str, Any]]) -> list[Violation]:
         by_name[note["name"]].append(note)
     for holders in by_name.values():
         holders.sort(key=lambda note: note["token"])
-        for one, other in pairwise(holders):
-            if one["token"] == other["token"] or other["got_ms"] < one["asked_ms"]:
-                wrong.append(Violation("wrong-lock", f"the fencing tokens of a lock do not increase: {one}, {other}"))
-            if other["got_ms"] < one["held_ms"]:
-                wrong.append(Violation("wrong-lock", f"two clients held a lock at the same time: {one}, {other}"))
+        for earlier, other in pairwise(holders):
+            if earlier["token"] == other["token"] or other["got_ms"] < earlier["asked_ms"]:
+                wrong.append(
+                    Violation("wrong-lock", f"the fencing tokens of a lock do not increase: {earlier}, {other}")
+                )
+            if other["got_ms"] < earlier["held_ms"]:
+                wrong.append(Violation("wrong-lock", f"two clients held a lock at the same time: {earlier}, {other}"))
     return wrong
 
 
@@ -382,11 +387,11 @@ def totals(found: Iterable[GroupResult]) -> dict[str, Any]:
     """Return the combined figures of all groups."""
     found = list(found)
     sums: Counter[str] = Counter()
-    for one in found:
-        sums.update(operations=one.operations, events=one.events, keys=one.keys)
+    for result in found:
+        sums.update(operations=result.operations, events=result.events, keys=result.keys)
     return {
         **sums,
         "groups": len(found),
-        "latest_read_after_expiry_ms": round(max((one.late_ms for one in found), default=-NEVER), 1),
-        "ttl_off_ms": round(max((one.off_ms for one in found), default=0.0), 1),
+        "latest_read_after_expiry_ms": round(max((result.late_ms for result in found), default=-NEVER), 1),
+        "ttl_off_ms": round(max((result.off_ms for result in found), default=0.0), 1),
     }

@@ -56,9 +56,9 @@ class CallChooser:
             return CallSpec("pipeline", (), options, queued)
         if rng.random() < 0.2:
             return self._multi_key()
-        one = self._single(piped=False)
-        one.options.update(self._deadline())
-        return one
+        call = self._single(piped=False)
+        call.options.update(self._deadline())
+        return call
 
     def _deadline(self) -> dict[str, float]:
         return {"timeout_s": self.rng.choice(SHORT_TIMEOUTS_S) if self.rng.random() < 0.1 else TIMEOUT_S}
@@ -130,23 +130,23 @@ def describe_mismatch(call: CallSpec, result: Any) -> str:
     """Describe how a client's result differs from the replies that its connection received, or return ""."""
     versions, values, statuses, failures = last_results.get()
     results = result if call.method in ("mput", "mget", "mdelete", "pipeline") else [result]
-    for place, one in enumerate(results):
+    for place, outcome in enumerate(results):
         method = call.queued[place].method if call.queued else call.method
-        if place in failures or isinstance(one, ZkvError):
-            wrong = isinstance(one, ZkvError) is not (place in failures) and not statuses[place]
-        elif isinstance(one, PutResult | DeleteResult | Entry):
-            wrong = one.version != versions[place]
+        if place in failures or isinstance(outcome, ZkvError):
+            wrong = isinstance(outcome, ZkvError) is not (place in failures) and not statuses[place]
+        elif isinstance(outcome, PutResult | DeleteResult | Entry):
+            wrong = outcome.version != versions[place]
         elif method in ("get", "mget", "getset"):
-            wrong = one != TYPED.decode(values[place])
+            wrong = outcome != TYPED.decode(values[place])
         elif method == "incr":
-            wrong = one != values[place]
+            wrong = outcome != values[place]
         elif method in ("put", "cas", "touch", "persist"):
-            wrong = one is not None or not statuses[place]
+            wrong = outcome is not None or not statuses[place]
         else:
             wrong = False
         if wrong:
             reply = f"{versions[place]:#x} {statuses[place]} {str(values[place])[:200]}"
-            return f"{call.method} returned {str(one)[:200]}, but the reply was {reply}"
+            return f"{call.method} returned {str(outcome)[:200]}, but the reply was {reply}"
     return ""
 
 
@@ -177,8 +177,8 @@ class Loader(Worker):
         try:
             if call.queued:
                 pipeline = kv.pipeline(**call.options)
-                for one in call.queued:
-                    getattr(pipeline, one.method)(*one.arguments, **one.options)
+                for queued in call.queued:
+                    getattr(pipeline, queued.method)(*queued.arguments, **queued.options)
                 result = pipeline.execute()
             else:
                 result = getattr(kv, call.method)(*call.arguments, **call.options)
@@ -192,9 +192,9 @@ class Loader(Worker):
     def record_result(self, call: CallSpec, result: Any, began_ms: float) -> None:
         """Count a call that has returned, and check its result."""
         self.record_success(f"call: {call.method}", began_ms)
-        for one in result if isinstance(result, list) else ():
-            if isinstance(one, ZkvError):
-                self.record_error(call.method, one)
+        for outcome in result if isinstance(result, list) else ():
+            if isinstance(outcome, ZkvError):
+                self.record_error(call.method, outcome)
         if wrong := describe_mismatch(call, result):
             self.recorder.violation("wrong-result", wrong)
 
@@ -235,8 +235,8 @@ class AsyncLoader(Loader):
             try:
                 if call.queued:
                     pipeline = kv.pipeline(**call.options)
-                    for one in call.queued:
-                        getattr(pipeline, one.method)(*one.arguments, **one.options)
+                    for queued in call.queued:
+                        getattr(pipeline, queued.method)(*queued.arguments, **queued.options)
                     result = await pipeline.execute()
                 else:
                     result = await getattr(kv, call.method)(*call.arguments, **call.options)

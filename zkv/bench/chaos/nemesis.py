@@ -105,7 +105,7 @@ class Nemesis:
     def step(self) -> None:
         """Undo the faults whose time is up, and inject the next one if it is due."""
         now_s = time.monotonic()
-        for due_s, undo in [one for one in self._due if one[0] <= now_s]:
+        for due_s, undo in [scheduled for scheduled in self._due if scheduled[0] <= now_s]:
             self._due.remove((due_s, undo))
             self._attempt(undo)
         if now_s >= self._next_s:
@@ -207,10 +207,10 @@ class Nemesis:
     def _partition_pair(self) -> None:
         pair = self._victims(2)
         if pair:
-            one, other = pair
-            self.cluster.partition(one, apart_from=other)
-            self._record_fault("pairs parted", one, other)
-            self._disrupt_for([one, other], self.rng.choice(PAUSES_S), self.cluster.reconnect)
+            first, other = pair
+            self.cluster.partition(first, apart_from=other)
+            self._record_fault("pairs parted", first, other)
+            self._disrupt_for([first, other], self.rng.choice(PAUSES_S), self.cluster.reconnect)
 
     def _kill_manager(self) -> None:
         if MANAGER not in self._disrupted:

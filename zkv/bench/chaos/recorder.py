@@ -361,12 +361,12 @@ class RecordingConnection(Connection):
         self.recorder.record_call(call, start_ms)
 
     def perform_fast(
-        self, one: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
+        self, single: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
     ) -> OpResult | Call | None:
         """Run one operation on the fast path, and record it if it qualified."""
-        start_ms, call = self.recorder.now_ms(), single_call(one, time_ms, deadline_ms)
+        start_ms, call = self.recorder.now_ms(), single_call(single, time_ms, deadline_ms)
         try:
-            done = super().perform_fast(one, user, time_ms, deadline_ms)
+            done = super().perform_fast(single, user, time_ms, deadline_ms)
         except ConnectionRetired:
             raise  # the call had no effect, and the client repeats it
         except BaseException:

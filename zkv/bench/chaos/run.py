@@ -199,9 +199,9 @@ class ChaosTest:
             (BulkLoader, job("bulk", "main")),
         ]
         watching = [(WatchWorker, job("watcher", "main")), (WatchWorker, job("cache-watcher", "cache"))]
-        for kind, one in [*watching, *busy]:
-            processes.start(kind, one)
-        return [one.name for _, one in busy], {"main": "watcher", "cache": "cache-watcher"}
+        for kind, plan in [*watching, *busy]:
+            processes.start(kind, plan)
+        return [plan.name for _, plan in busy], {"main": "watcher", "cache": "cache-watcher"}
 
     def _read_everything(self, name: str, cluster: LocalCluster) -> list[int] | None:
         """Read all keys once more, after all writers have stopped.
@@ -266,13 +266,15 @@ class ChaosTest:
             with bar(f"checking {name}", "groups of keys") as show:
                 found, notes = check(site, show)
             checked[name] = totals(found)
-            violations += [*notes.violations, *(violation for one in found for violation in one.violations)]
+            violations += [*notes.violations, *(violation for result in found for violation in result.violations)]
             remarks += notes.remarks
         with bar("checking transactions", "groups of keys") as show:
             bank, bank_violations = check_bank(self.bank_records, show)
         violations += bank_violations
         bank |= {"clients_killed": self.teller_faults["killed"], "clients_paused": self.teller_faults["paused"]}
-        bank |= {name: sum(one.kind in kinds for one in violations) for name, kinds in BANK_BREACHES.items()}
+        bank |= {
+            name: sum(violation.kind in kinds for violation in violations) for name, kinds in BANK_BREACHES.items()
+        }
         with bar("checking ranges, collections and jobs", "groups of keys") as show:
             warehouse, warehouse_violations = check_warehouse(self.warehouse_records, show)
         violations += warehouse_violations
@@ -282,7 +284,7 @@ class ChaosTest:
             "seed": self.seed,
             "seconds": self.seconds,
             "calls_per_s": self.per_s,
-            "operations": sum(one["operations"] for one in checked.values()),
+            "operations": sum(counts["operations"] for counts in checked.values()),
             **{name: breaches[name] for name in (*BREACHES, OTHER)},
             "unknown": self.counts["outcome unknown"],
             "faults": len(self.faults) + self.cache_kills,

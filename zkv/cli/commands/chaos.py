@@ -207,8 +207,8 @@ def _client_faults(crew: Mapping[str, Any]) -> str:
 
 def _outage_table(outages: Mapping[str, Mapping[str, Any]]) -> str:
     rows: list[tuple[str, ...]] = [("fault", "times", "counted", "p50 ms", "p95 ms", "max ms")]
-    for kind, one in sorted(outages.items(), key=lambda item: item[1]["faults"]):
-        figures = (one[name] for name in ("faults", "counted", "p50_ms", "p95_ms", "max_ms"))
+    for kind, outage in sorted(outages.items(), key=lambda item: item[1]["faults"]):
+        figures = (outage[name] for name in ("faults", "counted", "p50_ms", "p95_ms", "max_ms"))
         rows.append((kind, *("-" if figure is None else f"{figure:,}" for figure in figures)))
     return _table(rows)
 

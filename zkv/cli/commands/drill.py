@@ -66,10 +66,10 @@ def choose_target(status: dict[str, Any], name: str | None, by: str | None) -> d
     up = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
     if name is not None and name not in up:
         raise UsageError(f"no node named {name} is up: choose one of {', '.join(up)}")
-    node: dict[str, Any] = up[name] if name else max(up.values(), key=lambda one: one["primaries"])
+    node: dict[str, Any] = up[name] if name else max(up.values(), key=lambda node: node["primaries"])
     if by is None:
         with suppress(LaunchError):
-            if any(one["boot"] == node["boot"] for one in _call_launcher(do="status")["status"]["nodes"]):
+            if any(listed["boot"] == node["boot"] for listed in _call_launcher(do="status")["status"]["nodes"]):
                 return node
         raise UsageError(
             f"the launcher in {default_run_dir()} did not start {node['name']}: set ZKV_RUN_DIR to its run "
@@ -135,7 +135,7 @@ def run_drill(
     """Run the drill, record each step in `progress`, and return the result."""
 
     def is_detected(status: dict[str, Any]) -> bool:
-        return not any((one["boot"], one["state"]) == (node["boot"], "up") for one in status["nodes"])
+        return not any((listed["boot"], listed["state"]) == (node["boot"], "up") for listed in status["nodes"])
 
     with Client(manager) as kv, ExitStack() as stack:
         canary = Canary(kv, 2 * HEAL_TIMEOUT_S)

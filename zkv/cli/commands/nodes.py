@@ -185,7 +185,7 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
     if json_:
         print_result(as_json({"dead": reply}))
     else:
-        print_result(f"declared dead: {', '.join(one['name'] for one in reply)}")
+        print_result(f"declared dead: {', '.join(node['name'] for node in reply)}")
 
 
 @click.command(

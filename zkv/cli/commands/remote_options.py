@@ -91,12 +91,12 @@ def build_remote(
     # An option that is not given keeps its previous value. An empty value turns it off.
     flags = () if is_ssh else tuple(f"{flag}=" for flag in _SLURM_FLAGS.values())
     if given["options"] is None:
-        options = [one for one in previous.options if not one.startswith(flags)]
+        options = [option for option in previous.options if not option.startswith(flags)]
     for name, flag in _SLURM_FLAGS.items() if flags else ():
         if given[name]:
             options.append(f"{flag}={given[name]}")
-        elif given[name] is None and not any(one.partition("=")[0] == flag for one in options):
-            options += [one for one in previous.options if one.startswith(f"{flag}=")]
+        elif given[name] is None and not any(option.partition("=")[0] == flag for option in options):
+            options += [option for option in previous.options if option.startswith(f"{flag}=")]
     return Remote(on, previous.python if given["python"] is None else given["python"], state, directory, options)
 
 

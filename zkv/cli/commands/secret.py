@@ -64,7 +64,7 @@ def client(file: str, read_only: bool) -> None:
     if os.path.exists(file) and (existing := read_secrets(file)[0].role) != role:
         advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing]
         raise UsageError(f"{file} holds a {existing} secret: choose another file{advice}")
-    write_secrets(file, [one.for_role(role) for one in read_secrets(source, of_member=True)], replace=True)
+    write_secrets(file, [secret.for_role(role) for secret in read_secrets(source, of_member=True)], replace=True)
     print_result(
         f"created {file}, which lets clients {'read' if read_only else 'read and write'}: set ZKV_SECRET_FILE={file}"
     )

@@ -160,7 +160,9 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ig
     health = health_apart_from_memory(found)
     only_disks = health == "degraded" and not found["short_shards"]
     why = "" if health == "healthy" or (ignore_disks and only_disks) else f"the cluster is {health}"
-    if name and not any((one["name"], one["state"], one["draining"]) == (name, "up", False) for one in found["nodes"]):
+    if name and not any(
+        (node["name"], node["state"], node["draining"]) == (name, "up", False) for node in found["nodes"]
+    ):
         why = f"{name} is not up, or is being drained"
     echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
     raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
@@ -197,19 +199,19 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
     names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
     for boot in names.keys() - reports:
         echo(f"Warning: {names[boot]} did not reply", err=True)
-    known = [{"node": names[boot], **one} for boot, report in reports.items() for one in report["slow"]]
-    slowest = sorted(known, key=lambda one: -one["took_ms"])[:limit]
+    known = [{"node": names[boot], **request} for boot, report in reports.items() for request in report["slow"]]
+    slowest = sorted(known, key=lambda request: -request["took_ms"])[:limit]
     rows = [
         (
-            round(one["took_ms"], 1),
-            round(one["waited_ms"], 1),
-            round(one["ago_ms"] / 1000),
-            one["node"],
-            one["op"],
-            one["keys"],
-            one["key"],
+            round(request["took_ms"], 1),
+            round(request["waited_ms"], 1),
+            round(request["ago_ms"] / 1000),
+            request["node"],
+            request["op"],
+            request["keys"],
+            request["key"],
         )
-        for one in slowest
+        for request in slowest
     ]
     text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
     nothing = "no requests in the last five minutes" if reports else "no node replied"

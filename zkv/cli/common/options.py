@@ -234,7 +234,9 @@ def resolve_location(named: str | None) -> Location:
 
 def _is_flag(ctx: click.Context, name: str) -> bool:
     """Return whether the option is on the command line, before or after the name of the subcommand."""
-    return any(one and one.get_parameter_source(name) is ParameterSource.COMMANDLINE for one in (ctx, ctx.parent))
+    return any(
+        context and context.get_parameter_source(name) is ParameterSource.COMMANDLINE for context in (ctx, ctx.parent)
+    )
 
 
 def resolve_manager(named: str | None, *, changes_keys: bool = False) -> str:

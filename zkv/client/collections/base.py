@@ -109,10 +109,10 @@ class CollectionOperations:
                 return
 
 
-def bind(*faces: type) -> None:
+def bind(*front_ends: type) -> None:
     """Make the operations of these classes run in the owner of each collection."""
-    for face in faces:
-        bind_operations(face, lambda collection, plan: collection._owner._run(plan))
+    for front_end in front_ends:
+        bind_operations(front_end, lambda collection, plan: collection._owner._run(plan))
 
 
 def parts_of(items: Sequence[T]) -> Iterator[Sequence[T]]:

@@ -132,7 +132,7 @@ class DequeOperations(CollectionOperations):
         return self._call("pop", left)
 
     def _slice(self, indices: slice) -> Generator[Step, Any, list[Any]]:
-        start, stop, step = (checked_index(one, "an index") for one in (indices.start, indices.stop, indices.step))
+        start, stop, step = (checked_index(bound, "an index") for bound in (indices.start, indices.stop, indices.step))
         if step == 0:
             raise UsageError("the step of a slice must not be 0")
         found: list[Any] = []

@@ -78,15 +78,17 @@ def _details(value: Any) -> list[Any]:
             details.append(_describe(zone))  # the encoding records only the zone's current offset
     if dataclasses.is_dataclass(kind):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
-        details += [[name, _describe(one)] for name, one in _attributes(value).items() if name not in fields]
-        details += [[name, lost] for name, one in fields.items() if (lost := _lost_in_record(one))]
+        details += [
+            [name, _describe(attribute)] for name, attribute in _attributes(value).items() if name not in fields
+        ]
+        details += [[name, lost] for name, field_value in fields.items() if (lost := _lost_in_record(field_value))]
     elif kind.__module__ not in _STANDARD_MODULES and kind is not OrderedDict:
         details.append("__main__" if kind.__module__ in _SCRIPTS else kind.__module__)
-        details += [[name, _describe(one)] for name, one in _attributes(value).items()]
+        details += [[name, _describe(attribute)] for name, attribute in _attributes(value).items()]
         if isinstance(value, tuple):
             details.append(_describe(getattr(kind, "_fields", None)))
         if isinstance(value, dict):  # `items()` of a multi-valued dict shows only one value per key
-            details.append([_describe(one) for one in dict.values(value)])
+            details.append([_describe(entry) for entry in dict.values(value)])
         if isinstance(value, defaultdict):
             details.append(_fingerprint(value.default_factory, set()))
     return details

@@ -119,7 +119,7 @@ class _CachedCall:
         )
         with suppress(ZkvError):  # recompute a value that this version of the program cannot decode
             if found.value is not None:
-                return self._client._codec.decode(found.value), all((one.value or 0) > self._stale_ms for one in ttls)
+                return self._client._codec.decode(found.value), all((ttl.value or 0) > self._stale_ms for ttl in ttls)
         return _MISSING, False
 
     def _renew_steps(self) -> Generator[Step, Any, bool]:
@@ -192,7 +192,7 @@ def cached(
             except TooLarge:
                 raise
             except UsageError as error:
-                kinds = ", ".join(type(one).__name__ for one in bound.arguments.values())
+                kinds = ", ".join(type(argument).__name__ for argument in bound.arguments.values())
                 raise UsageError(
                     f"cannot build a cache key from arguments of type ({kinds}): use a function like key=lambda x: x.id"
                 ) from error

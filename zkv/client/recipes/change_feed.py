@@ -78,8 +78,8 @@ class FeedWatch(WatchOperations):
             for reply in zip(shards, versions, values, strict=True):
                 self._enqueue_events(*reply)
             shards = [
-                one
-                for one, events in zip(shards, values, strict=True)
+                shard
+                for shard, events in zip(shards, values, strict=True)
                 if events and len(wire.pack(events)) > COMPLETE_REPLY_BYTES
             ]
             if not shards:

@@ -77,4 +77,4 @@ class LockStamp:
             found = yield raw_plan(self._client, op, [self._key] * count, timeout_s=timeout_s, **columns)
         except ZkvError:
             return []
-        return [] if any(isinstance(one, ZkvError) for one in found) else list(found)
+        return [] if any(isinstance(reply, ZkvError) for reply in found) else list(found)

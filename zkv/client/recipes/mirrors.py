@@ -225,5 +225,5 @@ class AsyncMirror(MirrorOperations, Awaiting):
     def __exit__(self, *_: object) -> None: ...
 
 
-for _face in (Mirror, AsyncMirror):
-    bind_operations(_face, lambda mirror, plan: mirror._client._run(plan))
+for _front_end in (Mirror, AsyncMirror):
+    bind_operations(_front_end, lambda mirror, plan: mirror._client._run(plan))

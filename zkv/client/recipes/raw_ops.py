@@ -38,9 +38,9 @@ def raw_plan(
 def raise_errors(outcome: Iterable[Any]) -> list[OpResult]:
     """Raise the first exception in the result of a `raw_plan`. If there is none, return the replies."""
     found = list(outcome)
-    for one in found:
-        if isinstance(one, ZkvError):
-            raise one
+    for reply in found:
+        if isinstance(reply, ZkvError):
+            raise reply
     return found
 
 

@@ -171,7 +171,7 @@ def common_prefix(keys: Sequence[Any]) -> StoredKey:
     """Return the longest common prefix of `keys`, which must all have the same type."""
     first, last = min(keys), max(keys)
     pairs = enumerate(zip(first, last, strict=False))
-    prefix: StoredKey = first[: next((index for index, (one, other) in pairs if one != other), len(first))]
+    prefix: StoredKey = first[: next((index for index, (element, other) in pairs if element != other), len(first))]
     return prefix
 
 

@@ -66,7 +66,7 @@ class Attempt:
     def lock(self, shares: Mapping[int, Share]) -> Generator[Step, Any, None]:
         """Lock the keys of `shares`, waiting for each shard in ascending order. The first is the home."""
         for shard, share in shares.items():
-            keys_only = share._replace(ops=[steps.Op(_lock_op(one.op), one.key) for one in share.ops])
+            keys_only = share._replace(ops=[steps.Op(_lock_op(step_op.op), step_op.key) for step_op in share.ops])
             if self._home is None:
                 self._home, self._home_share = shard, keys_only
                 yield from self._lock_home()

@@ -129,8 +129,10 @@ def execute_atomically(client: Any, plans: Sequence[One[Any]], limit_ms: float) 
     """Execute the operations of `plans` as one transaction of `client`."""
 
     def body(footprint: Footprint, _: Attempt) -> Generator[Step, Any, None]:
-        for one in plans:
-            footprint.add_op(Op(one.op, stored_key(client.namespace, one.key), one.value, one.operand or 0, one.ttl_ms))
+        for plan in plans:
+            footprint.add_op(
+                Op(plan.op, stored_key(client.namespace, plan.key), plan.value, plan.operand or 0, plan.ttl_ms)
+            )
         yield from ()
 
     return Coordinator(client.manager, limit_ms).run(body)

@@ -48,24 +48,24 @@ class Footprint:
             self._grow(1, size_on_wire(key))
         self.is_stale |= self.reads.setdefault(key, version) != version
 
-    def add_range(self, one: RangeRead, requests: int) -> None:
+    def add_range(self, range_read: RangeRead, requests: int) -> None:
         """Record a range that was read in so many requests. Raises TooLarge."""
         if len(self.ranges) >= TRANSACTION_RANGES:
             raise TooLarge(f"a transaction may read at most {TRANSACTION_RANGES} ranges: split it into several")
-        self._grow(one.length, len(one.low) + len(one.high))
-        self.ranges.append(one)
+        self._grow(range_read.length, len(range_read.low) + len(range_read.high))
+        self.ranges.append(range_read)
         self.requests += requests
 
-    def add_op(self, one: Op) -> int:
+    def add_op(self, step_op: Op) -> int:
         """Append an operation and return its index. Raises TooLarge."""
-        self._grow(1, size_on_wire(one.key) + size_on_wire(one.value))
-        self.ops.append(one)
+        self._grow(1, size_on_wire(step_op.key) + size_on_wire(step_op.value))
+        self.ops.append(step_op)
         return len(self.ops) - 1
 
-    def replace_op(self, place: int, one: Op) -> None:
+    def replace_op(self, place: int, step_op: Op) -> None:
         """Replace an operation with another on the same key. Raises TooLarge."""
-        self._grow(0, size_on_wire(one.value) - size_on_wire(self.ops[place].value))
-        self.ops[place] = one
+        self._grow(0, size_on_wire(step_op.value) - size_on_wire(self.ops[place].value))
+        self.ops[place] = step_op
 
     def check_room(self, keys: int) -> None:
         """Raise TooLarge unless this many more keys may be read or written."""
@@ -88,15 +88,15 @@ class Footprint:
     @property
     def writes(self) -> bool:
         """Whether any operation may change an entry."""
-        return any(one.op in operations.WRITES for one in self.ops)
+        return any(step_op.op in operations.WRITES for step_op in self.ops)
 
     def by_shard(self, shards: int, ops: Sequence[Op]) -> dict[int, Share]:
         """Return the share of each shard in the reads and in `ops`, in ascending order of the shards."""
         shares: dict[int, Share] = defaultdict(lambda: Share([], [], [], []))
         for key, version in self.reads.items():
             shares[shard_of(key, shards)].reads.append(Read(key, version))
-        for one in self.ranges:
-            shares[shard_of(one.low, shards)].ranges.append(one)
+        for range_read in self.ranges:
+            shares[shard_of(range_read.low, shards)].ranges.append(range_read)
         for place, op in enumerate(ops):
             share = shares[shard_of(op.key, shards)]
             share.ops.append(op)

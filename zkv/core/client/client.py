@@ -331,7 +331,7 @@ class ClientCore:
             self.fail_all(DENIED, self.pending_peers.denial)
         elif (reason := self.liveness.cluster_gone_reason()) is not None:
             self.gone = True
-            denials = [one for one in self.pending_peers.absent.values() if isinstance(one, Denial)]
+            denials = [since_ms for since_ms in self.pending_peers.absent.values() if isinstance(since_ms, Denial)]
             if denials:
                 self.fail_all(DENIED, denials[0])
             else:
@@ -545,6 +545,8 @@ class ClientCore:
         self.router.follow_map()
         self.sender.follow_map()
         if self.pending_peers.awaited:
-            self.pending_peers.keep_only({MANAGER, *(boot for boot, one in new.members.items() if one.state == UP)})
+            self.pending_peers.keep_only(
+                {MANAGER, *(boot for boot, member in new.members.items() if member.state == UP)}
+            )
         self._has_received_map = True
         return True

@@ -66,7 +66,7 @@ class SentOp(NamedTuple):
     """The request number."""
     boot: int
     link: Link
-    one: SingleOp
+    single: SingleOp
     shard: int
     batch: int
     """The batch number of a write; 0 for a read."""
@@ -108,12 +108,12 @@ class FastPath:
         expiry_ms = sent.sent_ms + ATTEMPT_MS if sent.direct_frame is None else sent.repeat_ms
         return min(self.state.due_ms, expiry_ms, sent.deadline_ms)
 
-    def send(self, one: SingleOp, now_ms: float, deadline_ms: float) -> tuple[int, bytes] | None:
+    def send(self, single: SingleOp, now_ms: float, deadline_ms: float) -> tuple[int, bytes] | None:
         """Start an operation, and return (node, frame) to send immediately. The node may be a `DirectPeer`.
 
         Return None, without any effect, if the operation must take the general path.
         """
-        state, op, value, primaries = self.state, one.op, one.value, self.router.primaries
+        state, op, value, primaries = self.state, single.op, single.value, self.router.primaries
         if (
             self.calls
             or state.tick_due
@@ -121,11 +121,11 @@ class FastPath:
             or not primaries
             or op in operations.REPLICA_READS
             or op in state.gate.closed_ops
-            or (state.gate.holds_tuples and is_tuple(one.key))
+            or (state.gate.holds_tuples and is_tuple(single.key))
             or (value is not None and _is_long(value))
         ):
             return None
-        shard = shard_of(one.key, len(primaries))
+        shard = shard_of(single.key, len(primaries))
         boot = primaries[shard]
         link = state.links.get(boot)
         if (
@@ -152,11 +152,11 @@ class FastPath:
                 op,
                 None,
                 ONE_U16.pack(shard),
-                (one.key,),
+                (single.key,),
                 None if value is None else (value,),
-                one.ack,
-                None if one.operand is None else ONE_U64.pack(one.operand),
-                ONE_U64.pack(one.ttl_ms) if one.ttl_ms else None,
+                single.ack,
+                None if single.operand is None else ONE_U64.pack(single.operand),
+                ONE_U64.pack(single.ttl_ms) if single.ttl_ms else None,
             )
         )
         direct = state.direct.get(boot)
@@ -168,7 +168,7 @@ class FastPath:
             or len(frame) > DIRECT_BYTES
         ):
             direct = None
-        sent = request, boot, link, one, shard, batch, now_ms, deadline_ms, direct and frame
+        sent = request, boot, link, single, shard, batch, now_ms, deadline_ms, direct and frame
         self.in_flight = new_tuple(SentOp, sent)
         return direct or boot, frame
 
@@ -203,8 +203,8 @@ class FastPath:
         if call.count != 1 or type(call.op) is not int or call.shards is not None:
             return None
         value, operand, ttl_ms = (column and column[0] for column in (call.values, call.operands, call.ttls))
-        one = new_tuple(_OpOfCall, (call.op, call.keys[0], value, operand, ttl_ms or 0, call.ack))
-        request = self.send(one, now_ms, call.deadline_ms)
+        single = new_tuple(_OpOfCall, (call.op, call.keys[0], value, operand, ttl_ms or 0, call.ack))
+        request = self.send(single, now_ms, call.deadline_ms)
         if request is not None:
             self.calls[call] = None
         return request
@@ -221,7 +221,7 @@ class FastPath:
         """Return the call of the operation in flight, creating it if necessary, or None if there is no operation."""
         sent = self.in_flight
         if sent is not None and not self.calls:
-            self.calls[single_call(sent.one, sent.sent_ms, sent.deadline_ms)] = None
+            self.calls[single_call(sent.single, sent.sent_ms, sent.deadline_ms)] = None
         return None if sent is None else next(iter(self.calls))
 
     def hand_over(self) -> None:
@@ -237,11 +237,21 @@ class FastPath:
             sent.link.direct_request = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
 
 
-def single_call(one: SingleOp, started_ms: float, deadline_ms: float) -> Call:
+def single_call(single: SingleOp, started_ms: float, deadline_ms: float) -> Call:
     """Return the call for one operation."""
-    values, operands = None if one.value is None else (one.value,), None if one.operand is None else (one.operand,)
+    values, operands = (
+        None if single.value is None else (single.value,),
+        None if single.operand is None else (single.operand,),
+    )
     return Call(
-        one.op, (one.key,), values, started_ms, deadline_ms, one.ack, operands, (one.ttl_ms,) if one.ttl_ms else None
+        single.op,
+        (single.key,),
+        values,
+        started_ms,
+        deadline_ms,
+        single.ack,
+        operands,
+        (single.ttl_ms,) if single.ttl_ms else None,
     )
 
 

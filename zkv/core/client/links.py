@@ -107,7 +107,7 @@ class Link:
 
     def load(self) -> int:
         """Return the number of operations that are in flight or queued."""
-        return sum(len(one.indices) for one in (*self.in_flight.values(), *self.queue)) + sum(
+        return sum(len(batch.indices) for batch in (*self.in_flight.values(), *self.queue)) + sum(
             map(len, self.small_ops.values())
         )
 

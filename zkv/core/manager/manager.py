@@ -255,7 +255,9 @@ class Manager:
             "recovery": waiting,
             "reading": state.disk_rejoin.reading(roster.awake_ms),
             "unreachable": roster.unreachable(),
-            "awaited": [{"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint} for one in awaited],
+            "awaited": [
+                {"name": member.name, "boot": f"{member.boot:016x}", "endpoint": member.endpoint} for member in awaited
+            ],
             "secrets": self.secrets,
             "rejected": dict(self.rejections.counts),
             "visitors": self._foreign.waiting_nodes(state.now_ms),

@@ -89,7 +89,9 @@ class LatencyStats:
     def _count(self, now_ms: float, replied: list[Replied]) -> None:
         minute = int(now_ms // 60_000)
         if (slowest := self._slowest.get(minute)) is None:
-            self._slowest = {one: heap for one, heap in self._slowest.items() if one >= minute - MINUTES}
+            self._slowest = {
+                heap_minute: heap for heap_minute, heap in self._slowest.items() if heap_minute >= minute - MINUTES
+            }
             slowest = self._slowest[minute] = []
         for op, count, key, arrived_ms, executed_ms, statuses in replied:
             if isinstance(op, bytes):
@@ -102,7 +104,9 @@ class LatencyStats:
                 self._operations[op] += 1 if op in operations.SHARD_READS else count
                 writes = op in operations.WRITES
             if statuses is not None:
-                self._refusals.update({REFUSALS[one]: statuses.count(one) for one in REFUSALS.keys() & statuses})
+                self._refusals.update(
+                    {REFUSALS[status]: statuses.count(status) for status in REFUSALS.keys() & statuses}
+                )
             took_ms = now_ms - arrived_ms
             _add(self._requests[op], took_ms)
             _add(self._waits, executed_ms - arrived_ms)

@@ -132,7 +132,10 @@ class Copies:
         members, host = self.members[shard], self.host
         if receiver in members:
             return False
-        return not self.hosted or [host[one] for one in members if one != donor].count(host[receiver]) < self.host_limit
+        return (
+            not self.hosted
+            or [host[member] for member in members if member != donor].count(host[receiver]) < self.host_limit
+        )
 
     def fits_zone(self, shard: int, zone: int, donor: int) -> bool:
         """Return whether a node in `zone` can replace `donor` without violating the limits of any zone."""

@@ -270,7 +270,9 @@ def _repeat_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[
     steps = []
     for _, donor, receiver in path:
         # Try the most recently added copies first, because a copy that does not exist yet moves at no cost.
-        shard = next((one for one in reversed(copies.held[donor]) if copies.fits(one, receiver, donor)), None)
+        shard = next(
+            (candidate for candidate in reversed(copies.held[donor]) if copies.fits(candidate, receiver, donor)), None
+        )
         if shard is None:
             return []
         steps.append((shard, donor, receiver))

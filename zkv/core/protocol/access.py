@@ -98,7 +98,7 @@ class Rejections:
     def _kind_of(self, frame: bytes) -> str:
         if (protocol := wire.other_protocol(frame)) is not None:
             kind = f"{PROTOCOL_KIND}{protocol}"
-            has_room = sum(one.startswith(PROTOCOL_KIND) for one in self.counts) < PROTOCOLS_COUNTED
+            has_room = sum(kind.startswith(PROTOCOL_KIND) for kind in self.counts) < PROTOCOLS_COUNTED
             return kind if has_room or kind in self.counts else NOISE
         is_frame = len(frame) >= wire.HEADER.size and frame.startswith(wire.MAGIC)
         return wire.KIND_NAMES.get(frame[3], NOISE) if is_frame else NOISE

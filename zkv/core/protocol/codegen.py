@@ -39,9 +39,9 @@ Real = Annotated[float, Codec(read=wire.real)]
 Text = Annotated[str, Codec(test="type({0}) is str")]
 Flag = Annotated[bool, Codec(test="type({0}) is bool")]
 Octets = Annotated[bytes, Codec(test="type({0}) is bytes")]
-Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(one) for one in _as_list(item)])]
+Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(element) for element in _as_list(item)])]
 """An array of numbers."""
-Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(one) for one in _as_list(item)])]
+Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(element) for element in _as_list(item)])]
 Table = Annotated[dict[str, Any], Codec(test="type({0}) is dict")]
 """A map with string keys, whose values the receiver must validate."""
 Counts = Annotated[
@@ -109,8 +109,8 @@ _IDENTITY: Final = Codec()
 
 def _codec_of(hint: Any) -> tuple[Codec, bool]:
     """Return the codec of a field, and whether the field may be nil."""
-    for one in (hint, *get_args(hint)):
-        for annotation in getattr(one, "__metadata__", ()):
+    for annotated in (hint, *get_args(hint)):
+        for annotation in getattr(annotated, "__metadata__", ()):
             if isinstance(annotation, Codec):
                 return annotation, type(None) in get_args(hint)
     return _IDENTITY, False
@@ -138,7 +138,7 @@ def array_of(record: type[tuple[Any, ...]]) -> Codec:
 def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
     """Return the codec of a record that is sent as its only field, without an enclosing array."""
     fields_of, record_of = as_array(record)
-    return RecordCodec(lambda one: fields_of(one)[0], lambda body: record_of([body]))
+    return RecordCodec(lambda instance: fields_of(instance)[0], lambda body: record_of([body]))
 
 
 def open_ended(record: type[tuple[Any, ...]], appended: int = 0) -> RecordCodec:
@@ -170,8 +170,8 @@ def as_map(record: type[tuple[Any, ...]]) -> RecordCodec:
     names: tuple[str, ...] = record._fields  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
 
-    def map_of(one: Any) -> Any:
-        return {name: item for name, item in zip(names, fields_of(one), strict=True) if item is not None}
+    def map_of(instance: Any) -> Any:
+        return {name: item for name, item in zip(names, fields_of(instance), strict=True) if item is not None}
 
     def one_of(body: Any) -> Any:
         if type(body) is not dict:

@@ -123,16 +123,19 @@ def read_step(packed: Any, shard: int, shards: int) -> Step:
         raise Malformed(f"invalid step: expected at most {STEP_BYTES} bytes")
     step: Step = CODECS[Step].decode(wire.unpack_foreign(packed))
     reads, ranges, ops = step[:3]
-    if len(ranges) > TRANSACTION_RANGES or len(reads) + len(ops) + sum(one.length for one in ranges) > TRANSACTION_KEYS:
+    if (
+        len(ranges) > TRANSACTION_RANGES
+        or len(reads) + len(ops) + sum(span.length for span in ranges) > TRANSACTION_KEYS
+    ):
         raise Malformed(f"invalid step: at most {TRANSACTION_KEYS} keys and {TRANSACTION_RANGES} ranges are allowed")
     if step.home >= shards or len(step.participants) >= shards or max(step.participants, default=0) >= shards:
         raise Malformed("invalid step: it names a shard that does not exist")
     if step.home in step.participants:
         raise Malformed(f"invalid step: its home, shard {step.home}, must not be listed as a participant")
-    for key in [one.key for one in reads] + [one.key for one in ops] + [one.low for one in ranges]:
+    for key in [read.key for read in reads] + [step_op.key for step_op in ops] + [span.low for span in ranges]:
         if is_internal(key) or shard_of(key, shards) != shard:
             raise Malformed("invalid step: a key is internal, or belongs to another shard")
-    if not all(is_tuple(one.low) and one.high.startswith(partition_prefix(one.low)) for one in ranges):
+    if not all(is_tuple(span.low) and span.high.startswith(partition_prefix(span.low)) for span in ranges):
         raise Malformed("invalid step: a range must lie within one partition")
     return step._replace(ops=list(map(_checked, ops)))
 
@@ -156,12 +159,12 @@ def _read_rows(key: Any, rows: Any, start: int) -> list[Op]:
     return [_checked(CODECS[Op].decode([inner, key, value, 0, ttl_ms])) for inner, value, ttl_ms in rows]
 
 
-def _checked(one: Op) -> Op:
+def _checked(step_op: Op) -> Op:
     """Return a client's operation, with the call of a COLLECTION unpacked. Raises `Malformed`."""
-    if one.op == operations.COLLECTION:
-        return one._replace(value=read_call(one.value))
-    if one.op not in operations.EVALUATIONS or (one.value is None and one.op in operations.TAKES_VALUE):
-        raise Malformed(f"invalid step: operation {one.op} is unknown, or lacks its value")
-    if is_header(one.value):
+    if step_op.op == operations.COLLECTION:
+        return step_op._replace(value=read_call(step_op.value))
+    if step_op.op not in operations.EVALUATIONS or (step_op.value is None and step_op.op in operations.TAKES_VALUE):
+        raise Malformed(f"invalid step: operation {step_op.op} is unknown, or lacks its value")
+    if is_header(step_op.value):
         raise Malformed(FORGED_HEADER)
-    return one
+    return step_op

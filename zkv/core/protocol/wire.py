@@ -453,9 +453,9 @@ def _pack_column(code: str, values: Iterable[int]) -> bytes:
 
 
 def _unpack_column(code: str, packed: object) -> list[int]:
-    one = _ONE[code]
-    if type(packed) is bytes and len(packed) == one.size:
-        return list(one.unpack(packed))
+    single = _ONE[code]
+    if type(packed) is bytes and len(packed) == single.size:
+        return list(single.unpack(packed))
     column = array(code)
     if not isinstance(packed, bytes) or len(packed) % column.itemsize:
         raise Malformed("a packed column has the wrong type or length")

@@ -89,7 +89,9 @@ class _Outbox:
 
     def holds(self, frame: bytes) -> bool:
         """Return whether this frame object is queued or being sent."""
-        return any(frame is one for one in self.frames) or any(frame is one.frame for one in self.transfers.values())
+        return any(frame is queued for queued in self.frames) or any(
+            frame is transfer.frame for transfer in self.transfers.values()
+        )
 
     def remove(self, number: int) -> None:
         """Remove a transfer that is complete or abandoned."""
@@ -277,7 +279,7 @@ class Fragments:
         outbox = self._outboxes.get(source)
         if outbox is None or outbox.bytes < GUARANTEED_REPLY_BYTES:
             return self._slow_readers.is_blocked(source, now_ms)
-        waiting = sum(one.bytes for to, one in self._outboxes.items() if isinstance(to, bytes))
+        waiting = sum(node_outbox.bytes for to, node_outbox in self._outboxes.items() if isinstance(to, bytes))
         return outbox.bytes >= REPLY_QUEUE_BYTES // 2 or waiting >= UNREAD_TOTAL_BYTES // 2
 
     def is_progressing(self, peer: Address, now_ms: float) -> bool:

@@ -75,7 +75,7 @@ class Reassembler:
         partial.bytes += len(chunk)
         self._bytes += len(chunk)
         while self._bytes > REASSEMBLY_BYTES:
-            clients = (one for one in self.by_source if isinstance(one, ClientRoute))
+            clients = (route for route in self.by_source if isinstance(route, ClientRoute))
             self.forget(next(clients, next(iter(self.by_source))))
         if len(partial.chunks) < count:
             return FragmentAck(number, index + 1), None

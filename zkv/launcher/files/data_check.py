@@ -23,8 +23,12 @@ _ENTRIES_LIMIT: Final = 1000
 
 def node_directories(data_dir: Path) -> list[Path]:
     """Return the directories `server1`, `server2` and so on that exist in a data directory."""
-    found = [one for one in data_dir.glob("server*") if _NODE_NAME.fullmatch(one.name) and one.is_dir()]
-    return sorted(found, key=lambda one: natural_order(one.name))
+    found = [
+        directory
+        for directory in data_dir.glob("server*")
+        if _NODE_NAME.fullmatch(directory.name) and directory.is_dir()
+    ]
+    return sorted(found, key=lambda directory: natural_order(directory.name))
 
 
 def has_node_data(data_dir: Path) -> bool:
@@ -48,7 +52,7 @@ def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     stored = [node for node in nodes if node_directory.has_segments(node)]
     copies = [] if spec.restore else [node for node in stored if node_directory.is_copy(node)]
     problems = []
-    for node in (one for one in stored if one not in copies):
+    for node in (directory for directory in stored if directory not in copies):
         if not (problem := _problem(node)):
             return
         problems.append(f"{node.name}: {problem}")

@@ -33,7 +33,7 @@ class DirectoryLock:
             return
         self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = open_locked(self._file)
-        for deleted in [one for one in self._fds if not os.fstat(one).st_nlink]:
+        for deleted in [fd for fd in self._fds if not os.fstat(fd).st_nlink]:
             self._fds.remove(deleted)
             os.close(deleted)
         self._fds.append(fd)

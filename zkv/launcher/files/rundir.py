@@ -104,7 +104,7 @@ class RunDir:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""
         if any((self.path / name).exists() for name in ("lock", "launcher.log", "data/plan.json")):
             return True
-        return all(one.name in ("ssh", "slurm", "data") for one in self.path.iterdir())
+        return all(file.name in ("ssh", "slurm", "data") for file in self.path.iterdir())
 
     def release(self) -> None:
         """Remove the files that describe the running cluster, and unlock. Logs, data and the lock file remain."""

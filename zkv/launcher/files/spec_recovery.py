@@ -41,11 +41,11 @@ def rebuild_spec_fields(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
     if known:
         fields["replicas"] = known["replicas"]
     if options := list(filter(None, map(read_options, nodes))):
-        secret = next((one.secret for one in options if one.secret), "")
-        weights = tuple(one.weight for one in options)
+        secret = next((node_options.secret for node_options in options if node_options.secret), "")
+        weights = tuple(node_options.weight for node_options in options)
         fields |= {
             "durability": options[0].durability,
-            "zones": tuple(dict.fromkeys(one.zone for one in options if one.zone)),
+            "zones": tuple(dict.fromkeys(node_options.zone for node_options in options if node_options.zone)),
             "weights": weights if set(weights) != {1.0} else (),
             "secure": bool(secret),
             "secret": "" if secret in ("", "secret") else str(data_dir / secret),

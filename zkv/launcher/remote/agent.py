@@ -91,12 +91,16 @@ def _running_in(directory: Path) -> list[_Adopted]:
     try:
         records = json.loads((directory / _RECORD).read_bytes())
         check_version(records if isinstance(records, dict) else records[0], _RECORD_VERSION, directory / _RECORD)
-        found |= {one.pid: one for one in map(_Adopted, records) if one.is_running and works_in(one.pid, directory)}
+        found |= {
+            process.pid: process
+            for process in map(_Adopted, records)
+            if process.is_running and works_in(process.pid, directory)
+        }
     except SettingError:
         raise
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         pass
-    return [one for one in found.values() if one.pid != os.getpid()]
+    return [process for process in found.values() if process.pid != os.getpid()]
 
 
 class Agent:
@@ -142,7 +146,7 @@ class Agent:
         processes are killed and whose files are deleted. `address` is the one to listen on, or "" to detect it.
         """
         for old_directory in map(Path, map(os.path.expanduser, retired)):
-            for process in [one for run in old_directory.glob("*/run") for one in _running_in(run)]:
+            for process in [process for run in old_directory.glob("*/run") for process in _running_in(run)]:
                 process.kill()
             shutil.rmtree(old_directory, ignore_errors=True)
         self._persistent = bool(directory)
@@ -218,7 +222,7 @@ class Agent:
 
     def _write_record(self) -> None:
         own = {"name": "keeper", "pid": os.getpid(), "start_time": start_time_of(os.getpid())}
-        records = [own | {"version": _RECORD_VERSION}, *(one.record() for one in self._processes.values())]
+        records = [own | {"version": _RECORD_VERSION}, *(process.record() for process in self._processes.values())]
         with suppress(OSError):  # a full disk must not stop the running processes
             write_atomically(self._file(_RECORD), json.dumps(records), sync=False)
 

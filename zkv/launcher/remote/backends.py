@@ -184,7 +184,7 @@ class Allocation(Backend):
         return [host for host in self._hosts if time.monotonic() - self._failed_s.get(host, -EXCLUDE_S) >= EXCLUDE_S]
 
     def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
-        host = Host(min(self._usable_hosts() or self._hosts, key=lambda one: (taken[one], one != previous)))
+        host = Host(min(self._usable_hosts() or self._hosts, key=lambda host: (taken[host], host != previous)))
         step = [
             f"--jobid={self._job}",
             f"--nodelist={host.name}",

@@ -54,7 +54,7 @@ def cluster_flags(options: Sequence[str], cluster: str) -> list[str]:
     The user may have named several, and a job number is valid on one only. Otherwise there is no flag, because
     --clusters needs slurmdbd.
     """
-    is_named = "SLURM_CLUSTERS" in environment() or any(re.match(r"-M|--clusters?(=|$)", one) for one in options)
+    is_named = "SLURM_CLUSTERS" in environment() or any(re.match(r"-M|--clusters?(=|$)", option) for option in options)
     return [f"--clusters={cluster}"] if cluster and is_named else []
 
 

@@ -235,7 +235,7 @@ class RemoteSupervisor(Supervisor):
 
     def _start_node(self, name: str, traits: NodeTraits) -> Process:
         machine = next(
-            (one for one in self._machines if one.name == name and one.is_ready), None
+            (machine for machine in self._machines if machine.name == name and machine.is_ready), None
         ) or self._request_machine(name)
         arguments = ["--name", name, *traits._replace(zone=machine.host.zone or traits.zone).flags()]
         arguments += ["--no-direct"] * self.spec.no_direct
@@ -250,7 +250,11 @@ class RemoteSupervisor(Supervisor):
         return RemoteProcess(name, machine, arguments)
 
     def _request_machine(self, name: str) -> AgentLink:
-        hosts = {one.name: one.host.name for one in self._machines if one.host.name and not one.is_closing}
+        hosts = {
+            machine.name: machine.host.name
+            for machine in self._machines
+            if machine.host.name and not machine.is_closing
+        }
         if self._backend.persistent:
             hosts = self._locations.hosts
         taken = Counter(host for node, host in hosts.items() if node != name)
@@ -290,7 +294,7 @@ class RemoteSupervisor(Supervisor):
 
         Jobs that wait at the same time cannot exclude each other's machines, so Slurm may give them the same one.
         """
-        hosts = [one.host.name for one in self._machines if one is not machine and not one.is_closing]
+        hosts = [other.host.name for other in self._machines if other is not machine and not other.is_closing]
         if not machine.is_queued or machine.is_closing or machine.host.name not in hosts:
             return False
         try:
@@ -312,8 +316,10 @@ class RemoteSupervisor(Supervisor):
             self._unreached.add(machine.name)
 
     def _ping(self) -> None:
-        responsive = sum(one.is_ready and one.missed_pings < MISSED_PINGS_LIMIT // 2 for one in self._machines)
-        for machine in [one for one in self._machines if one.host.name]:  # the others are still queued
+        responsive = sum(
+            machine.is_ready and machine.missed_pings < MISSED_PINGS_LIMIT // 2 for machine in self._machines
+        )
+        for machine in [machine for machine in self._machines if machine.host.name]:  # the others are still queued
             machine.missed_pings += self.phase == "running"
             machine.pipes.send(
                 "ping", ports=[port for stack, port in self._unconfirmed_deaths if stack == machine.stack]
@@ -377,7 +383,7 @@ class RemoteSupervisor(Supervisor):
             text = decode_text(Path(self.spec.secret_file).read_bytes())
             if text != self._secret or not os.path.exists(self._client_secret):
                 secrets = read_secrets(self.spec.secret_file, of_member=True)
-                write_secrets(self._client_secret, [one.for_role(CLIENT) for one in secrets], replace=True)
+                write_secrets(self._client_secret, [secret.for_role(CLIENT) for secret in secrets], replace=True)
                 self._secret = text
                 for machine in self._machines:
                     if machine.is_ready:
@@ -389,13 +395,17 @@ class RemoteSupervisor(Supervisor):
 
     def _reconcile(self) -> None:
         """Start the managers and nodes that are missing on the machines that are ready."""
-        ready = sorted((one for one in self._machines if one.is_ready), key=lambda one: natural_order(one.name))
-        connecting = [one for one in self._machines if not one.address and one.name not in self._unreached]
+        ready = sorted(
+            (machine for machine in self._machines if machine.is_ready), key=lambda machine: natural_order(machine.name)
+        )
+        connecting = [
+            machine for machine in self._machines if not machine.address and machine.name not in self._unreached
+        ]
         if self.phase == "stopping" or (self.phase == "starting" and connecting):
             return
         self._reconcile_managers(ready)
         if not self._manager_endpoint or (
-            self.phase == "starting" and not all(one.endpoint for one in self._managers())
+            self.phase == "starting" and not all(manager.endpoint for manager in self._managers())
         ):
             return
         for machine in ready:
@@ -405,8 +415,8 @@ class RemoteSupervisor(Supervisor):
 
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:
         """Keep three managers on different hosts. Prefer those that are already running, then the first machines."""
-        for machine in sorted(ready, key=lambda one: _manager_of(one) not in one.running):
-            name, hosts = _manager_of(machine), {one.machine.host.name for one in self._managers()}
+        for machine in sorted(ready, key=lambda machine: _manager_of(machine) not in machine.running):
+            name, hosts = _manager_of(machine), {manager.machine.host.name for manager in self._managers()}
             is_wanted = len(hosts) < MANAGERS and machine.host.name not in hosts and name not in self._manager_processes
             if is_wanted and time.monotonic() - self._failed_s.get(name, -MANAGER_RETRY_S) >= MANAGER_RETRY_S:
                 self._start_manager(machine, name)
@@ -430,7 +440,7 @@ class RemoteSupervisor(Supervisor):
     def _on_manager_ready(self, child: Process) -> None:
         assert isinstance(child, RemoteProcess)
         self._ports[child.machine.host.name] = split_endpoint(child.endpoint or "")[1]
-        self._manager_endpoint = ",".join(one.endpoint for one in self._managers() if one.endpoint)
+        self._manager_endpoint = ",".join(manager.endpoint for manager in self._managers() if manager.endpoint)
         self.manager_link.manager_up(self._manager_endpoint)
         self._reconcile()
 
@@ -452,7 +462,8 @@ class RemoteSupervisor(Supervisor):
     def status(self) -> dict[str, Any]:
         status = super().status()
         status["managers"] = [
-            {"name": one.name, "pid": one.pid, "endpoint": one.endpoint, "up": one.up} for one in self._managers()
+            {"name": manager.name, "pid": manager.pid, "endpoint": manager.endpoint, "up": manager.up}
+            for manager in self._managers()
         ]
         for row, process in zip([*status["nodes"], *status["managers"]], self.children(), strict=True):
             assert isinstance(process, RemoteProcess)

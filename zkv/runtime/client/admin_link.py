@@ -148,7 +148,9 @@ class AdminLink:
         self._current_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
         self.status()
         others = [
-            one for one in self._links.leaders.known if one not in (status["leader"], self._links.leaders.current)
+            endpoint
+            for endpoint in self._links.leaders.known
+            if endpoint not in (status["leader"], self._links.leaders.current)
         ]
         endpoints = {random_id(): endpoint for endpoint in sorted(others)}
         requests = dict.fromkeys(endpoints, encode(VersionPull(), 0, 0, 0, 0))
@@ -246,7 +248,7 @@ class AdminLink:
         "shards" is the number of replicas on the node. "boot" is None if the node was not up just before the request.
         With `force`, the drain starts even if too few nodes remain to hold all replicas.
         """
-        node = next((one for one in self._nodes_named(name).values() if one["state"] == "up"), None)
+        node = next((node for node in self._nodes_named(name).values() if node["state"] == "up"), None)
 
         def recover() -> dict[str, Any] | None:
             if node is None or (node["draining"] and not force):
@@ -307,7 +309,7 @@ class AdminLink:
         requested = None if shards is None else sorted(set(shards))
 
         def recover() -> dict[str, Any] | None:
-            resets = [(one["first"], one["shards"]) for one in self.events(last)[0] if one["kind"] == "reset"]
+            resets = [(event["first"], event["shards"]) for event in self.events(last)[0] if event["kind"] == "reset"]
             if requested and (requested[0], len(requested)) in resets:
                 return {"reset": requested}
             if resets:

@@ -47,8 +47,8 @@ def poll_until_settled(link: AdminLink, processes: Processes, *, healthy: bool =
 def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether the manager lists exactly those processes as up that can reach it."""
     states = {node["boot"]: node["state"] for node in status["nodes"]}
-    for one in processes:
-        state, heard = states.get(one["boot"]), one.get("heard") if one["up"] else False
+    for process in processes:
+        state, heard = states.get(process["boot"]), process.get("heard") if process["up"] else False
         # If `heard` is unknown, the manager need only list the node, in any state.
         if state is None if heard is None else (state == "up") is not heard:
             return False
@@ -81,8 +81,8 @@ def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> I
     left: int | None = None
     while True:
         nodes = with_retries(link.status)["nodes"]
-        found = [one for one in nodes if one["name"] == name and boot in (None, one["boot"])]
-        node = next((one for one in found if one["draining"]), None)
+        found = [node for node in nodes if node["name"] == name and boot in (None, node["boot"])]
+        node = next((node for node in found if node["draining"]), None)
         if node is None:
             if found and found[0]["state"] == "up":
                 raise Unavailable(f"the drain of {name} was cancelled")

@@ -127,9 +127,9 @@ class AsyncConnection(BaseConnection):
         """
         if self._loop is not asyncio.get_running_loop():
             self._check_loop()
-        if any(one.done for one in pending):
+        if any(pending_call.done for pending_call in pending):
             return
-        futures = {one.call.waiter for one in pending}
+        futures = {pending_call.call.waiter for pending_call in pending}
         await timers.wait_first(futures, timeout_ms / 1000)
         for future in futures:
             if future.done() and not future.cancelled() and isinstance(error := future.exception(), ZkvError):
@@ -137,10 +137,10 @@ class AsyncConnection(BaseConnection):
 
     def give_up(self, pending: Sequence[AsyncPendingCall]) -> None:
         """Abandon these calls, and wake every coroutine that waits for them."""
-        for one in pending:
-            self._abandon(one.call)
-            if not one.call.waiter.get_loop().is_closed():
-                one.call.waiter.cancel()
+        for pending_call in pending:
+            self._abandon(pending_call.call)
+            if not pending_call.call.waiter.get_loop().is_closed():
+                pending_call.call.waiter.cancel()
 
     async def release_results(self, user: ConnectionUser) -> None:
         """If `user` is the last user, release the results of finished writes and wait briefly for the confirmations."""

@@ -128,11 +128,14 @@ class _Watcher(_Waiter):
     @property
     def done(self) -> bool:
         """Whether one of the calls is done or abandoned, or the deadline has passed."""
-        return any(one.done or one.abandoned for one in self.pending) or now_ms() >= self.deadline_ms
+        return (
+            any(pending_call.done or pending_call.abandoned for pending_call in self.pending)
+            or now_ms() >= self.deadline_ms
+        )
 
     @property
     def needs_submit(self) -> bool:
-        return any(not one.submitted for one in self.pending)
+        return any(not pending_call.submitted for pending_call in self.pending)
 
 
 class Connection(BaseConnection):
@@ -206,7 +209,7 @@ class Connection(BaseConnection):
             self.check_retired(call)
 
     def perform_fast(
-        self, one: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
+        self, single: SingleOp, user: ConnectionUser, time_ms: float, deadline_ms: float
     ) -> OpResult | Call | None:
         """Run one operation on the fast path, if nothing else is in flight. Thread-safe. Raises like `perform`.
 
@@ -229,7 +232,7 @@ class Connection(BaseConnection):
                         return None
                     time_ms = now_ms()
                 self._in_step = True
-                request = fast_path.send(one, time_ms, deadline_ms)
+                request = fast_path.send(single, time_ms, deadline_ms)
                 self._in_step = False
                 frame = None if request is None else self.links.send_and_wait(*request)
                 result = None if frame is None else fast_path.receive(frame)
@@ -268,9 +271,9 @@ class Connection(BaseConnection):
     def begin(self, call: Call, user: ConnectionUser) -> PendingCall:
         """Queue a call without waiting for it. It is sent when a thread next waits for any call."""
         self._check_admission()
-        one = PendingCall(self, user, call)
-        self._inbox.append(one)
-        return one
+        pending_call = PendingCall(self, user, call)
+        self._inbox.append(pending_call)
+        return pending_call
 
     def alarm(self, user: ConnectionUser) -> PendingCall:
         """Return a handle that is never done. Another thread can end a `wait_any` for it by calling `give_up`."""
@@ -285,7 +288,7 @@ class Connection(BaseConnection):
         Unavailable if the connection becomes unusable. The calls are lost in both cases.
         """
         self._check_admission()
-        if any(one.done for one in pending):
+        if any(pending_call.done for pending_call in pending):
             return
         watcher = _Watcher(self, user, pending, now_ms() + timeout_ms)
         try:
@@ -307,10 +310,10 @@ class Connection(BaseConnection):
     def give_up(self, pending: Sequence[PendingCall]) -> None:
         """Abandon these calls. Threads stop waiting for them, and the next step removes them from the core."""
         self.notice_fork()
-        for one in pending:
-            if not one.abandoned:
-                one.abandoned = True
-                self._inbox.append(one)
+        for pending_call in pending:
+            if not pending_call.abandoned:
+                pending_call.abandoned = True
+                self._inbox.append(pending_call)
         for watcher in list(self._watchers):
             watcher.wake()
         if self._polling:
@@ -377,22 +380,22 @@ class Connection(BaseConnection):
                     watcher.wake()
         self._in_step = False
 
-    def _submit(self, one: PendingCall) -> None:
+    def _submit(self, pending_call: PendingCall) -> None:
         """Pass a call from the inbox to the core, or remove it from the core if it was abandoned."""
-        if (call := one.call) is None:
+        if (call := pending_call.call) is None:
             return  # an alarm, which has already done its job of keeping the leader from blocking
-        if one.abandoned:
-            if one.submitted:
+        if pending_call.abandoned:
+            if pending_call.submitted:
                 self.core.abandon(call)
                 self._waiters.pop(call, None)
                 self._pending.pop(call, None)
-        elif not one.submitted:
-            one.submitted = True
+        elif not pending_call.submitted:
+            pending_call.submitted = True
             self.core.submit(call)
-            if isinstance(one, _Waiter):
-                self._waiters[call] = one
+            if isinstance(pending_call, _Waiter):
+                self._waiters[call] = pending_call
             else:
-                self._pending[call] = one
+                self._pending[call] = pending_call
 
     def _check_usable(self, waiter: _Waiter) -> None:
         """Raise an error if the client was closed or the connection is unusable."""
@@ -424,7 +427,11 @@ class Connection(BaseConnection):
             self._close_sockets()
             sleepers = [*self._waiters.values(), *_waiters_in(self._inbox), *list(self._watchers)]
         else:
-            sleepers = [one for one in list(self._waiters.values()) if not one.done and not one.abandoned][:1]
+            sleepers = [
+                pending_call
+                for pending_call in list(self._waiters.values())
+                if not pending_call.done and not pending_call.abandoned
+            ][:1]
         self._hand_over(waiter, sleepers)
 
     def _hand_over(self, waiter: _Waiter, sleepers: Sequence[_Waiter] = ()) -> None:
@@ -432,7 +439,7 @@ class Connection(BaseConnection):
         self.leader.pop(0, None)
         # Another thread may have queued a call or started waiting while this one was still the leader.
         if sleepers or self._inbox or self._watchers:
-            newcomers = [one for one in _waiters_in(self._inbox) if not one.abandoned]
+            newcomers = [pending_call for pending_call in _waiters_in(self._inbox) if not pending_call.abandoned]
             for other in (*sleepers, *newcomers[:1], *list(self._watchers)[:1]):
                 other.wake()
         waiter.has_left = True
@@ -488,7 +495,7 @@ class Connection(BaseConnection):
         """Remove a user, and fail its calls in other threads with ClosedError. The calls of other users continue."""
         super().remove_user(user)
         if not self.retiring:
-            self.give_up([one for one in list(self._pending.values()) if one.user is user])
+            self.give_up([pending_call for pending_call in list(self._pending.values()) if pending_call.user is user])
             for other in (*list(self._waiters.values()), *_waiters_in(self._inbox), *list(self._watchers)):
                 if other.user is user:
                     other.wake()
@@ -531,7 +538,7 @@ def _has_writes(call: Call | None) -> bool:
 
 def _waiters_in(inbox: deque[PendingCall]) -> list[_Waiter]:
     """Return the blocking calls in the inbox."""
-    return [one for one in tuple(inbox) if isinstance(one, _Waiter)]
+    return [entry for entry in tuple(inbox) if isinstance(entry, _Waiter)]
 
 
 __all__ = ["Connection", "PendingCall"]

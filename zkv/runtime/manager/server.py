@@ -103,7 +103,7 @@ class _ManagerServer:
             _bind(partial(self._listeners.bind, self._heartbeats, for_clients=False), host, ownership.ports[0]),
             _bind(partial(self._listeners.bind, self._maps), host, ownership.ports[1]),
         )
-        ownership.begin(self._create_manager, [split_endpoint(one)[1] for one in self._pubsub_endpoints], now_ms())
+        ownership.begin(self._create_manager, [split_endpoint(bound)[1] for bound in self._pubsub_endpoints], now_ms())
         logger.info("manager listening on %s", endpoint)
         if config.ready_fd is not None:
             with os.fdopen(config.ready_fd, "w") as ready:

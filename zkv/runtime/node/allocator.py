@@ -44,7 +44,7 @@ def _function(name: str, result: str | None, *arguments: str) -> Any:
     """Return a C function of this process that is called with the GIL held, or None if there is no such function."""
     if not _HAS_CTYPES or not sys.platform.startswith("linux"):
         return None
-    types = [getattr(ctypes, one) for one in arguments]
+    types = [getattr(ctypes, type_name) for type_name in arguments]
     prototype = ctypes.PYFUNCTYPE(getattr(ctypes, result) if result else None, *types)
     try:
         return prototype((name, ctypes.pythonapi))

@@ -296,8 +296,8 @@ class NodeServer:
             location = wal.append(records, port.segment_header, is_awaited=not overlaps)
             if overlaps and location is not None:
                 # Let the backups sync at the same time as this node. Byte 3 of a frame's header is its kind.
-                self._send(one for one in out if one[1][3] == wire.BATCH)
-                out = [one for one in out if one[1][3] != wire.BATCH]
+                self._send(outgoing for outgoing in out if outgoing[1][3] == wire.BATCH)
+                out = [outgoing for outgoing in out if outgoing[1][3] != wire.BATCH]
                 wal.sync()
                 location = location if wal.failure is None else None
             port.on_appended(location)
@@ -358,7 +358,7 @@ class NodeServer:
                     not is_loopback(self.links.leaders.current)
                 )
                 logger.warning("no manager at %s (%s): waiting for it%s", self.links.managers, why, where)
-            self._unreachable = {one: was for one, was in self._unreachable.items() if self.links.is_open(one)} | {
+            self._unreachable = {peer: was for peer, was in self._unreachable.items() if self.links.is_open(peer)} | {
                 address: why
             }
 

@@ -65,29 +65,29 @@ class Diagnosis(NamedTuple):
 
 def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     """Check whether a zkv process listens at `endpoint` and accepts this keyring. Of several managers, one suffices."""
-    for one in managers_in(endpoint):
-        if (name := address_selection.name_in(one)) is not None:
+    for manager in managers_in(endpoint):
+        if (name := address_selection.name_in(manager)) is not None:
             resolver.refresh(name)  # start all lookups first, so that the waits for a slow DNS server overlap
     diagnoses = []
-    for one in managers_in(endpoint):
-        diagnoses.append(_diagnose_with_refresh(one, keyring))
+    for manager in managers_in(endpoint):
+        diagnoses.append(_diagnose_with_refresh(manager, keyring))
         if diagnoses[-1].why is None:
             return diagnoses[-1]
     return next((diagnosis for diagnosis in diagnoses if isinstance(diagnosis.why, Denial)), diagnoses[0])
 
 
 def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
-    """Like `_diagnose_one`, but repeat a failed probe if the endpoint's name now resolves to different addresses."""
+    """Like `_diagnose_endpoint`, but repeat a failed probe if the name now resolves to other addresses."""
     name, before = address_selection.name_in(endpoint), set(address_selection.targets(endpoint))
-    diagnosis = _diagnose_one(endpoint, keyring)
+    diagnosis = _diagnose_endpoint(endpoint, keyring)
     if name is None or not before or diagnosis.why is None:
         return diagnosis
     with suppress(OSError):
         resolver.wait_for_addresses(name, address_selection.LOOKUP_S)
-    return diagnosis if set(address_selection.targets(endpoint)) == before else _diagnose_one(endpoint, keyring)
+    return diagnosis if set(address_selection.targets(endpoint)) == before else _diagnose_endpoint(endpoint, keyring)
 
 
-def _diagnose_one(endpoint: str, keyring: Keyring | None) -> Diagnosis:
+def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     why = _check_port(endpoint, keyring)
     if why is not None or keyring is None:
         return Diagnosis(why)

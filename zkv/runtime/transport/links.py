@@ -243,7 +243,9 @@ class Links:
 
     def unconnected(self) -> list[tuple[int, str]]:
         """Return (address, endpoint) for each link that has no connection."""
-        found = [(one, link.endpoint) for one, link in self._links.items() if one > 0 and not self._is_connected(link)]
+        found = [
+            (peer, link.endpoint) for peer, link in self._links.items() if peer > 0 and not self._is_connected(link)
+        ]
         if not any(self._is_connected(link) for address, link in self._links.items() if address <= MANAGER):
             found.append((MANAGER, self.managers))
         return found
@@ -278,7 +280,11 @@ class Links:
         leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
         endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._candidates.items()}
         known = len(leaders.known)
-        frames += [one for one in arrived if leaders.receive(endpoints.get(one[0], former), one[1], time_ms)]
+        frames += [
+            received
+            for received in arrived
+            if leaders.receive(endpoints.get(received[0], former), received[1], time_ms)
+        ]
         if len(leaders.known) > known:
             for name in filter(None, map(address_selection.name_in, leaders.known)):
                 resolver.refresh(name)  # resolve now, because DNS may be down when the leader fails

@@ -96,7 +96,7 @@ class Receiver:
         if floods := {route for route, count in requests.items() if count > CLIENT_BACKLOG_FRAMES}:
             self.ban(floods)
             self.dropped["flood"] += len(floods)
-            frames[:] = [one for one in frames if one[0] not in floods]
+            frames[:] = [received for received in frames if received[0] not in floods]
 
     def _read(self, socket: zmq.Socket[bytes], frames: Routed, limit: int, peer_limit: int) -> None:
         counts: dict[bytes, int] = {}

@@ -116,7 +116,7 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
     except ValueError:
         found = ()
     if len(found) not in (1, 2) or any(
-        (one.role, len(one.content)) != (found[0].role, _SIZES.get(one.role)) for one in found
+        (secret.role, len(secret.content)) != (found[0].role, _SIZES.get(secret.role)) for secret in found
     ):
         raise SettingError(f"{path} is not a valid zkv secret file: see `zkv-admin secret --help`")
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
@@ -148,7 +148,7 @@ def checked_secret(given: object, *, of_member: bool = False) -> str:
 
 def write_secrets(path: str, secrets: Sequence[Secret], *, replace: bool) -> None:
     """Atomically write a secret file that only its owner can read. Raises SettingError."""
-    lines = "".join(f"{_MARK} {one.role} {one.number} {one.content.hex()}\n" for one in secrets)
+    lines = "".join(f"{_MARK} {secret.role} {secret.number} {secret.content.hex()}\n" for secret in secrets)
     try:
         write_atomically(Path(os.path.realpath(path)), lines, replace=replace, keep_access=replace)
     except FileExistsError:
@@ -182,9 +182,11 @@ class Keyring:
     def candidates(self) -> list[CurveKeys]:
         """Return the CURVE keys to try when connecting, the last accepted ones first."""
         return sorted(
-            (one.connector_keys(self._role) for one in self.secrets), key=lambda keys: keys != self.last_accepted
+            (secret.connector_keys(self._role) for secret in self.secrets), key=lambda keys: keys != self.last_accepted
         )
 
     def fingerprint(self) -> int:
         """Return a positive number that identifies these secrets and their order without revealing them."""
-        return 1 + int.from_bytes(hmac.digest(b"".join(one.content for one in self.secrets), b"print", "sha256")[:4])
+        return 1 + int.from_bytes(
+            hmac.digest(b"".join(secret.content for secret in self.secrets), b"print", "sha256")[:4]
+        )

@@ -121,7 +121,7 @@ def _open_wal(directory: Path) -> WalReader:
 
 
 def _set_asides(directory: Path) -> tuple[Path, ...]:
-    found = {int(number): one for one in directory.glob("damaged*") if (number := one.name[7:]).isdecimal()}
+    found = {int(number): file for file in directory.glob("damaged*") if (number := file.name[7:]).isdecimal()}
     return tuple(found[number] for number in sorted(found) if has_segments(found[number]))
 
 

@@ -112,7 +112,9 @@ def segment_files(directory: Path) -> dict[int, Path]:
     directory that has both kinds and an unsupported format.
     """
     files = all_segment_files(directory)
-    old, new = ({int(file.stem): file for file in files if file.suffix == SUFFIXES[one]} for one in (2, FORMAT))
+    old, new = (
+        {int(file.stem): file for file in files if file.suffix == SUFFIXES[wal_format]} for wal_format in (2, FORMAT)
+    )
     if not old or not new:
         return old or new
     if read_format(directory) == 2:
@@ -309,7 +311,7 @@ class WalReader:
             self.sizes[last] = tail.end
         elif extent.last and not self.gap:
             self.gap = self._describe(extent.last, 0)
-        if not self.gap and (missing := next((one for one in range(first, last) if one not in sizes), 0)):
+        if not self.gap and (missing := next((number for number in range(first, last) if number not in sizes), 0)):
             self.gap = self._describe(missing, 0)
 
     def _synced_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:

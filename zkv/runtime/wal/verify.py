@@ -55,8 +55,10 @@ def node_directories(path: Path) -> list[Path]:
     if is_node_directory(path):
         return [path]
     for parent in (path, path / "data"):
-        if parent.is_dir() and (found := [one for one in parent.glob("*/") if _is_readable_node(one)]):
-            return sorted(found, key=lambda one: natural_order(one.name))
+        if parent.is_dir() and (
+            found := [directory for directory in parent.glob("*/") if _is_readable_node(directory)]
+        ):
+            return sorted(found, key=lambda directory: natural_order(directory.name))
     raise UsageError(
         f"{path} holds no zkv data: specify a run directory, a data directory or the directory of one node"
     )
@@ -85,10 +87,12 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
         cluster = stored.map.cluster
         maps.append(stored.map)
     elif maps:
-        cluster = Counter(one.cluster for one in maps).most_common(1)[0][0]
+        cluster = Counter(shard_map.cluster for shard_map in maps).most_common(1)[0][0]
     else:
         return Coverage()
-    newest = max((one for one in maps if one.cluster == cluster), key=lambda one: one.version)
+    newest = max(
+        (shard_map for shard_map in maps if shard_map.cluster == cluster), key=lambda shard_map: shard_map.version
+    )
     keys, incomplete, missing = 0, [], []
     for number, shard in enumerate(newest.shards):
         # One (is complete, position, number of keys) for each directory that holds the data of a listed replica. It is

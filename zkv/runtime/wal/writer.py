@@ -177,7 +177,7 @@ class WalWriter:
         else:
             found = version or (2 if files else FORMAT)
         if version is None:
-            names = {one.name for one in self.path.iterdir() if one.suffix != TEMPORARY_SUFFIX}
+            names = {file.name for file in self.path.iterdir() if file.suffix != TEMPORARY_SUFFIX}
             names -= {"format", "lock", "lost+found", INCOMPLETE, node_options.FILE_NAME}
             if names and "extent" not in names and not (files and found == FORMAT):
                 raise UsageError(
@@ -471,17 +471,17 @@ class WalWriter:
 
     def _delete_retired(self, *, everything: bool = False) -> None:
         with self._segments_lock:
-            retired = [one for one in self._retired if one[0] < self._extent.first]
+            retired = [segment for segment in self._retired if segment[0] < self._extent.first]
             most_bytes = max(RETIRED_BYTES, self.size())
         kept_bytes = sum(size for _, size, _ in retired)
         most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - SPARE_BYTES)))
-        for one in retired:
-            number, size, until_s = one
+        for segment in retired:
+            number, size, until_s = segment
             if everything or kept_bytes > most_bytes or time.monotonic() >= until_s:
                 self._file(number).unlink(missing_ok=True)
                 kept_bytes -= size
                 with self._segments_lock:
-                    self._retired.remove(one)
+                    self._retired.remove(segment)
 
     def _check_files(self) -> None:
         """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""

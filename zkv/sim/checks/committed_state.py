@@ -223,7 +223,8 @@ class CommitChecker:
         # If the key was deleted, perhaps in the same step, its tombstone may have been dropped.
         writes = self.writes[shard]
         return writes[version].value is not None and not any(
-            one > version and writes[one].key == key and writes[one].value is None for one in writes
+            later_version > version and writes[later_version].key == key and writes[later_version].value is None
+            for later_version in writes
         )
 
     def check_new_replicas(self, shard: int, boots: Iterable[int]) -> None:
@@ -290,7 +291,11 @@ class CommitChecker:
         history = core.state.storage.history
         floor, upto = history.floor(shard), core.state.storage.store.committed[shard]
         known = {event.version for rows, _ in history.export((shard,)) for _, event in rows}
-        lacking = [one for one in self._committed[shard] if floor < one <= upto and one not in known]
+        lacking = [
+            later_version
+            for later_version in self._committed[shard]
+            if floor < later_version <= upto and later_version not in known
+        ]
         if lacking:
             raise Violation(
                 "watch-history-gap",
@@ -328,25 +333,25 @@ class CommitChecker:
             if other.alive and other.core.map.shards and other.core.map.shards[shard].epoch == entry.epoch:
                 self._check_identical(process, other, shard, base)
 
-    def _check_identical(self, one: NodeProcess, other: NodeProcess, shard: int, base: int) -> None:
+    def _check_identical(self, node: NodeProcess, other: NodeProcess, shard: int, base: int) -> None:
         """Check that two replicas of a newly activated shard have the same entries and session records.
 
         Records of writes that can no longer be retried are ignored, because each node drops them by its own clock.
         `base` is higher than all versions of earlier epochs.
         """
-        tables = [process.core.state.storage.store.tables[shard] for process in (one, other)]
+        tables = [process.core.state.storage.store.tables[shard] for process in (node, other)]
         if tables[0] != tables[1]:
             for key in {**tables[0], **tables[1]}:
-                mine, theirs = one.with_value(tables[0].get(key, ABSENT)), other.with_value(tables[1].get(key, ABSENT))
+                mine, theirs = node.with_value(tables[0].get(key, ABSENT)), other.with_value(tables[1].get(key, ABSENT))
                 if mine == theirs or version_of(mine) > base or (is_tombstone(mine) and is_tombstone(theirs)):
                     continue
                 raise Violation(
                     "replica-divergence",
-                    f"{one.pid} starts to serve shard {shard} with {key!r} {unpack_entry(mine)}, "
+                    f"{node.pid} starts to serve shard {shard} with {key!r} {unpack_entry(mine)}, "
                     f"but the in-sync replica {other.pid} has {unpack_entry(theirs)}",
                 )
-        retry_horizon_ms = one.sim.clock.now_ms - 2 * one.core.state.settings.timeout_limit_ms
-        sessions = [process.core.state.storage.sessions for process in (one, other)]
+        retry_horizon_ms = node.sim.clock.now_ms - 2 * node.core.state.settings.timeout_limit_ms
+        sessions = [process.core.state.storage.sessions for process in (node, other)]
         for client in sessions[0].clients():
             mine_of, theirs_of = (some.find(client) for some in sessions)
             assert mine_of is not None
@@ -365,7 +370,7 @@ class CommitChecker:
                     if found is None or found[0] != version or (found[1] != result and not forgetful):
                         raise Violation(
                             "replica-divergence",
-                            f"{one.pid} starts to serve shard {shard} with write {batch}.{place} of {client:016x} "
+                            f"{node.pid} starts to serve shard {shard} with write {batch}.{place} of {client:016x} "
                             f"recorded as {version:#x}, {result!r}, but the in-sync replica {other.pid} has {found}",
                         )
 
@@ -405,7 +410,11 @@ class CommitChecker:
         if version >= newest or newest < self._reset_base[shard]:
             return
         writes = self.writes[shard]
-        later = (write for one, write in writes.items() if one >= newest and write.key == writes[newest].key)
+        later = (
+            write
+            for write_version, write in writes.items()
+            if write_version >= newest and write.key == writes[newest].key
+        )
         if version or not any(write.value is None or write.expires_ms for write in later):
             raise Violation(
                 "stale-read", f"a reply shows version {version:#x}, but {newest:#x} was committed: {writes[newest]}"

@@ -154,8 +154,8 @@ class ReplyChecker:
     def check_shown(self) -> None:
         """Check that everything that this step returned to readers is committed and current (SAFETY 8, 14)."""
         reads, self._read = self._read, []
-        for one in reads:
-            self._commits.check_fresh(*one)
+        for returned in reads:
+            self._commits.check_fresh(*returned)
         shown, self._shown = self._shown, []
         for shard, version in shown:
             self._commits.check_committed(shard, version)

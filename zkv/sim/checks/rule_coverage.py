@@ -70,4 +70,4 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
 
 def exercised_rules(counters: Mapping[str, int]) -> list[int]:
     """Return the numbers of the rules whose counters are all nonzero."""
-    return [rule for rule, names in RULE_COUNTERS.items() if all(counters.get(one) for one in names)]
+    return [rule for rule, names in RULE_COUNTERS.items() if all(counters.get(name) for name in names)]

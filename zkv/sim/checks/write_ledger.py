@@ -83,9 +83,9 @@ class WriteLedger:
         """Shard -> committed version -> when a client first saw it."""
         for key, operations in history.operations.items():
             known = certain[shard_of(key)]
-            for one in operations:
-                if one.outcome == OK and one.version and one.client != MANAGER:
-                    known[one.version] = min(one.end_ms, known.get(one.version, one.end_ms))
+            for operation in operations:
+                if operation.outcome == OK and operation.version and operation.client != MANAGER:
+                    known[operation.version] = min(operation.end_ms, known.get(operation.version, operation.end_ms))
         for snapshot in snapshots:
             self._check(snapshot, certain[snapshot.shard])
 
@@ -94,7 +94,14 @@ class WriteLedger:
         resets = self._resets[shard]
         # A snapshot at position 0 may be of a shard that was reset during the dump and has no writes yet.
         reset_by_ms = snapshot.began_ms if position else snapshot.ended_ms
-        born = max((one for one, when_ms in resets if one <= position or when_ms <= reset_by_ms), default=0)
+        born = max(
+            (
+                reset_position
+                for reset_position, when_ms in resets
+                if reset_position <= position or when_ms <= reset_by_ms
+            ),
+            default=0,
+        )
         newest = max((version for version, acked_ms in certain.items() if acked_ms < snapshot.began_ms), default=0)
         if newest > max(position, born):
             raise Violation(

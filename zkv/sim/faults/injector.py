@@ -400,8 +400,8 @@ class FaultInjector:
 
     def _partition_link(self) -> None:
         """Partition two processes, in one direction or both."""
-        one, other = self.rng.sample(self._pids(), 2)
-        self._partition_links([(one, other)] if self.rng.random() < 0.5 else [(one, other), (other, one)])
+        first, other = self.rng.sample(self._pids(), 2)
+        self._partition_links([(first, other)] if self.rng.random() < 0.5 else [(first, other), (other, first)])
 
     def _isolate_from_manager(self) -> None:
         """Partition a node from the manager, so that it is replaced while its peers and clients still reach it."""
@@ -418,8 +418,8 @@ class FaultInjector:
 
     def _partition_pair(self) -> None:
         """Partition two nodes from each other. The manager still reaches both."""
-        one, other = self.rng.sample([process.pid for process in self.sim.nodes.values()], 2)
-        self._partition_links([(one, other), (other, one)] if self.rng.random() < 0.5 else [(one, other)])
+        first, other = self.rng.sample([process.pid for process in self.sim.nodes.values()], 2)
+        self._partition_links([(first, other), (other, first)] if self.rng.random() < 0.5 else [(first, other)])
 
     def _isolate(self) -> None:
         self._isolate_process(self.sim.nodes[self._some_node()].pid)
@@ -461,17 +461,17 @@ class FaultInjector:
         """Break three random connections."""
         self.sim.counters["connections broken"] += 3
         for _ in range(3):
-            one, other = self.rng.sample(self._pids(), 2)
-            self.sim.reset(one, other)
+            first, other = self.rng.sample(self._pids(), 2)
+            self.sim.reset(first, other)
 
     def _slow(self) -> None:
         """Add latency to a random link for a while."""
         self.sim.counters["slow links"] += 1
-        one, other = self.rng.sample(self._pids(), 2)
-        self.sim.network.slow[one, other] = self.rng.choice((0.05, 0.2, 0.6)) * self.sim.settings.lease_ms
+        first, other = self.rng.sample(self._pids(), 2)
+        self.sim.network.slow[first, other] = self.rng.choice((0.05, 0.2, 0.6)) * self.sim.settings.lease_ms
 
         def restore() -> None:
-            self.sim.network.slow.pop((one, other), None)
+            self.sim.network.slow.pop((first, other), None)
 
         self.sim.clock.after(1.5 * self.sim.settings.lease_ms, restore)
 

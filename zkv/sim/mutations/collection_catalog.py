@@ -61,7 +61,7 @@ def rule_50_draft_keeps_the_last_call(patch: Patch) -> None:
 @transaction_mutation
 def rule_51_generation_repeats(patch: Patch) -> None:
     """A collection gets the same generation whenever it is created."""
-    patch.edit(Staging, "_call", "self._new_generation()", "int.from_bytes(repr(one.key).encode()) % (2**61 - 1)")
+    patch.edit(Staging, "_call", "self._new_generation()", "int.from_bytes(repr(step_op.key).encode()) % (2**61 - 1)")
 
 
 @transaction_mutation

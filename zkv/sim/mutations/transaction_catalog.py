@@ -36,7 +36,7 @@ def rule_42_failed_write_skipped(patch: Patch) -> None:
 @transaction_mutation
 def rule_42_writes_not_staged(patch: Patch) -> None:
     """An operation does not see the earlier writes of its step."""
-    patch.edit(Staging, "evaluate", "self._entries.get(one.key) or ", "")
+    patch.edit(Staging, "evaluate", "self._entries.get(step_op.key) or ", "")
 
 
 @transaction_mutation
@@ -267,7 +267,7 @@ def rule_45_scans_do_not_wait(patch: Patch) -> None:
 @transaction_mutation
 def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
     """A scan is executed when its wait ends, although the prepared writes remain."""
-    patch.edit(LockQueue, "_release", "one.is_blocked()", "False")
+    patch.edit(LockQueue, "_release", "waiter.is_blocked()", "False")
 
 
 @transaction_mutation
@@ -315,7 +315,9 @@ def rule_46_open_record_finished(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_home_deletes_record_early(patch: Patch) -> None:
     """The home deletes an old committed record without waiting for its participants."""
-    patch.edit(Resolver, "_resolve", "one.finished.issuperset(one.intent.participants)", "True")
+    patch.edit(
+        Resolver, "_resolve", "open_transaction.finished.issuperset(open_transaction.intent.participants)", "True"
+    )
 
 
 @transaction_mutation

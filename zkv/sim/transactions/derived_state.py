@@ -37,7 +37,7 @@ def check_derived_state(process: NodeProcess) -> None:
         tuples = sorted(filter(is_tuple, present))
         indexed = store.index.select(shard, TUPLE_PREFIX, TUPLE_PREFIX + END, len(table) + 1)
         _compare(process, f"index of shard {shard}", indexed, tuples)
-        locks = {key: (one.version, one.packed) for key, one in store.locks.by_shard.get(shard, {}).items()}
+        locks = {key: (lock.version, lock.packed) for key, lock in store.locks.by_shard.get(shard, {}).items()}
         stored = {key: unpack_entry(table[key])[:2] for key in present if is_internal(key) and not is_member(key)}
         _compare(
             process, f"mark of shard {shard}", store.locks.marks.get(shard), stored.pop(mark_key(shard), [None])[0]
@@ -87,7 +87,7 @@ def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
     present: list[Any] = [key for key, entry in table.items() if not is_tombstone(entry)]
     found = Counter(split_member(key)[0] for key in present if is_member(key))
     headers = filter(None, (header_of(unpack_entry(table[key])[1]) for key in present))
-    wanted = {one.generation: 1 + one.length * MEMBERS_PER_ITEM[one.kind] for one in headers}
+    wanted = {header.generation: 1 + header.length * MEMBERS_PER_ITEM[header.kind] for header in headers}
     if found != wanted:
         yield f"{process.pid} has {dict(found)} members by generation in shard {shard}, instead of {wanted}"
 

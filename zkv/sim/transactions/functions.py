@@ -322,17 +322,17 @@ class Actions:
                 key = rng.choice(self.cells)
                 ops.append(Op(operations.PUT_IF_ABSENT, key, self._new_value(), 0, self._ttl_ms()))
                 tx.seen.reads[key], tx.seen.buffered[key] = None, ops[-1].value
-            for one in ops:
-                tx.footprint.add_op(one)
+            for step_op in ops:
+                tx.footprint.add_op(step_op)
             yield from ()
 
         def on_commit(seen: Observation, committed: Committed) -> None:
             appends, seen.lists.steps = seen.lists.steps, []
-            for one, reply in zip(ops, committed.replies, strict=True):
-                if one.op == operations.GET:
-                    seen.record_read(cast(bytes, one.key), reply.value)
+            for step_op, reply in zip(ops, committed.replies, strict=True):
+                if step_op.op == operations.GET:
+                    seen.record_read(cast(bytes, step_op.key), reply.value)
                 else:
-                    seen.versions[one.value.strip()] = reply.version
+                    seen.versions[step_op.value.strip()] = reply.version
             seen.lists.steps += appends
 
         yield from self.transact(client, queue, self._timeout_s(), on_commit)

@@ -84,12 +84,14 @@ class Observation:
         """Keep only the reads from the cluster, because the function has raised an exception."""
         self.is_discarded = True
         self.buffered.clear()
-        self.lists.steps = [Read(key, (one or "").split()) for key, one in self.reads.items() if key.startswith(LIST)]
+        self.lists.steps = [
+            Read(key, (value or "").split()) for key, value in self.reads.items() if key.startswith(LIST)
+        ]
 
     def __str__(self) -> str:
-        one = self.lists
+        lists = self.lists
         return (
-            f"{one.start_ms:.1f}–{one.end_ms:.1f} {one.client} {one.outcome}, moments {self.first_moment}–"
+            f"{lists.start_ms:.1f}–{lists.end_ms:.1f} {lists.client} {lists.outcome}, moments {self.first_moment}–"
             f"{self.last_moment}: read {self.reads} {self.ranges}, wrote {self.buffered} {self.appended}"
             f"{f', called {self.calls}' if self.calls else ''}"
         )
@@ -102,7 +104,8 @@ def token_of(value: Any) -> str | None:
 
 def check_lists(observations: Iterable[Observation], evicted: Collection[bytes]) -> None:
     """Raise `Violation` unless the steps on the lists that were never evicted are strictly serializable."""
-    histories = [one.lists for one in observations if one.lists.steps]
+    histories = [observation.lists for observation in observations if observation.lists.steps]
     serializability.check(
-        replace(one, steps=[step for step in one.steps if step.key not in evicted]) for one in histories
+        replace(transaction, steps=[step for step in transaction.steps if step.key not in evicted])
+        for transaction in histories
     )

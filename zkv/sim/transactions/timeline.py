@@ -93,14 +93,14 @@ class Timeline:
             earlier.append(write)
             if (token := token_of(write.value)) and self._by_token.setdefault(token, write) is not write:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
-        for one in observations:
-            writes = [self._by_token[token] for token in one.tokens if token in self._by_token]
+        for observation in observations:
+            writes = [self._by_token[token] for token in observation.tokens if token in self._by_token]
             if writes:
-                self._check_writer(one, writes, is_complete=is_complete)
-            elif one.lists.outcome == OK and not one.tokens:
-                self._check_reader(one)
-            elif one.lists.outcome == OK and is_complete:
-                raise Violation("lost-write", f"an acknowledged transaction had no effect: {one}")
+                self._check_writer(observation, writes, is_complete=is_complete)
+            elif observation.lists.outcome == OK and not observation.tokens:
+                self._check_reader(observation)
+            elif observation.lists.outcome == OK and is_complete:
+                raise Violation("lost-write", f"an acknowledged transaction had no effect: {observation}")
 
     def _effective_writes(self) -> Iterator[Write]:
         """Yield the committed writes of clients' keys in the order of their versions, with their moments."""
@@ -108,7 +108,7 @@ class Timeline:
         """Transaction id -> the moment of its COMMIT."""
         prepared: set[bytes] = set()
         for step in self._steps:
-            committed = {self._commits.is_committed(one.shard, one.version) for one in step}
+            committed = {self._commits.is_committed(write.shard, write.version) for write in step}
             if len(committed) > 1:
                 raise Violation("partial-transaction", f"only a part of a step was committed: {step}")
             if True not in committed:
@@ -117,7 +117,7 @@ class Timeline:
             if not is_internal(last.key):
                 yield from step
                 continue
-            rows = [one for one in rows if not is_internal(one.key)]  # a PREPARE may write the mark (SAFETY 49)
+            rows = [write for write in rows if not is_internal(write.key)]  # a PREPARE may write the mark (SAFETY 49)
             transaction = split_internal(last.key)[1]
             state = None if last.value is None else Intent(*wire.unpack(last.value)).state
             if state == PREPARED:
@@ -126,7 +126,7 @@ class Timeline:
                 decided[transaction] = last.moment
             elif rows and transaction in prepared and transaction not in decided:
                 raise Violation("partial-transaction", f"an intent was applied without a committed record: {step}")
-            yield from (one._replace(moment=decided.get(transaction, one.moment)) for one in rows)
+            yield from (write._replace(moment=decided.get(transaction, write.moment)) for write in rows)
 
     def effects(self) -> list[Effect]:
         """Return the committed transactions and plain writes in the order of their moments."""
@@ -153,45 +153,55 @@ class Timeline:
                 effects.append(Effect(last.moment, author, step, {last.shard: cluster_ms}))
         return effects
 
-    def _check_writer(self, one: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:
+    def _check_writer(self, observation: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:
         moment = writes[0].moment
-        if one.lists.outcome == NOT_DONE:
-            raise Violation("failed-write-applied", f"an attempt that was not done took effect as {writes}: {one}")
+        if observation.lists.outcome == NOT_DONE:
+            raise Violation(
+                "failed-write-applied", f"an attempt that was not done took effect as {writes}: {observation}"
+            )
         if any(write.moment != moment for write in writes) or (
             is_complete
             and (
-                len(writes) < len(one.tokens)
-                or any(self._value_at(key, moment) != value for key, value in one.buffered.items())
+                len(writes) < len(observation.tokens)
+                or any(self._value_at(key, moment) != value for key, value in observation.buffered.items())
             )
         ):
-            raise Violation("partial-transaction", f"only {writes} of a transaction took effect: {one}")
-        if one.lists.outcome == OK and moment > one.last_moment:
-            raise Violation("lost-write", f"a transaction was acknowledged before it took effect as {writes}: {one}")
-        for token, version in one.versions.items():
+            raise Violation("partial-transaction", f"only {writes} of a transaction took effect: {observation}")
+        if observation.lists.outcome == OK and moment > observation.last_moment:
+            raise Violation(
+                "lost-write", f"a transaction was acknowledged before it took effect as {writes}: {observation}"
+            )
+        for token, version in observation.versions.items():
             if version and token in self._by_token and version != self._by_token[token].version:
-                raise Violation("wrong-result", f"a client got version {version} for {self._by_token[token]}: {one}")
-        if difference := self._difference(one, moment - 1):
-            raise Violation("dependency-cycle", f"a transaction committed at moment {moment}, when {difference}: {one}")
+                raise Violation(
+                    "wrong-result", f"a client got version {version} for {self._by_token[token]}: {observation}"
+                )
+        if difference := self._difference(observation, moment - 1):
+            raise Violation(
+                "dependency-cycle", f"a transaction committed at moment {moment}, when {difference}: {observation}"
+            )
 
-    def _check_reader(self, one: Observation) -> None:
-        moments = range(int(one.last_moment), one.first_moment - 1, -1)
-        if all(self._difference(one, moment) for moment in moments):
-            difference = self._difference(one, one.first_moment)
-            raise Violation("stale-read", f"reads match no moment of their call, at whose start {difference}: {one}")
+    def _check_reader(self, observation: Observation) -> None:
+        moments = range(int(observation.last_moment), observation.first_moment - 1, -1)
+        if all(self._difference(observation, moment) for moment in moments):
+            difference = self._difference(observation, observation.first_moment)
+            raise Violation(
+                "stale-read", f"reads match no moment of their call, at whose start {difference}: {observation}"
+            )
 
-    def _difference(self, one: Observation, moment: int) -> str:
+    def _difference(self, observation: Observation, moment: int) -> str:
         """Describe a read of an attempt that differs from the state at `moment`, or return ""."""
-        for key, value in one.reads.items():
+        for key, value in observation.reads.items():
             if (actual := self._value_at(key, moment)) != value:
                 return f"{key!r} was {actual!r}"
-        for seen in one.ranges:
+        for seen in observation.ranges:
             if (rows := self._range_at(seen, moment)) != seen.rows:
                 return f"a range was {rows}"
         return ""
 
     def _value_at(self, key: bytes, moment: int) -> Any:
         writes = self._by_key.get(key, ())
-        count = bisect_right(writes, moment, key=lambda one: one.moment)
+        count = bisect_right(writes, moment, key=lambda write: write.moment)
         return writes[count - 1].value if count else None
 
     def _range_at(self, seen: SeenRange, moment: int) -> list[tuple[bytes, Any]]:

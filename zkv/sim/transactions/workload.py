@@ -101,7 +101,7 @@ class TransactionWorkload:
 
         def act() -> None:
             if client.alive and self._in_fault_phase():
-                if not client.paused and sum(one.client is client for one in self._running) < MAX_RUNNING:
+                if not client.paused and sum(run.client is client for run in self._running) < MAX_RUNNING:
                     self._run(client, self.rng.choice(self._mix)(client))
                 self._next_action(client)
 
@@ -130,7 +130,7 @@ class TransactionWorkload:
         elif plan.op in (operations.COMMIT, operations.FINISH) and self._in_fault_phase() and rng.random() < 0.1:
             client.pause()
             self.sim.clock.after(rng.uniform(0.0, HESITATION_MS), client.resume)
-            if running := [one for one in self._clients if one.alive and not one.paused]:
+            if running := [process for process in self._clients if process.alive and not process.paused]:
                 for read in self.actions.reads:
                     self._run(reader := rng.choice(running), read(reader))
 
@@ -160,7 +160,7 @@ class TransactionWorkload:
         if client.alive:
             self.sim.counters["clients killed in a transaction"] += 1
             client.kill()
-            self._running = [one for one in self._running if one.client is not client]
+            self._running = [run for run in self._running if run.client is not client]
             self.sim.clock.after(0.0, self._start_client)
 
     def _pause(self, client: ClientProcess) -> None:
@@ -182,7 +182,7 @@ class TransactionWorkload:
             return
         check_derived_state(process)
         store, waiting = core.state.storage.store, core.admission.lock_queue.waiting
-        counters["reads seen waiting for a lock"] += sum(not one.writes for one in waiting)
+        counters["reads seen waiting for a lock"] += sum(not run.writes for run in waiting)
         counters["locked keys seen expired"] += sum(
             0 < expires_ms_of(store.tables[shard].get(key, ABSENT)) <= core.state.cluster_ms
             for shard in core.primary.active
@@ -219,9 +219,9 @@ class TransactionWorkload:
         for process in sim.nodes.values():
             if process.alive:
                 check_derived_state(process)
-        for one in self._clients:
-            sim.counters.update(one.core.counts)
-            one.kill()
+        for client_process in self._clients:
+            sim.counters.update(client_process.core.counts)
+            client_process.kill()
 
     def _writable_shards(self) -> set[int]:
         """Return the shards that are not lost, and have the replicas that a write needs."""
@@ -238,8 +238,8 @@ class TransactionWorkload:
         for shard in sorted(writable):
             for process in map(self.sim.by_boot.__getitem__, self.sim.map.shards[shard].replicas):
                 locks = process.core.state.storage.store.locks.by_shard if process.alive else {}
-                for one in locks.get(shard, {}).values():
-                    intent = one.intent
+                for lock in locks.get(shard, {}).values():
+                    intent = lock.intent
                     if writable.issuperset(intent.participants if intent.state == COMMITTED else (intent.home,)):
                         yield f"{process.pid} has {intent} in shard {shard}"
 

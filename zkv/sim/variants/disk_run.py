@@ -61,7 +61,11 @@ class DiskCluster(SimCluster):
                 boot for boot, sign_ms in detector._last_frame_ms.items() if detector.awake_ms - sign_ms < soon_ms
             }
             lately = {boot for boot in lately if self.by_boot[boot].alive}
-            process.inbox = [one for one in process.inbox if one[0] not in self.clones or self.clones[one[0]] in lately]
+            process.inbox = [
+                received
+                for received in process.inbox
+                if received[0] not in self.clones or self.clones[received[0]] in lately
+            ]
         super().step_process(process)
 
     def start_manager(self) -> ManagerProcess:

@@ -284,8 +284,8 @@ def _is_loaded(key: str | bytes) -> bool:
 
 def _may_have_written(put: LoadedPut, row: LedgerRow) -> bool:
     """Return whether this put may have written the entry `row`."""
-    one = put.operation
-    return one.outcome != NOT_DONE and one.value == row.value and one.start_ms <= row.seen_ms
+    operation = put.operation
+    return operation.outcome != NOT_DONE and operation.value == row.value and operation.start_ms <= row.seen_ms
 
 
 __all__ = ["DumpRun"]

@@ -286,7 +286,7 @@ SCHEDULES: Final = (
 def main() -> int:
     """Run a schedule once for each line, until no line is left."""
     name, endpoint = sys.argv[1:3]
-    schedule = next(one for one in SCHEDULES if one.__name__ == name)
+    schedule = next(schedule for schedule in SCHEDULES if schedule.__name__ == name)
     for number in range(int(sys.argv[3]) if len(sys.argv) > 3 else 0, LINES):
         try:
             if not schedule(endpoint, number):

@@ -75,13 +75,13 @@ async def main(kv, link):
         manager("127.0.0.3")
         hosts("127.0.0.3 m.test\\n")
         *_, status = poll_until_settled(link, list, healthy=True)
-        assert [one["state"] for one in status["nodes"]] == ["up"]
+        assert [node["state"] for node in status["nodes"]] == ["up"]
         # Only the manager can tell the clients the node's new port.
         node.terminate()
         node.wait()
         start_node()
         old = status["nodes"][0]["boot"]
-        while all(one["boot"] == old for one in link.status()["nodes"]):
+        while all(node["boot"] == old for node in link.status()["nodes"]):
             await asyncio.sleep(0.05)
         settle("m.test:5550")
         assert await awaited.get("a") == 1

@@ -89,7 +89,7 @@ def test_child_of_a_c_fork_keeps_files_that_reuse_inherited_descriptor_numbers(r
             os.closerange(3, 200)
             files = [os.open(os.devnull, os.O_RDONLY) for _ in range(200)]
             assert kv.get("reused") == 1
-            assert all(os.path.samestat(os.fstat(one), os.stat(os.devnull)) for one in files)
+            assert all(os.path.samestat(os.fstat(fd), os.stat(os.devnull)) for fd in files)
 
         in_c_fork(child)
     """)
@@ -189,7 +189,7 @@ def test_deadlines_pass_under_frozen_time_and_after_it(run, library, order):
                 outcomes = await asyncio.gather(kv.get("a"), return_exceptions=True)
                 frozen.stop()
                 outcomes += await asyncio.gather(kv.get("a"), return_exceptions=True)
-            assert [type(one) for one in outcomes] == [zkv.ManagerUnreachable] * 2
+            assert [type(outcome) for outcome in outcomes] == [zkv.ManagerUnreachable] * 2
 
         asyncio.run(main())
         """,
@@ -214,12 +214,13 @@ def test_clients_work_with_descriptors_above_1023(run):
 
 
 def test_sockets_do_not_take_the_numbers_of_closed_standard_streams(run):
-    check = "assert all(os.path.samestat(os.fstat(one), os.stat(os.devnull)) for one in range(3))"
+    check = "assert all(os.path.samestat(os.fstat(fd), os.stat(os.devnull)) for fd in range(3))"
     run(f"os.closerange(0, 3)\n{USE_ALL}\n{check}")
 
 
 @pytest.mark.parametrize(
-    "server", [pytest.param(one, marks=() if one == "uwsgi" else pytest.mark.slow) for one in webservers.SERVERS]
+    "server",
+    [pytest.param(server, marks=() if server == "uwsgi" else pytest.mark.slow) for server in webservers.SERVERS],
 )
 def test_web_application_answers_every_request_when_a_node_is_killed(server):
     if not webservers.is_installed(server):

@@ -61,9 +61,9 @@ def test_queue_behaves_like_its_model(kv, seed):
             taken = jobs.take_many(2, 0)
             assert [job.id for job in taken] == ready[:2]
             for job in taken:
-                one = model[job.id]
-                one.state, one.tries, one.holder = "taken", one.tries + 1, job
-                assert (job.value, job.tries) == (one.value, one.tries)
+                modelled = model[job.id]
+                modelled.state, modelled.tries, modelled.holder = "taken", modelled.tries + 1, job
+                assert (job.value, job.tries) == (modelled.value, modelled.tries)
             handles += taken
         elif action == "revive":
             letters = jobs.dead()
@@ -73,20 +73,20 @@ def test_queue_behaves_like_its_model(kv, seed):
                 model[job.id] = Modelled(job.value, model[job.id].priority, "ready")
         elif handles:
             job = rng.choice(handles[-5:])
-            one = model.get(job.id)
-            is_held = one is not None and one.holder is job
+            modelled = model.get(job.id)
+            is_held = modelled is not None and modelled.holder is job
             if action == "done":
                 assert jobs.done(job, job) == is_held
-                model = {name: other for name, other in model.items() if not (is_held and other is one)}
+                model = {name: other for name, other in model.items() if not (is_held and other is modelled)}
             elif action == "release":
                 assert jobs.release(job, delay_s=delay_s) == is_held
                 if is_held:
-                    one.holder = one.end_attempt("delayed" if delay_s else "ready")
+                    modelled.holder = modelled.end_attempt("delayed" if delay_s else "ready")
             else:
                 assert jobs.extend(job, hide_s=0) == is_held
                 if is_held:
-                    one.end_attempt("ready")
-        assert Counter(jobs.counts()) == Counter(one.state for one in model.values())
+                    modelled.end_attempt("ready")
+        assert Counter(jobs.counts()) == Counter(modelled_job.state for modelled_job in model.values())
     assert (jobs.clear(), kv.keys()) == (len(model), [])
 
 

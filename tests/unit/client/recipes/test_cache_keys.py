@@ -37,7 +37,7 @@ class Box:
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("value", "other"),
     [
         ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
         ([{"a": 1, "b": 2}], [{"b": 2, "a": 1}]),
@@ -57,9 +57,9 @@ class Box:
         (Box(1, 2), Box(1, 3)),
     ],
 )
-def test_digest_of_distinguishable_values_differs(one, other):
-    assert digest_of_value(one) != digest_of_value(other)
-    assert digest_of_value(one) == digest_of_value(deepcopy(one))
+def test_digest_of_distinguishable_values_differs(value, other):
+    assert digest_of_value(value) != digest_of_value(other)
+    assert digest_of_value(value) == digest_of_value(deepcopy(value))
 
 
 def test_digest_ignores_order_of_parameters_and_sets_and_cached_properties():
@@ -87,7 +87,7 @@ def test_name_of_one_function_differs_by_wrapper_and_key():
     def times(factor):
         return wraps(function)(lambda x: factor * function(x))
 
-    names = [cache_name(one, None) for one in (function, times(2), times(3))]
+    names = [cache_name(cached, None) for cached in (function, times(2), times(3))]
     names += [cache_name(function, lambda x: x.id), cache_name(function, lambda x: x.owner)]
     assert len(set(names)) == 5
     assert cache_name(times(2), None) == names[1]

@@ -140,10 +140,10 @@ def test_abandoned_call_does_not_affect_others_in_its_batch() -> None:
 
 def test_partly_refused_shared_batch_retries_only_refused_operations() -> None:
     harness = ClientHarness()
-    one, other = submit(harness, operations.PUT, [S]), submit(harness, operations.PUT, [S2])
+    first, other = submit(harness, operations.PUT, [S]), submit(harness, operations.PUT, [S2])
     harness.step()
     harness.reply(harness.request(), [7, 0], [wire.OK, wire.NOT_READY])
-    assert one.done
+    assert first.done
     assert not other.done
     harness.wait(retry_policy.BACKOFF_MAX_MS)
     again = harness.request()

@@ -187,13 +187,13 @@ def test_rule_24_watermark_is_lowest_unfinished_batch() -> None:
     for _ in range(3):
         harness.put(S)
         harness.wait(HOLD_MS)
-    one, two, three = harness.requests()
-    assert (one.watermark, two.watermark, three.watermark) == (1, 1, 1)
-    harness.reply(two, [1])
+    first, second, third = harness.requests()
+    assert (first.watermark, second.watermark, third.watermark) == (1, 1, 1)
+    harness.reply(second, [1])
     harness.put(S)
     assert harness.request().watermark == 1
     harness.wait(HOLD_MS)
-    harness.reply(one, [1])
+    harness.reply(first, [1])
     harness.put(S)
     assert harness.request().watermark == 3
 

@@ -97,7 +97,9 @@ def test_fast_path_accepts_unchanged_call():
     assert is_accepted({})
 
 
-@pytest.mark.parametrize(("method", "index", "text"), [one for name in CASES for one in conditions_of(FastPath, name)])
+@pytest.mark.parametrize(
+    ("method", "index", "text"), [condition for name in CASES for condition in conditions_of(FastPath, name)]
+)
 def test_condition_alone_declines_its_case(monkeypatch, method, index, text):
     cases = [case for part, case in CASES[method].items() if part in text]
     assert cases, "add a case for this condition to CASES, or delete the condition if it is redundant"

@@ -59,7 +59,7 @@ def test_wal_stores_map_deltas_and_replay_restores_the_map() -> None:
     written = []
     for name, kind in (("D", Send), ("E", Publish)):
         effects = harness.step([harness.frame(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1"})])
-        frames = [one.frame for one in effects if isinstance(one, Send | Publish) and type(one) is kind]
+        frames = [effect.frame for effect in effects if isinstance(effect, Send | Publish) and type(effect) is kind]
         node.step([(MANAGER, frame) for frame in frames], harness.now_ms)
         written.append(node.wal.take_records() or b"")
     assert len(written[1]) < 200 < len(written[0])
@@ -77,7 +77,7 @@ def test_preview_in_slices_equals_the_preview_computed_at_once(monkeypatch: pyte
     replies = [VERBS["plan"](harness.manager.state, {}) for _ in range(100)]
     assert whole["copies"]
     assert replies[0] == {"planning": True}
-    assert next(one for one in replies if "moves" in one) == whole
+    assert next(reply for reply in replies if "moves" in reply) == whole
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def grown(cluster: simulated.SimCluster, *, passing: bool) -> Counter[int]:
     new = cluster.start_node("server9")
     cluster.run(8000)
     assert len(new.core.primary.active) == 2
-    assert all(one.core.map == cluster.map for one in cluster.nodes.values())
+    assert all(node.core.map == cluster.map for node in cluster.nodes.values())
     return +sent
 
 

@@ -106,5 +106,5 @@ def test_repeated_map_requests_are_rate_limited() -> None:
     harness = ManagerHarness()
     for kind in (wire.HELLO, wire.MAP_PULL):
         requests = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, None))]
-        effects = [one for _ in range(100) for one in harness.step(requests) if isinstance(one, Send)]
-        assert sum(one.frame[3] == wire.MAP for one in effects) == 3
+        effects = [effect for _ in range(100) for effect in harness.step(requests) if isinstance(effect, Send)]
+        assert sum(effect.frame[3] == wire.MAP for effect in effects) == 3

@@ -384,10 +384,10 @@ def test_frames_arrive_intact_under_random_faults(events: list[str]) -> None:
                 link.send()
         assert set(link.arrived) <= set(sent)
         for outbox in link.sender._outboxes.values():
-            in_flight = sum(len(one.sent_ms) - one.acked for one in outbox.transfers.values())
+            in_flight = sum(len(transfer.sent_ms) - transfer.acked for transfer in outbox.transfers.values())
             assert outbox.window.in_flight == in_flight <= WINDOW_BYTES // FRAGMENT_BYTES
             assert outbox.bytes == sum(map(len, outbox.frames)) + sum(
-                len(one.frame) for one in outbox.transfers.values()
+                len(transfer.frame) for transfer in outbox.transfers.values()
             )
     link.fragments.clear()
     link.acks.clear()

@@ -126,7 +126,7 @@ def test_agent_adopts_recorded_process_only_in_its_own_directory(tmp_path):
         record = {"name": "server1", "pid": node.pid, "start_time": start_time_of(node.pid)}
         (a / "processes.json").write_text(json.dumps([record]))
         shutil.copytree(a, b)
-        assert [one.name for one in _running_in(a)] == ["server1"]
+        assert [process.name for process in _running_in(a)] == ["server1"]
         assert _running_in(b) == []
         node.kill()
 

@@ -31,9 +31,9 @@ PROCESSES = [*BOOTS.values(), "manager", CLIENTS]
 def separated(*partitions: Partition) -> set[tuple[str, str]]:
     """Return all pairs of processes that the partitions separate."""
     table = PartitionTable(1, partitions, BOOTS)
-    pairs = {(one, other) for one in PROCESSES for other in PROCESSES if table.separates(one, other)}
-    assert pairs == {(other, one) for one, other in pairs}
-    return {(one, other) for one, other in pairs if one < other}
+    pairs = {(process, other) for process in PROCESSES for other in PROCESSES if table.separates(process, other)}
+    assert pairs == {(other, source) for source, other in pairs}
+    return {(source, other) for source, other in pairs if source < other}
 
 
 def test_partitions_separate_exactly_their_two_sides() -> None:
@@ -46,7 +46,7 @@ def test_partitions_separate_exactly_their_two_sides() -> None:
         ("clients", "server1"),
     }
     one_side, other_side = ("server1", "manager"), ("server2", "server3", "clients")
-    both_ways = {(min(one, other), max(one, other)) for one in one_side for other in other_side}
+    both_ways = {(min(source, other), max(source, other)) for source in one_side for other in other_side}
     assert separated(Partition(one_side)) == both_ways
     pair, triple = Partition(("server1",), ("server2",)), Partition(("server3",), ("server1", "manager"))
     assert separated(pair, triple) == separated(pair) | separated(triple)
@@ -129,9 +129,9 @@ def make_node(tmp_path: Path) -> Iterator[Callable[[str], FilteredNode]]:
         return made[-1]
 
     yield make
-    for one in made:
-        one.partition.close()
-        one.launcher.close()
+    for node in made:
+        node.partition.close()
+        node.launcher.close()
 
 
 def frame(sender: int) -> bytes:
@@ -275,8 +275,8 @@ def make_request() -> Iterator[Callable[[], Request]]:
         return made[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for node in made:
+        node.close()
 
 
 def node_of(name: str, channel: socket.socket, environment: dict[str, str]) -> PartitionFilter:

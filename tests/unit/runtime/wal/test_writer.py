@@ -25,21 +25,21 @@ from zkv.runtime.wal.writer import WalWriter
 
 def written(path: Path, *records: bytes, killed: bool = False) -> WalWriter:
     """Write a WAL with these records and close it. With `killed`, leave it as SIGKILL would just after the last one."""
-    one = WalWriter(path)
-    one.begin(b"header")
+    wal = WalWriter(path)
+    wal.begin(b"header")
     extent = (path / "extent").read_bytes()
     for record in records:
-        one.append(record, lambda: b"header")
-    one.close()
+        wal.append(record, lambda: b"header")
+    wal.close()
     if killed:
         (path / "extent").write_bytes(extent)
-    return one
+    return wal
 
 
 def read(path: Path) -> list[bytes]:
-    one = WalWriter(path)
-    found = [body for _, _, body in one.records()]
-    one.close()
+    wal = WalWriter(path)
+    found = [body for _, _, body in wal.records()]
+    wal.close()
     return found
 
 
@@ -84,24 +84,24 @@ def test_unsynced_segments_after_torn_record_are_dropped(tmp_path: Path, monkeyp
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 300)
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     first, *_, last = sorted(tmp_path.glob("*.wal"))
-    one = WalWriter(tmp_path)
-    assert one.newest_header() == (int(last.stem), b"header")
-    one.close()
+    wal = WalWriter(tmp_path)
+    assert wal.newest_header() == (int(last.stem), b"header")
+    wal.close()
     content = bytearray(first.read_bytes())
     content[content.index(b"two")] ^= 1
     first.write_bytes(content)
-    one = WalWriter(tmp_path)
-    assert one.newest_header() == (1, b"header")
-    assert [body for _, _, body in one.records()] == [b"header", b"one"]
-    one.close()
+    wal = WalWriter(tmp_path)
+    assert wal.newest_header() == (1, b"header")
+    assert [body for _, _, body in wal.records()] == [b"header", b"one"]
+    wal.close()
 
 
 def test_corrupt_synced_record_raises_until_set_aside(tmp_path: Path) -> None:
-    one = WalWriter(tmp_path, durability="disk")
-    one.begin(b"header")
+    wal = WalWriter(tmp_path, durability="disk")
+    wal.begin(b"header")
     for record in (b"one", b"two" * 100, b"three"):
-        one.append(record, lambda: b"header")
-    one.close()
+        wal.append(record, lambda: b"header")
+    wal.close()
     file = last_segment(tmp_path)
     content = bytearray(file.read_bytes())
     content[content.index(b"two")] ^= 1
@@ -110,7 +110,7 @@ def test_corrupt_synced_record_raises_until_set_aside(tmp_path: Path) -> None:
     with raises(WalDamaged):
         list(again.records())
     aside = again.set_aside()
-    assert [one.name for one in aside.iterdir()] == [file.name]
+    assert [moved.name for moved in aside.iterdir()] == [file.name]
     assert list(again.records()) == []
     again.close()
 
@@ -158,21 +158,21 @@ def test_empty_last_segment_is_ignored(tmp_path: Path) -> None:
 
 def test_new_segment_syncs_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 1)
-    one = WalWriter(tmp_path, durability="disk")
-    one.begin(b"header")
+    wal = WalWriter(tmp_path, durability="disk")
+    wal.begin(b"header")
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     for record in (b"one", b"two"):
-        one.append(record, lambda: b"header")
+        wal.append(record, lambda: b"header")
     assert tmp_path.stat().st_ino in synced
-    one.close()
+    wal.close()
 
 
 def test_directory_in_use_is_rejected(tmp_path: Path) -> None:
-    one = WalWriter(tmp_path)
+    wal = WalWriter(tmp_path)
     with raises(UsageError):
         WalWriter(tmp_path)
-    one.close()
+    wal.close()
     WalWriter(tmp_path).close()
 
 
@@ -193,15 +193,15 @@ def test_copied_directory_is_detected(tmp_path: Path) -> None:
 def test_wal_is_intact_after_reboot_only_with_disk_durability(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for durability, whole in (("process", False), ("disk", True)):
         path = tmp_path / durability
-        one = WalWriter(path, durability=durability)
-        one.begin(b"header")
-        one.close()
+        wal = WalWriter(path, durability=durability)
+        wal.begin(b"header")
+        wal.close()
         with monkeypatch.context() as patch:
             patch.setattr(writer, "_machine_boot_id", lambda: "later")
             WalWriter(path).close()  # a run that exits during replay
-            one = WalWriter(path)
-            assert one.is_intact == whole
-            one.close()
+            wal = WalWriter(path)
+            assert wal.is_intact == whole
+            wal.close()
 
 
 def test_foreign_or_newer_directory_is_rejected(tmp_path: Path) -> None:
@@ -220,9 +220,9 @@ def test_foreign_or_newer_directory_is_rejected(tmp_path: Path) -> None:
 
 
 def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, monkeypatch) -> None:
-    one = WalWriter(tmp_path)
-    one.begin(b"header")
-    one.append(b"one", lambda: b"header")
+    wal = WalWriter(tmp_path)
+    wal.begin(b"header")
+    wal.append(b"one", lambda: b"header")
     write = os.write
 
     def write_five_bytes(fd, record):
@@ -231,11 +231,11 @@ def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, mo
         return write(fd, record[:5])
 
     monkeypatch.setattr(os, "write", write_five_bytes)
-    assert one.append(b"two", lambda: b"header") is None
+    assert wal.append(b"two", lambda: b"header") is None
     monkeypatch.undo()
-    assert one.failure is not None
-    assert one.append(b"three", lambda: b"header") is None
-    one.close()
+    assert wal.failure is not None
+    assert wal.append(b"three", lambda: b"header") is None
+    wal.close()
     assert read(tmp_path) == [b"header", b"one"]
 
 

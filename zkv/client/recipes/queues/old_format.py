@@ -112,7 +112,9 @@ class OldJobs:
         """Return the current state of those jobs that still exist."""
         keys = [job.key for job in jobs]
         replies = raise_errors((yield raw_plan(self.client, operations.GET, keys))) if keys else []
-        return [job for key, one in zip(keys, replies, strict=True) if (job := _parse(key, one.version, one.value))]
+        return [
+            job for key, reply in zip(keys, replies, strict=True) if (job := _parse(key, reply.version, reply.value))
+        ]
 
     def values(self, jobs: Sequence[OldJob]) -> Generator[Step, Any, list[Any]]:
         """Return the encoded value of each job, or None if it was evicted or deleted."""

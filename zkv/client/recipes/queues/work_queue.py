@@ -65,5 +65,5 @@ class AsyncWorkQueue(QueueOperations, Awaiting):
         return (await self.take_many(1))[0]
 
 
-for _face in (WorkQueue, AsyncWorkQueue):
-    bind_operations(_face, lambda queue, plan: queue._client._run(plan))
+for _front_end in (WorkQueue, AsyncWorkQueue):
+    bind_operations(_front_end, lambda queue, plan: queue._client._run(plan))

@@ -43,16 +43,18 @@ def memory_status(
 
     `load` holds the last reported load of each node, by boot id. `replicas` is the configured number of copies.
     """
-    up = sorted((one for one in members if one.state == UP), key=lambda one: natural_order(one.name))
-    loads = {one.boot: load.get(one.boot, Load()) for one in up}
-    limits = [one.limit_bytes for one in loads.values()]
+    up = sorted((member for member in members if member.state == UP), key=lambda member: natural_order(member.name))
+    loads = {member.boot: load.get(member.boot, Load()) for member in up}
+    limits = [node_load.limit_bytes for node_load in loads.values()]
     largest = max(
-        (one for one in up if not one.draining), key=lambda one: _required_bytes(loads[one.boot]), default=None
+        (member for member in up if not member.draining),
+        key=lambda member: _required_bytes(loads[member.boot]),
+        default=None,
     )
     return {
-        "bytes": sum(one.bytes for one in loads.values()),
+        "bytes": sum(node_load.bytes for node_load in loads.values()),
         "limit_bytes": sum(limits) if limits and all(limits) else 0,
-        "over": [one.name for one in up if is_over_limit(loads[one.boot])],
+        "over": [member.name for member in up if is_over_limit(loads[member.boot])],
         "largest": largest.name if largest is not None else "",
         "fits_after_loss": _fits_without(map, up, loads, replicas, largest),
     }
@@ -67,11 +69,11 @@ def _fits_without(
     A node holds each shard at most once, so room beyond one full copy of the data does not count. If fewer than
     `replicas` nodes remain, each needs room for a full copy.
     """
-    other_limits = [loads[one.boot].limit_bytes for one in up if one is not lost and not one.draining]
-    if lost is None or not map.version or not all(one.limit_bytes for one in loads.values()):
+    other_limits = [loads[member.boot].limit_bytes for member in up if member is not lost and not member.draining]
+    if lost is None or not map.version or not all(load.limit_bytes for load in loads.values()):
         return None
     copies = sum(len(shard.replicas) for shard in map.shards) / len(map.shards)
-    data_set_bytes = sum(_required_bytes(one) for one in loads.values()) / copies
+    data_set_bytes = sum(_required_bytes(load) for load in loads.values()) / copies
     # Allow one extra byte for rounding errors.
     return bool(other_limits) and sum(min(limit, data_set_bytes) for limit in other_limits) + 1 >= data_set_bytes * min(
         replicas, len(other_limits)
@@ -88,7 +90,9 @@ def find_shortage(
     that it can neither evict nor spill to disk. The estimate starts from the size of the whole data set, so it does not
     depend on the progress of those drains.
     """
-    limits = [load[one.boot].limit_bytes if one.boot in load else settings.memory_limit_bytes for one in remaining]
+    limits = [
+        load[member.boot].limit_bytes if member.boot in load else settings.memory_limit_bytes for member in remaining
+    ]
     copies = Counter(boot for shard in map.shards for boot in shard.replicas if boot in load)
     if not any(limits) or not copies:
         return None
@@ -97,18 +101,18 @@ def find_shortage(
     data_sets = copies.total() / len(map.shards)
     # A node evicts only from shards of which it is the primary, which is one in `replicas` of those that it holds.
     kept = 1 - _evictable_fraction(loads, settings.eviction) / replicas
-    with_disk = kept * sum(_required_bytes(one) for one in loads) / data_sets
-    without_disk = kept * sum(one.bytes + one.away_bytes for one in loads) / data_sets
+    with_disk = kept * sum(_required_bytes(node_load) for node_load in loads) / data_sets
+    without_disk = kept * sum(node_load.bytes + node_load.away_bytes for node_load in loads) / data_sets
     found = []
     for node, limit, share in zip(remaining, limits, shares(candidates(remaining), replicas), strict=True):
         needed = round(share * (with_disk if node.disk else without_disk))
         if limit and needed > DRAIN_MAX_USAGE * limit and share * len(map.shards) > copies[node.boot]:
             found.append(Shortage(node.name, needed, limit))
-    return max(found, key=lambda one: one.needed_bytes / one.limit_bytes, default=None)
+    return max(found, key=lambda shortage: shortage.needed_bytes / shortage.limit_bytes, default=None)
 
 
 def _evictable_fraction(loads: Collection[Load], eviction: str) -> float:
     """Return the fraction of all entries that the eviction policy may remove."""
     if eviction == "ttl":
-        return min(1.0, sum(one.expiring_keys for one in loads) / max(1, sum(one.keys for one in loads)))
+        return min(1.0, sum(load.expiring_keys for load in loads) / max(1, sum(load.keys for load in loads)))
     return 1.0 if eviction == "lru" else 0.0

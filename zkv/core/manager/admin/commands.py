@@ -57,7 +57,9 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         raise CommandRefused(f"cannot drain {member.name}: it is not up")
     if member.draining and not force:
         raise CommandRefused(f"{member.name} is already being drained")
-    left = [one for one in roster.members.values() if one.state == UP and not one.draining and one.boot != member.boot]
+    left = [
+        peer for peer in roster.members.values() if peer.state == UP and not peer.draining and peer.boot != member.boot
+    ]
     wanted = state.settings.replicas
     if not left:
         raise CommandRefused(f"cannot drain {member.name}: no other node could take its data; add a node first")
@@ -181,7 +183,9 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         requested = sorted(state.lost_shards.since_ms)
         if not requested:
             raise CommandRefused("no shard is lost")
-    if not isinstance(requested, list) or not all(type(one) is int and 0 <= one < len(map.shards) for one in requested):
+    if not isinstance(requested, list) or not all(
+        type(shard) is int and 0 <= shard < len(map.shards) for shard in requested
+    ):
         raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {len(map.shards) - 1}")
     replaced: set[int] = set()
     for number in requested:

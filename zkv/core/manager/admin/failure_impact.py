@@ -18,14 +18,14 @@ def failure_impact(
     map: ShardMap, members: Collection[Member], load: Mapping[int, Load]
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the "stakes" field of STATUS: a list of hosts and a list of zones, each with the worst loss first."""
-    up = {one.boot: one for one in members if one.state == UP}
+    up = {member.boot: member for member in members if member.state == UP}
     sets = Counter(shard.replicas for shard in map.shards)
     heard = up.keys() & load.keys()
     copies = sum(count * len(heard.intersection(replicas)) for replicas, count in sets.items())
     shard_keys = sum(load[boot].keys for boot in heard) / max(1, copies)
     return {
-        "hosts": _impact_by_domain({boot: one.host for boot, one in up.items()}, sets, shard_keys),
-        "zones": _impact_by_domain({boot: one.zone for boot, one in up.items()}, sets, shard_keys),
+        "hosts": _impact_by_domain({boot: member.host for boot, member in up.items()}, sets, shard_keys),
+        "zones": _impact_by_domain({boot: member.zone for boot, member in up.items()}, sets, shard_keys),
     }
 
 

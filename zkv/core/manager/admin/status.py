@@ -108,9 +108,9 @@ def status(
         "short_shards": health.short,
         "moving": {
             "shards": health.moving,
-            "left_keys": sum(one.fill_left_keys for one in loads),
-            "fill_keys": sum(one.fill_keys for one in loads),
-            "fill_bytes": sum(one.fill_bytes for one in loads),
+            "left_keys": sum(node_load.fill_left_keys for node_load in loads),
+            "fill_keys": sum(node_load.fill_keys for node_load in loads),
+            "fill_bytes": sum(node_load.fill_bytes for node_load in loads),
         },
         "draining": sorted(member.name for member in members if member.draining and member.state != DEAD),
         "on_loss": settings.on_loss,

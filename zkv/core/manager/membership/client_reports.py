@@ -106,7 +106,7 @@ class ClientReports:
             if not current:
                 del self._reports[client]
                 continue
-            old = {boot for boot, one in current.items() if one.last_ms - one.since_ms >= self._min_age_ms}
+            old = {boot for boot, report in current.items() if report.last_ms - report.since_ms >= self._min_age_ms}
             persistent |= old
             if 2 * len(current) <= len(up):
                 reported.update(current)

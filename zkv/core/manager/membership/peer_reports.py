@@ -164,11 +164,13 @@ class PeerReports:
                 if boot not in heard or awake_ms - report.since_ms < self._min_age_ms:
                     continue
                 may_wait = awake_ms - report.since_ms < MAJORITY_WAIT_FACTOR * self._min_age_ms
-                pending = any(self._majority(one, voters, neighbours, awake_ms, 0.0) for one in (reporter, boot))
+                pending = any(
+                    self._majority(suspect, voters, neighbours, awake_ms, 0.0) for suspect in (reporter, boot)
+                )
                 if not (may_wait and pending):
                     pairs.append((reporter, boot))
-        for one, other in pairs:
-            pair = (min(one, other), max(one, other))
+        for first, other in pairs:
+            pair = (min(first, other), max(first, other))
             if pair not in self.separated_pairs(awake_ms):
                 self._pair_damping.record_failure(pair, awake_ms)
             self._separated[pair] = awake_ms

@@ -252,8 +252,9 @@ class Roster:
         """
         former = self.members[boot]
         return self.is_silent(boot) and any(
-            (one.name, one.endpoint, one.state) == (former.name, former.endpoint, UP) and not self.is_silent(one.boot)
-            for one in self.members.values()
+            (member.name, member.endpoint, member.state) == (former.name, former.endpoint, UP)
+            and not self.is_silent(member.boot)
+            for member in self.members.values()
         )
 
     def report_unreachable(self, boot: int, unreachable: Collection[int]) -> None:
@@ -357,7 +358,9 @@ class Roster:
         was_mass_silence = self._detector.in_mass_silence
         up = [boot for boot, member in self.members.items() if member.state == UP]
         self._log_suspects(up)
-        for boot in self._detector.find_down(up, lambda one: self._peer_reports.is_reported(one, live, awake_ms)):
+        for boot in self._detector.find_down(
+            up, lambda candidate: self._peer_reports.is_reported(candidate, live, awake_ms)
+        ):
             self._mark_down(boot, "down", f"silent for {self._detector.silence_ms(boot):.0f} ms")
         if self._detector.in_mass_silence and not was_mass_silence:
             self._log.add("doubt", "most nodes stopped responding at once; waiting longer before marking them down")
@@ -381,7 +384,7 @@ class Roster:
         for reporter, unreachable in decisions.pairs:
             self._unreachable.record(unreachable, self.members[reporter].name, self.awake_ms)
         # The backup leaves, whichever of the two has reported. Each may be the primary of a shard that they share.
-        return {pair for one, other in decisions.pairs for pair in ((one, other), (other, one))}
+        return {pair for first, other in decisions.pairs for pair in ((first, other), (other, first))}
 
     def _apply_client_reports(self, map: ShardMap) -> None:
         """Exclude the nodes that clients cannot reach from being primary, and readmit those that have recovered."""
@@ -436,7 +439,9 @@ class Roster:
         if not old:
             return
         held = referenced(map, active)
-        for member in [one for one in self.members.values() if one.former_boots and held.isdisjoint(one.former_boots)]:
+        for member in [
+            member for member in self.members.values() if member.former_boots and held.isdisjoint(member.former_boots)
+        ]:
             self.members[member.boot] = member._replace(former_boots=())
             self.dirty = True
         for boot in old:

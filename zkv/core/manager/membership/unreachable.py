@@ -27,11 +27,11 @@ def hidden_by_loopback(members: Iterable[Member]) -> set[int]:
     tunnels.
     """
     members = list(members)
-    hidden = [one for one in members if one.stack and is_loopback(one.endpoint)]
+    hidden = [member for member in members if member.stack and is_loopback(member.endpoint)]
     if not hidden:
         return set()
-    stacks = {one.stack for one in members if not is_loopback(one.endpoint)} - {0}
-    return {one.boot for one in hidden if stacks - {one.stack}}
+    stacks = {member.stack for member in members if not is_loopback(member.endpoint)} - {0}
+    return {member.boot for member in hidden if stacks - {member.stack}}
 
 
 class UnreachableNodes:
@@ -55,18 +55,18 @@ class UnreachableNodes:
         """Return the name, boot id, endpoint and reason of each member that the manager can hear but others cannot
         reach.
         """
-        living = [one for one in members if one.state != DEAD and not is_silent(one.boot)]
+        living = [member for member in members if member.state != DEAD and not is_silent(member.boot)]
         hidden = hidden_by_loopback(living)
         found = []
-        for one in living:
-            if one.boot in hidden:
-                reason = f"{one.name} advertises {one.endpoint}, {ADVICE}"
+        for member in living:
+            if member.boot in hidden:
+                reason = f"{member.name} advertises {member.endpoint}, {ADVICE}"
             else:
-                reason = self._describe(one, awake_ms)
+                reason = self._describe(member, awake_ms)
             if reason:
-                about = {"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint}
+                about = {"name": member.name, "boot": f"{member.boot:016x}", "endpoint": member.endpoint}
                 found.append({**about, "reason": reason})
-        return sorted(found, key=lambda one: natural_order(one["name"]))
+        return sorted(found, key=lambda node: natural_order(node["name"]))
 
     def _describe(self, member: Member, awake_ms: float) -> str:
         """Return a description of the recent report about `member`, or an empty string if there is none."""

@@ -73,7 +73,9 @@ class DiskRejoin:
 
     def reading(self, awake_ms: float) -> dict[str, float]:
         """Return the fraction replayed so far by each node that is still replaying its WAL."""
-        self._reading = {name: one for name, one in self._reading.items() if awake_ms - one[1] < READING_TIMEOUT_MS}
+        self._reading = {
+            name: progress for name, progress in self._reading.items() if awake_ms - progress[1] < READING_TIMEOUT_MS
+        }
         return {name: part for name, (part, _) in self._reading.items()}
 
     def __bool__(self) -> bool:

@@ -106,7 +106,7 @@ class MemoryPressure:
         """Return `members` with their weights multiplied by the factors."""
         if not self.factors:
             return list(members)
-        return [one._replace(weight=one.weight * self.factors.get(one.name, 1.0)) for one in members]
+        return [node._replace(weight=node.weight * self.factors.get(node.name, 1.0)) for node in members]
 
     def update(
         self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], busy: bool, now_ms: float
@@ -121,7 +121,7 @@ class MemoryPressure:
         if map.version != self._stable[0] or busy:
             self._stable = (map.version, now_ms)
         self._track_shortages(nodes, load, now_ms)
-        if not map.version or not (self.factors or self._short_ms) or any(one.boot not in load for one in nodes):
+        if not map.version or not (self.factors or self._short_ms) or any(node.boot not in load for node in nodes):
             self._low_usage_ms = None
             return False
         is_stable = now_ms - self._stable[1] >= STABLE_MS
@@ -165,20 +165,20 @@ class MemoryPressure:
         return True
 
     def _log_changes(self, nodes: Sequence[Member], load: Mapping[int, Load]) -> None:
-        for one in nodes:
-            held = load.get(one.boot, Load())
-            data = {"node": one.name, "bytes": held.bytes, "limit_bytes": held.limit_bytes}
-            if is_over_limit(held) and one.name not in self._reported:
-                self._reported.add(one.name)
-                text = f"{one.name} is over its memory limit: {held.bytes} of {held.limit_bytes} bytes"
+        for node in nodes:
+            held = load.get(node.boot, Load())
+            data = {"node": node.name, "bytes": held.bytes, "limit_bytes": held.limit_bytes}
+            if is_over_limit(held) and node.name not in self._reported:
+                self._reported.add(node.name)
+                text = f"{node.name} is over its memory limit: {held.bytes} of {held.limit_bytes} bytes"
                 self._log.add("memory", text, over=True, **data)
-            elif one.name in self._reported and one.boot in load and held.bytes <= RECOVERED_BELOW * held.limit_bytes:
-                self._reported.discard(one.name)
-                text = f"{one.name} is below its memory limit again: {held.bytes} of {held.limit_bytes} bytes"
+            elif node.name in self._reported and node.boot in load and held.bytes <= RECOVERED_BELOW * held.limit_bytes:
+                self._reported.discard(node.name)
+                text = f"{node.name} is below its memory limit again: {held.bytes} of {held.limit_bytes} bytes"
                 self._log.add("memory", text, over=False, **data)
-            elif one.name in self._reported and one.boot in load and not held.limit_bytes:
-                self._reported.discard(one.name)
-                self._log.add("memory", f"{one.name} no longer has a memory limit", over=False, **data)
+            elif node.name in self._reported and node.boot in load and not held.limit_bytes:
+                self._reported.discard(node.name)
+                self._log.add("memory", f"{node.name} no longer has a memory limit", over=False, **data)
 
     def _relieve(self, distribution: _Distribution, overloaded: Sequence[int], now_ms: float) -> bool:
         self.relocation = distribution.relocate(overloaded)
@@ -212,11 +212,11 @@ class _Distribution:
     ) -> None:
         self._map = map
         self.members = {node.boot: node for node in nodes}
-        self._nodes = sorted(nodes, key=lambda one: natural_order(one.name))
+        self._nodes = sorted(nodes, key=lambda node: natural_order(node.name))
         self._shards = len(map.shards)
         self._replicas = min(replicas, len(nodes))
         counts = Counter(boot for shard in map.shards for boot in shard.replicas)
-        self._copies = {one.boot: counts[one.boot] for one in nodes}
+        self._copies = {node.boot: counts[node.boot] for node in nodes}
         self._load = load
         total = sum(self._copies.values())
         self._heavy = {boot: heavy_shards_on(boot, map, heavy) for boot in self.members}
@@ -230,7 +230,7 @@ class _Distribution:
 
     def is_usage_low(self) -> bool:
         """Return whether every node would be far below its limit without the factors."""
-        plain = self._placed({one.boot: one.weight for one in self._nodes})
+        plain = self._placed({node.boot: node.weight for node in self._nodes})
         return all(
             self._bytes_with(boot, copies) <= LOW_USAGE * limit
             for boot, copies in plain.items()
@@ -275,16 +275,16 @@ class _Distribution:
         At first any other node may receive the copies. If zone limits prevent that, only nodes in the same zones are
         considered, and if host limits do, only nodes on the same hosts.
         """
-        zones = {one.zone for one in self._nodes if one.boot in overloaded}
-        hosts = {one.host for one in self._nodes if one.boot in overloaded}
-        near = [one for one in self._nodes if one.zone in zones]
-        for receivers in (self._nodes, near, [one for one in near if one.host in hosts]):
-            wanted = self._wanted(overloaded, [one for one in receivers if one.boot not in overloaded])
+        zones = {node.zone for node in self._nodes if node.boot in overloaded}
+        hosts = {node.host for node in self._nodes if node.boot in overloaded}
+        near = [node for node in self._nodes if node.zone in zones]
+        for receivers in (self._nodes, near, [node for node in near if node.host in hosts]):
+            wanted = self._wanted(overloaded, [node for node in receivers if node.boot not in overloaded])
             made = self._placed({boot: max(count, 1) for boot, count in wanted.items()})
             moved = {
-                one.name: self._copies[one.boot] - round(made[one.boot])
-                for one in self._nodes
-                if one.boot in overloaded and made[one.boot] <= self._copies[one.boot] - 1
+                node.name: self._copies[node.boot] - round(made[node.boot])
+                for node in self._nodes
+                if node.boot in overloaded and made[node.boot] <= self._copies[node.boot] - 1
             }
             if moved and self._causes_no_shortage(made, overloaded):
                 return self._factors(wanted), moved
@@ -310,11 +310,11 @@ class _Distribution:
                 for boot in overloaded
                 if wanted[boot] > max(1, len(self._heavy[boot])) and filled(boot) > goal[boot]
             ]
-            free = [one for one in receivers if self._has_room(one.boot, wanted[one.boot] + 1)]
+            free = [node for node in receivers if self._has_room(node.boot, wanted[node.boot] + 1)]
             if not donors or not free:
                 break
             wanted[max(donors, key=filled)] -= 1
-            wanted[min(free, key=lambda one: wanted[one.boot] / one.weight).boot] += 1
+            wanted[min(free, key=lambda node: wanted[node.boot] / node.weight).boot] += 1
         return wanted
 
     def _has_room(self, boot: int, copies: float) -> bool:
@@ -335,7 +335,7 @@ class _Distribution:
 
     def _placed(self, weights: Mapping[int, float]) -> dict[int, float]:
         """Return how many copies placement would give each node with these weights, before rounding."""
-        nodes = [Candidate(one.name, one.boot, one.zone, weights[one.boot], one.host) for one in self._nodes]
+        nodes = [Candidate(node.name, node.boot, node.zone, weights[node.boot], node.host) for node in self._nodes]
         parts = shares(nodes, self._replicas)
         return {node.boot: float(part) * self._shards for node, part in zip(nodes, parts, strict=True)}
 
@@ -345,6 +345,6 @@ class _Distribution:
         """
         # Use a scale with few significant bits so that products are exact. A rounding error could give a node an extra
         # copy.
-        mantissa, exponent = math.frexp(sum(one.weight for one in self._nodes) / sum(wanted.values()))
+        mantissa, exponent = math.frexp(sum(node.weight for node in self._nodes) / sum(wanted.values()))
         scale = math.ldexp(round(mantissa * 1024), exponent - 10)
-        return {one.name: max(wanted[one.boot], 1) * scale / one.weight for one in self._nodes}
+        return {node.name: max(wanted[node.boot], 1) * scale / node.weight for node in self._nodes}

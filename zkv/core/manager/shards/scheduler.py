@@ -111,7 +111,12 @@ class Scheduler:
         With `at_once`, do not return until there is a usable target.
         """
         eligible = sorted(view.eligible, key=lambda member: natural_order(member.name))
-        inputs = ([(one.boot, one.zone, one.weight) for one in eligible], self.layout, view.separated, view.relocation)
+        inputs = (
+            [(member.boot, member.zone, member.weight) for member in eligible],
+            self.layout,
+            view.separated,
+            view.relocation,
+        )
         if inputs != self._inputs:
             self._inputs = inputs
             self._slices = self._start_planning(view, eligible)
@@ -260,12 +265,12 @@ def _separate_pairs(
     hosts = {member.boot: member.host for member in eligible}
     copies = Counter(boot for replicas in target for boot in replicas)
     for number, replicas in enumerate(target):
-        for one, other in sorted(separated):
-            if one not in replicas or other not in replicas:
+        for first, other in sorted(separated):
+            if first not in replicas or other not in replicas:
                 continue
             # Replace the node that is not in sync, or else the one that is listed later.
             replaced = max(
-                (one, other), key=lambda boot: (boot not in map.shards[number].replicas, replicas.index(boot))
+                (first, other), key=lambda boot: (boot not in map.shards[number].replicas, replicas.index(boot))
             )
             rest = [boot for boot in replicas if boot != replaced]
             taken = {zones[boot] for boot in rest}

@@ -156,7 +156,7 @@ def _read(pages: Pages) -> StoredState:
         )
     settings = ClusterSettings.from_wire(about["settings"])
     firsts = range(0, settings.shards if about["version"] else 0, PAGE_SHARDS)
-    shards = [one for first in firsts for one in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
+    shards = [shard for first in firsts for shard in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
     members = ShardMap.from_wire(body("members")).members
     events = [Event(*row) for name in pages if name.startswith("events/") for row in body(name)]
     return StoredState(

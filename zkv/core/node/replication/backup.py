@@ -340,7 +340,9 @@ class Backup:
         tails = state.storage.tails_of(mine)
         entries, positions = state.map.shards, state.storage.store.positions
         if mine:
-            state.outbox.send(route, Tails([Tail(one, entries[one].epoch, positions[one], tails[one]) for one in mine]))
+            state.outbox.send(
+                route, Tails([Tail(shard, entries[shard].epoch, positions[shard], tails[shard]) for shard in mine])
+            )
 
     def on_fence(self, route: Address, request: Fence) -> None:
         """Confirm the epochs that this node knows, so that the new primary need not wait for leases to expire."""

@@ -152,7 +152,7 @@ class Takeovers:
         due_ms = float("inf")
         if self.running:
             self.state.timer.request()  # any acknowledgement may complete a takeover
-            waits_ms = (one.wait_until_ms for one in self.running.values() if one.wait)
+            waits_ms = (takeover.wait_until_ms for takeover in self.running.values() if takeover.wait)
             due_ms = min((self._retry_ms, *(ms for ms in waits_ms if ms > self.state.now_ms)))
         if self.unreported:
             due_ms = min(due_ms, self._reported_ms + REPORT_MS)

@@ -32,9 +32,11 @@ class Claim:
     @classmethod
     def of(cls, step: Step) -> Claim:
         """Return the locks that a step needs."""
-        writes = [one.key for one in step.ops if one.op in operations.WRITES]
-        reads = [one.key for one in step.reads] + [one.key for one in step.ops if one.op not in operations.WRITES]
-        return cls(reads, writes, [one[:2] for one in step.ranges])
+        writes = [step_op.key for step_op in step.ops if step_op.op in operations.WRITES]
+        reads = [read.key for read in step.reads] + [
+            step_op.key for step_op in step.ops if step_op.op not in operations.WRITES
+        ]
+        return cls(reads, writes, [span[:2] for span in step.ranges])
 
     @cached_property
     def _tuple_writes(self) -> list[Any]:
@@ -121,7 +123,7 @@ class Locks:
 
     def clear(self, shard: int) -> None:
         """Forget the transactions of a shard whose copy is cleared."""
-        self.size -= sum(len(one.packed) for one in self.by_shard.pop(shard, {}).values())
+        self.size -= sum(len(lock.packed) for lock in self.by_shard.pop(shard, {}).values())
         self.marks.pop(shard, None)
 
     def find(self, shard: int, key: bytes) -> OpenTransaction | None:
@@ -134,16 +136,16 @@ class Locks:
 
     def prepared(self, shard: int) -> Iterator[tuple[bytes, Claim]]:
         """Yield the internal key and the locks of each prepared transaction of a shard."""
-        for key, one in self.by_shard.get(shard, {}).items():
-            if one.intent.state == PREPARED:
-                yield key, one.claim
+        for key, lock in self.by_shard.get(shard, {}).items():
+            if lock.intent.state == PREPARED:
+                yield key, lock.claim
 
     def blocks(self, shard: int, key: Key, *, writes: bool) -> bool:
         """Return whether a lock keeps a plain operation from reading or writing `key`."""
         if shard not in self.by_shard:
             return False
         if writes:
-            return any(one.claim.covers(key) for one in self.by_shard[shard].values())
+            return any(lock.claim.covers(key) for lock in self.by_shard[shard].values())
         return any(key in claim.writes for _, claim in self.prepared(shard))
 
     def blocks_range(self, shard: int, low: bytes, high: bytes) -> bool:
@@ -157,4 +159,4 @@ class Locks:
     def conflicts(self, shard: int, own_key: bytes, claim: Claim) -> bool:
         """Return whether `claim` conflicts with the locks of a transaction other than that with `own_key`."""
         others = self.by_shard.get(shard, {}).items()
-        return any(key != own_key and claim.conflicts_with(one.claim) for key, one in others)
+        return any(key != own_key and claim.conflicts_with(lock.claim) for key, lock in others)

@@ -314,11 +314,11 @@ class Overflow:
     def ready(self, work_queue: FairQueue) -> Iterator[QueuedFrame]:
         """Yield the requests that have all of their values, while the step has time left."""
         while self._ready and work_queue.has_time:
-            one = self._ready.popleft()
-            yield one.queued
-            self._waiting_bytes -= len(one.queued.frame)
-            self._reading_bytes -= one.bytes
-            for name in one.names:
+            held = self._ready.popleft()
+            yield held.queued
+            self._waiting_bytes -= len(held.queued.frame)
+            self._reading_bytes -= held.bytes
+            for name in held.names:
                 self._pinned[name] -= 1
                 if not self._pinned[name]:
                     del self._pinned[name]

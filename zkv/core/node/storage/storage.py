@@ -231,7 +231,7 @@ class Storage:
                     )
                     record = session.record(batch)
                     record.results_dropped |= results is False
-                    record.noop_results.update((one.index, one) for one in told if one.shard in ours)
+                    record.noop_results.update((result.index, result) for result in told if result.shard in ours)
 
     def incarnation_floor(self, shard: int) -> int:
         """Return a version that separates the shard's writes before its last reset from those after it (SAFETY 33).

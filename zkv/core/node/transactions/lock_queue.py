@@ -69,7 +69,9 @@ class LockQueue:
             return True
         if not self.waiting or op == operations.ATOMIC or locks.find(shard, key) is not None:
             return False
-        return any(at == shard and claim.conflicts_with(other) for one in self.waiting for at, other in one.claims)
+        return any(
+            at == shard and claim.conflicts_with(other) for waiter in self.waiting for at, other in waiter.claims
+        )
 
     def waiter_for(
         self, request: Request, shards: Sequence[int], deadline_ms: float, queued: QueuedFrame
@@ -150,26 +152,26 @@ class LockQueue:
 
     def release_writes_of(self, client: int) -> None:
         """End the wait of a client's write, because a later request of the client must not overtake it (SAFETY 44)."""
-        for one in self.waiting:
-            if one.writes and one.op != operations.LOCK and one.queued.header.sender == client:
-                self.waiting.remove(one)
-                self._release(one)
+        for waiter in self.waiting:
+            if waiter.writes and waiter.op != operations.LOCK and waiter.queued.header.sender == client:
+                self.waiting.remove(waiter)
+                self._release(waiter)
                 return  # it was the only one, since its own arrival released any other
 
     def tick(self, work_queue: FairQueue) -> float:
         """Execute the requests whose wait is over, while the step has time left. Return the time of the next tick."""
         waiting, self.waiting = self.waiting, []
-        for one in waiting:
+        for waiter in waiting:
             if not work_queue.has_time:
                 self.state.timer.request()
-                self.waiting.append(one)
-            elif self.state.now_ms < one.until_ms and one.is_blocked():
-                self.waiting.append(one)
+                self.waiting.append(waiter)
+            elif self.state.now_ms < waiter.until_ms and waiter.is_blocked():
+                self.waiting.append(waiter)
             else:
-                self._release(one)
-        return min((one.until_ms for one in self.waiting), default=float("inf"))
+                self._release(waiter)
+        return min((waiter.until_ms for waiter in self.waiting), default=float("inf"))
 
-    def _release(self, one: Waiter) -> None:
-        self._bytes -= len(one.queued.frame)
+    def _release(self, waiter: Waiter) -> None:
+        self._bytes -= len(waiter.queued.frame)
         # The executors check the locks of all operations but scans.
-        self._execute(one.queued, BUSY_MS if one.op in operations.SHARD_READS and one.is_blocked() else 0)
+        self._execute(waiter.queued, BUSY_MS if waiter.op in operations.SHARD_READS and waiter.is_blocked() else 0)

@@ -85,19 +85,19 @@ class Resolver:
                 self._resolve(shard, key, own)
         return min(due_ms, self._retry_ms)
 
-    def _resolve(self, shard: int, key: bytes, one: OpenTransaction) -> None:
+    def _resolve(self, shard: int, key: bytes, open_transaction: OpenTransaction) -> None:
         if not self._may_act(shard):
             return
-        transaction, home = split_internal(key)[1], one.intent.home
+        transaction, home = split_internal(key)[1], open_transaction.intent.home
         if home != shard:
             self._send(home, Resolve(QUERY, transaction, home, shard))
-        elif one.intent.state != COMMITTED:
+        elif open_transaction.intent.state != COMMITTED:
             self.state.counters["transactions aborted by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
-        elif one.finished.issuperset(one.intent.participants):
+        elif open_transaction.finished.issuperset(open_transaction.intent.participants):
             self.steps.finish(RESOLVER, shard, key)
         elif self._is_committed(shard, key):
-            for participant in sorted(set(one.intent.participants) - one.finished):
+            for participant in sorted(set(open_transaction.intent.participants) - open_transaction.finished):
                 self._send(participant, Resolve(APPLY, transaction, home, participant))
 
     def on_message(self, message: Resolve) -> None:
@@ -151,6 +151,8 @@ class Resolver:
     def report(self) -> dict[str, float]:
         """Return the number of records and intents in this node's own shards, and the age of the oldest."""
         now_ms, by_shard = self.state.now_ms, self.state.storage.store.locks.by_shard
-        ours = [one for shard in by_shard.keys() & self.primary.active for one in by_shard[shard].values()]
-        ages_ms = [now_ms - one.seen_ms for one in ours if one.seen_ms is not None]
+        ours = [
+            transaction for shard in by_shard.keys() & self.primary.active for transaction in by_shard[shard].values()
+        ]
+        ages_ms = [now_ms - transaction.seen_ms for transaction in ours if transaction.seen_ms is not None]
         return {"open_transactions": len(ours), "oldest_transaction_ms": max(ages_ms, default=0.0)}

@@ -40,7 +40,7 @@ def _clear(collection: Collection) -> int:
 
 def _function_of(verb: str) -> Callable[..., Any]:
     prefix, name = verb.split(".")
-    common: dict[str, Callable[[Collection], int]] = {"length": lambda one: one.length, "clear": _clear}
+    common: dict[str, Callable[[Collection], int]] = {"length": lambda header: header.length, "clear": _clear}
     module = {"hash": hashes, "deque": deques, "sorted": sorted_sets, "queue": queues}[prefix]
     return common.get(name) or getattr(module, name)
 
@@ -84,18 +84,18 @@ class Staging:
         """The collection of the current operation."""
         self._evaluated = 0
 
-    def evaluate(self, one: Op) -> tuple[int, int, Any]:
+    def evaluate(self, step_op: Op) -> tuple[int, int, Any]:
         """Stage an operation, and return its status, version and result.
 
         Raises `Failed`, whose result is [index of the operation, details].
         """
-        entry = self._entries.get(one.key) or unpack_entry(self._table.get(one.key, ABSENT))
-        outcome = self._call(one, entry) if one.op == operations.COLLECTION else self._operate(one, entry)
-        if outcome.status and (one.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
+        entry = self._entries.get(step_op.key) or unpack_entry(self._table.get(step_op.key, ABSENT))
+        outcome = self._call(step_op, entry) if step_op.op == operations.COLLECTION else self._operate(step_op, entry)
+        if outcome.status and (step_op.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
             raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory)])
         if outcome.changes:
-            self.rows.append((one.key, outcome.value, outcome.expires_ms))
-            entry = self._entries[one.key] = -len(self.rows), outcome.value, outcome.expires_ms
+            self.rows.append((step_op.key, outcome.value, outcome.expires_ms))
+            entry = self._entries[step_op.key] = -len(self.rows), outcome.value, outcome.expires_ms
         if len(self.rows) > MAX_ROWS or self.work_bytes > MAX_WORK_BYTES:
             raise Failed(wire.TOO_LARGE, [self._evaluated, None])
         self._evaluated += 1
@@ -117,8 +117,8 @@ class Staging:
 
         return undo
 
-    def _operate(self, one: Op, entry: Entry) -> Outcome:
-        op, key, value, operand, ttl_ms = one
+    def _operate(self, step_op: Op, entry: Entry) -> Outcome:
+        op, key, value, operand, ttl_ms = step_op
         settings, cluster_ms = self.state.settings, self.state.cluster_ms
         if entry[1] is SPILLED and op in operations.NEEDS_VALUE:
             return Outcome(wire.BUSY)
@@ -130,13 +130,13 @@ class Staging:
         self.copied_bytes += size_of(outcome.result) + (0 if outcome.value is value else size_of(outcome.value))
         return outcome
 
-    def _call(self, one: Op, entry: Entry) -> Outcome:
+    def _call(self, step_op: Op, entry: Entry) -> Outcome:
         """Evaluate a call on a collection. Stage its members, and return the outcome for its header."""
-        name, *arguments = one.value
+        name, *arguments = step_op.value
         verb, header = VERBS[name], header_of(entry[1])
         if entry[1] is not None and (header is None or header.kind != verb.kind):
             return operations.WRONG_TYPE
-        if verb.effect == collections.GROWS and is_too_large(self.state.settings, one.key, None):
+        if verb.effect == collections.GROWS and is_too_large(self.state.settings, step_op.key, None):
             return operations.TOO_LARGE
         if header is None:
             generation = self._new_generation() if verb.effect == collections.GROWS else 0
@@ -165,7 +165,7 @@ class Staging:
         prefix = collection.prefix
         self.rows += [(prefix + suffix, value, 0) for suffix, value in changed.items()]
         if header is None or not collection.length:
-            self.rows.append((prefix, one.key if collection.length else None, 0))  # the anchor
+            self.rows.append((prefix, step_op.key if collection.length else None, 0))  # the anchor
         if not collection.length:
             return Outcome(changes=True, result=result)
         expires_ms = 0 if header is None else entry[2]

@@ -99,7 +99,7 @@ class StepExecutor:
         step: Step = request.values[at]
         if self._handled_bytes > MAX_REPLY_BYTES:
             raise Failed(wire.BUSY)
-        self._handled_bytes += RANGE_KEY_BYTES * sum(one.length for one in step.ranges)
+        self._handled_bytes += RANGE_KEY_BYTES * sum(span.length for span in step.ranges)
         claim = Claim.of(step)
         self._check_record(shard, step, own, is_atomic=op == operations.ATOMIC)
         if self.lock_queue.blocks_step(op, shard, key, claim):
@@ -185,12 +185,12 @@ class StepExecutor:
         """Stage the operations of a step, and return their results."""
         results = []
         try:
-            for index, one in enumerate(ops):
-                status, version, result = staging.evaluate(one)
+            for index, step_op in enumerate(ops):
+                status, version, result = staging.evaluate(step_op)
                 if staging.copied_bytes > TRANSACTION_BYTES:
                     raise Failed(wire.TOO_LARGE, [index, None])
                 # The function of a transaction already has the results of its calls on collections.
-                results.append((status, version, None if one.op == operations.COLLECTION else result))
+                results.append((status, version, None if step_op.op == operations.COLLECTION else result))
         finally:
             self._handled_bytes += staging.copied_bytes + staging.work_bytes
         return results

@@ -127,7 +127,9 @@ def unpack_merged(bodies: Sequence[bytes]) -> list[WalRecord]:
             records += map(_unpack_record, same)
             continue
         *_, shards, versions, keys, values, _, expiries = zip(*same, strict=True)
-        until = (one or bytes(len(other)) for one, other in zip(expiries, versions, strict=True))
+        until = (
+            packed_expiries or bytes(len(other)) for packed_expiries, other in zip(expiries, versions, strict=True)
+        )
         columns = b"".join(shards), b"".join(versions), list(chain(*keys)), list(chain(*values))
         records.append(_unpack_record([_NUMBER_OF[Entries], *columns, b"".join(until) if any(expiries) else None]))
     return records

@@ -144,10 +144,10 @@ def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Se
     Before segment `newest`, appends that are too short to hold a spillable value are merged, and are yielded with the
     last of them.
     """
-    for is_short, appends in groupby(written, lambda one: one[0] < newest and len(one[2]) < MAX_PACKED_BYTES):
+    for is_short, appends in groupby(written, lambda append: append[0] < newest and len(append[2]) < MAX_PACKED_BYTES):
         while some := list(islice(appends, AT_ONCE if is_short else 1)):
             segment, _, body = some[-1]
-            yield unpack_merged([one[2] for one in some]) if segment < newest else unpack_records(body), some[-1]
+            yield unpack_merged([append[2] for append in some]) if segment < newest else unpack_records(body), some[-1]
 
 
 def _replay_suffixes(state: NodeState, record: SuffixesPart, read: ReadValue) -> None:

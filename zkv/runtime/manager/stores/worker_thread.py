@@ -29,5 +29,5 @@ class StoreWorker:
 
     def close(self) -> None:
         self._thread.shutdown()
-        for one in (self._store, self._wakeup_reader, self._wakeup_writer):
-            one.close()
+        for resource in (self._store, self._wakeup_reader, self._wakeup_writer):
+            resource.close()

@@ -21,7 +21,7 @@ def status_of(held: list[tuple[int, int]], replicas: int, **first: Any) -> dict[
     boots = range(1, len(held) + 1)
     shards = tuple(Shard(1, 1, tuple((*boots, *boots)[n % len(held) :][:count])) for n in range(12))
     load = {n: Load(bytes=size, limit_bytes=limit) for n, (size, limit) in enumerate(held, start=1)}
-    return memory_status(ShardMap(9, 1, {one.boot: one for one in members}, shards), members, load, replicas)
+    return memory_status(ShardMap(9, 1, {member.boot: member for member in members}, shards), members, load, replicas)
 
 
 def test_memory_status_lists_nodes_over_their_limit() -> None:

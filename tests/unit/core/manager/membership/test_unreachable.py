@@ -8,16 +8,16 @@ from zkv.core.protocol import wire
 
 
 def reasons(harness: ManagerHarness) -> list[str]:
-    return [one["reason"] for one in harness.manager.status()["unreachable"]]
+    return [node["reason"] for node in harness.manager.status()["unreachable"]]
 
 
 def check_reasons(harness: ManagerHarness, endpoints: dict[str, str]) -> None:
     """Assert that the status lists exactly these nodes, each with a reason that gives its name and endpoint."""
     listed = harness.manager.status()["unreachable"]
-    assert [(one["name"], one["endpoint"]) for one in listed] == list(endpoints.items())
-    for one in listed:
-        assert {one["name"], one["endpoint"]} <= set(one["reason"].replace(",", " ").split())
-        check_wording(one["reason"])
+    assert [(node["name"], node["endpoint"]) for node in listed] == list(endpoints.items())
+    for node in listed:
+        assert {node["name"], node["endpoint"]} <= set(node["reason"].replace(",", " ").split())
+        check_wording(node["reason"])
 
 
 def test_loopback_nodes_are_reported_and_refused_when_another_host_joins() -> None:

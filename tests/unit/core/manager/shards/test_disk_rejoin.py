@@ -40,7 +40,7 @@ def rejoin(
     harness.heartbeating.add(name)
     body: dict[str, Any] = {"name": name[0], "endpoint": f"tcp://{name}:1", "bound": True, "stack": 1, "disk": True}
     if formers:
-        body |= {"formers": [boot_of(one) for one in formers]}
+        body |= {"formers": [boot_of(former) for former in formers]}
         body |= {"shards": wire.pack_u64(range(len(positions))), "positions": wire.pack_u64(positions)}
     return harness.request(wire.JOIN, name, body, cluster=0)
 
@@ -180,7 +180,7 @@ def test_status_warns_if_both_the_state_and_a_replica_were_lost(back: str, warns
     for name in back:
         rejoin(harness, f"{name}'", [name])
     harness.run(2 * disk_rejoin.REJOIN_WAIT_MS)
-    assert all("A'" in one for one in replicas(harness))
+    assert all("A'" in names for names in replicas(harness))
     warning = harness.manager.status().get("doubt")
     assert bool(warning) == warns
     if warns:

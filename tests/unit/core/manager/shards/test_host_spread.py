@@ -39,8 +39,8 @@ def check(nodes: list[Candidate], replicas: int, sets: Sets, off: int = 1) -> No
     """Assert that each shard is spread optimally over hosts and then zones, and that each node has its share."""
 
     def crowding(members: tuple[Candidate, ...]) -> tuple[int, int]:
-        zones = Counter(one.zone for one in members)
-        return max(Counter(one.host for one in members).values()), sum(count**2 for count in zones.values())
+        zones = Counter(member.zone for member in members)
+        return max(Counter(member.host for member in members).values()), sum(count**2 for count in zones.values())
 
     best = min(map(crowding, combinations(nodes, replicas)))
     for boots in sets:
@@ -77,10 +77,10 @@ def test_placement_ignores_hosts_if_all_are_equal_or_all_differ(
 ) -> None:
     nodes, replicas = cluster
     named = [[node._replace(host=host.format(node.boot)) for node in nodes] for host in ("", "one", "own{}")]
-    none, one, own = (
+    none, shared, own = (
         (initial_placement(some, 64, replicas, 8), rearrange(some, current, replicas, 4)) for some in named
     )
-    assert none == one == own
+    assert none == shared == own
 
 
 def test_substitute_for_a_separated_node_is_on_an_unused_host() -> None:

@@ -28,8 +28,8 @@ def run_step(queue: FairQueue, clock: Clock, each_ms: float) -> list[tuple[int, 
     """Run one step in which each frame takes `each_ms`, and return the (kind, sender) of the frames executed."""
     queue.begin_step(clock.now_ms, clock)
     done = []
-    for one in queue.drain():
-        done.append((one.header.kind, one.header.sender))
+    for queued in queue.drain():
+        done.append((queued.header.kind, queued.header.sender))
         clock.now_ms += each_ms
     return done
 
@@ -40,9 +40,9 @@ def test_drain_stops_at_time_budget_and_keeps_order() -> None:
         assert queue.push(b"route", header(7), LARGE + bytes((number,)))
     assert len(run_step(queue, clock, STEP_MS / 2)) == 2
     assert queue
-    assert [one.frame[-1] for one in queue.drain()] == [2, 3, 4, 5, 6, 7][:1]  # out of time, but one frame runs
+    assert [queued.frame[-1] for queued in queue.drain()] == [2, 3, 4, 5, 6, 7][:1]  # out of time, but one frame runs
     queue.begin_step(clock.now_ms, clock)
-    assert [one.frame[-1] for one in queue.drain()] == [3, 4, 5, 6, 7]
+    assert [queued.frame[-1] for queued in queue.drain()] == [3, 4, 5, 6, 7]
     assert not queue
 
 

@@ -27,10 +27,10 @@ def test_defragment_between_random_changes_leaves_store_equal_to_twin():
         number, version, value = rng.randrange(3000), next(versions), rng.choice(VALUES)
         key = f"key{number}" if number % 2 else b"key%d" % number
         expires_ms = 0 if value is None else rng.choice((0, 500, 400_000))
-        for one in (store, twin):
-            one.apply([number % 3], [key], [version], [value], [expires_ms])
+        for copy in (store, twin):
+            copy.apply([number % 3], [key], [version], [value], [expires_ms])
             if version % 2:
-                one.drop_tombstone(number % 3, key, version)
+                copy.drop_tombstone(number % 3, key, version)
 
     for _ in range(5000):
         change()
