@@ -124,7 +124,7 @@ def _zkv_shared() -> Iterator[_SharedClusters]:
     shared.close()
 
 
-# --- --- options --- --------------------------------------------------------------------------------------------------
+# --- options ----------------------------------------------------------------------------------------------------------
 
 
 def _collect_options(request: pytest.FixtureRequest, fixture_options: Mapping[str, Any]) -> _Options:

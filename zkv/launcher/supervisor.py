@@ -99,7 +99,7 @@ class Supervisor(ABC):
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._log.write)
 
-    # --- --- implemented by subclasses --- ----------------------------------------------------------------------------
+    # --- implemented by subclasses ------------------------------------------------------------------------------------
 
     @abstractmethod
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
@@ -354,7 +354,7 @@ class Supervisor(ABC):
             self._failure = LaunchError(f"{message}; the logs are in {self.run_dir}", exit_status=exit_status)
         self.stop(message, announce=False)
 
-    # --- --- exits of children --- ------------------------------------------------------------------------------------
+    # --- exits of children --------------------------------------------------------------------------------------------
 
     def _reap_all(self) -> None:
         for child in self.children():

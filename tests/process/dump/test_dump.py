@@ -148,7 +148,7 @@ def keys_of_shard(shard: int, count: int, shards: int = SHARDS) -> list[str]:
     return sorted(keys[:count], key=lambda key: xxhash.xxh3_64_intdigest(key.encode()))
 
 
-# --- --- round trips --- ----------------------------------------------------------------------------------------------
+# --- round trips ------------------------------------------------------------------------------------------------------
 
 
 def test_round_trip_through_larger_cluster_preserves_all_entries(
@@ -333,7 +333,7 @@ def test_load_completes_when_node_dies(tmp_path: Path, monkeypatch: pytest.Monke
         assert other_kv.mget(keys) == keys
 
 
-# --- --- snapshot consistency --- -------------------------------------------------------------------------------------
+# --- snapshot consistency ---------------------------------------------------------------------------------------------
 
 
 class Writers:
@@ -430,7 +430,7 @@ def test_snapshot_restarts_when_primary_changes(monkeypatch: pytest.MonkeyPatch,
         assert len({found[key] for key in keys_of_shard(shard, 1500)}) == 1
 
 
-# --- --- interruptions and failures --- -------------------------------------------------------------------------------
+# --- interruptions and failures ---------------------------------------------------------------------------------------
 
 
 def run_interrupted(number: signal.Signals, begun: Callable[[], Any], *arguments: str) -> str:

@@ -243,7 +243,7 @@ def test_kill_and_stop_prompt_on_terminal_before_losing_keys(launch: Launch) -> 
     assert cluster.process.wait(WAIT_S) == 0
 
 
-# --- --- no orphaned processes --- ------------------------------------------------------------------------------------
+# --- no orphaned processes --------------------------------------------------------------------------------------------
 
 
 def test_ctrl_c_stops_nodes_then_manager(launch: Launch) -> None:
@@ -323,7 +323,7 @@ def test_start_kills_a_recorded_process_only_if_it_is_a_server_of_this_directory
         left.kill()
 
 
-# --- --- refused requests --- -----------------------------------------------------------------------------------------
+# --- refused requests -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("detach", [["--detach"], []])

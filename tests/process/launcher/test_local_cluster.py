@@ -100,7 +100,7 @@ def test_failed_start_keeps_logs_and_names_their_directory(tmp_path: Path) -> No
     run_dir.rmdir()
 
 
-# --- --- the cluster stops with its owner process --- -----------------------------------------------------------------
+# --- the cluster stops with its owner process -------------------------------------------------------------------------
 
 SCRIPT = """
 import os, sys, threading
@@ -194,7 +194,7 @@ def test_cluster_stops_when_launcher_is_killed(local_cluster: Make) -> None:
     assert not cluster.run_dir.exists()
 
 
-# --- --- members die, pause and resume --- ----------------------------------------------------------------------------
+# --- members die, pause and resume ------------------------------------------------------------------------------------
 
 
 def test_kill_waits_for_death_and_rejects_invalid_requests(local_cluster: Make) -> None:

@@ -113,7 +113,7 @@ def assemble(*blocks: tuple[int, list[Any]]) -> bytes:
     return dump
 
 
-# --- --- round trips --- ----------------------------------------------------------------------------------------------
+# --- round trips ------------------------------------------------------------------------------------------------------
 
 
 def test_reader_returns_blocks_as_written() -> None:
@@ -380,7 +380,7 @@ def test_extra_fields_from_later_release_are_ignored() -> None:
     assert contents_of(dump) == [Head(1, 1, 0, "zkv"), End(0, 1, 0, 0), Foot(1, 0, 0)]
 
 
-# --- --- counting valid entries --- -----------------------------------------------------------------------------------
+# --- counting valid entries -------------------------------------------------------------------------------------------
 
 
 def test_entries_of_voided_attempts_are_not_counted() -> None:
@@ -417,7 +417,7 @@ def test_expired_entries_are_counted_separately() -> None:
     assert count(io.BytesIO(sink.getvalue()), contents) == (1, 2, 0, 0)
 
 
-# --- --- atomic files --- ---------------------------------------------------------------------------------------------
+# --- atomic files -----------------------------------------------------------------------------------------------------
 
 
 def test_atomic_file_appears_on_commit(tmp_path: Path) -> None:

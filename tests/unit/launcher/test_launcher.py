@@ -35,7 +35,7 @@ def loop() -> Iterator[Loop]:
     loop.close()
 
 
-# --- --- specs --- ----------------------------------------------------------------------------------------------------
+# --- specs ------------------------------------------------------------------------------------------------------------
 
 
 def test_spec_converts_to_json_and_manager_flags() -> None:
@@ -143,7 +143,7 @@ def test_respawned_node_keeps_its_traits() -> None:
     assert started == [("server1", "", 1.0, None), *[("server2", "rack2", 2.0, 2**30)] * 2]
 
 
-# --- --- backoff and autoscaling --- ----------------------------------------------------------------------------------
+# --- backoff and autoscaling ------------------------------------------------------------------------------------------
 
 
 def test_backoff_grows_with_early_exits_and_resets_after_steady_run() -> None:
@@ -326,7 +326,7 @@ def test_post_after_close_does_nothing() -> None:
     loop.post(lambda: pytest.fail("the callback ran after close"))
 
 
-# --- --- the control socket --- ---------------------------------------------------------------------------------------
+# --- the control socket -----------------------------------------------------------------------------------------------
 
 
 class EchoServer:

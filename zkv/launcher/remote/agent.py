@@ -259,7 +259,7 @@ class Agent:
                 self._pipes.send("log", name=name, text=text)
             self._logged_bytes[name] = log.tell()
 
-    # --- --- relay to the launcher's state store (`zkv.runtime.manager.stores.via_launcher`) --- ----------------------
+    # --- relay to the launcher's state store (`zkv.runtime.manager.stores.via_launcher`) ------------------------------
 
     def _listen(self, path: Path) -> None:
         listener = socket.socket(socket.AF_UNIX)

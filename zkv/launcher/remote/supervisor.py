@@ -117,7 +117,7 @@ class RemoteSupervisor(Supervisor):
             )
         return True
 
-    # --- --- starting and stopping --- --------------------------------------------------------------------------------
+    # --- starting and stopping ----------------------------------------------------------------------------------------
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         self._reattaching = self._backend.persistent and bool(self._previous_record.get("on")) and not self.spec.fresh
@@ -369,7 +369,7 @@ class RemoteSupervisor(Supervisor):
             self._locations.hosts.pop(child.name, None)
             child.machine.release()
 
-    # --- --- processes --- --------------------------------------------------------------------------------------------
+    # --- processes ----------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
         self._distribute_secret()
