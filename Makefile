@@ -14,7 +14,7 @@ INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --constraint $(C
 PYTHON ?=
 PYTEST ?=
 TESTS := tests
-LOWEST := --no-print-directory VENV=.venv-lowest CONSTRAINTS=constraints-lowest.txt
+LOWEST := --no-print-directory VENV=.venv-lowest CONSTRAINTS=.ci/constraints-lowest.txt
 FULL ?=
 SEEDS ?=
 MUTATIONS ?=
@@ -47,7 +47,7 @@ pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
 test-lowest: ## Run the tests with the lowest versions that setup.cfg allows, in an environment of their own
 	@$(MAKE) $(LOWEST) pytest
 	@.venv-lowest/bin/python -m pip install -qq --disable-pip-version-check --upgrade --no-deps \
-	    --target .venv-lowest/extras --requirement constraints-lowest-extras.txt
+	    --target .venv-lowest/extras --requirement .ci/constraints-lowest-extras.txt
 	@PYTHONPATH=$(CURDIR)/.venv-lowest/extras $(MAKE) $(LOWEST) pytest TESTS="tests/process/integrations"
 
 traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
@@ -62,12 +62,12 @@ fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=10
 	@$(INSTALL) atheris
 	@$(PY) -m tests.fuzz --frames $(FRAMES) --jobs $(JOBS)
 
-lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and constraints-lowest.txt (lowest allowed)
+lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and .ci/constraints-lowest.txt (lowest allowed)
 	@$(INSTALL) uv
 	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --extra docs --no-annotate \
 	    --custom-compile-command 'make lock' --output-file constraints.txt setup.py
 	@$(PY) -m uv pip compile --quiet --upgrade --resolution lowest-direct --python-version 3.11 --extra dev --no-annotate \
-	    --custom-compile-command 'make lock' --output-file constraints-lowest.txt setup.py \
+	    --custom-compile-command 'make lock' --output-file .ci/constraints-lowest.txt setup.py \
 	    --constraint <(echo 'pyparsing < 3.3  # warns about calls in matplotlib 3.8')
 
 audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org)

@@ -25,7 +25,7 @@ from zipfile import ZipFile
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 DIST: Final = ROOT / "dist"
-NOT_SHIPPED: Final = (".ci/", ".gitignore")
+NOT_SHIPPED: Final = (".gitignore",)
 SKIPPED_EXTRAS: Final = ("torch",)
 """Extras that would download gigabytes."""
 TIMEOUT_S: Final = 900.0

@@ -25,5 +25,5 @@ def test_each_declared_lower_bound_is_pinned():
     setup.read(ROOT / "setup.cfg")
     extras = [text for name, text in setup["options.extras_require"].items() if name not in NOT_INSTALLED]
     declared = versions("\n".join([setup["options"]["install_requires"], *extras]))
-    pinned = versions("\n".join(file.read_text() for file in ROOT.glob("constraints-lowest*.txt")))
+    pinned = versions("\n".join(file.read_text() for file in ROOT.glob(".ci/constraints-lowest*.txt")))
     assert declared - pinned == set()
