@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
 
-demo: $(STAMP) ## Start 5 nodes, write, kill a primary under load, read everything back
+demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
 
 test: lint ## Run ruff, mypy and the default tests (about five minutes on two cores; FULL=1 runs all tests)
@@ -124,8 +124,10 @@ clean: ## Remove the environment and what the tools left behind
 	rm -rf $(VENV) .venv-lowest build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# Rebuilt whenever the package's requirements change.
-$(STAMP): setup.cfg pyproject.toml $(CONSTRAINTS)
+# Each of these files records what is installed, and is rebuilt whenever the package's requirements change.
+REQUIREMENTS := setup.cfg pyproject.toml $(CONSTRAINTS)
+
+$(VENV)/.created: $(REQUIREMENTS)
 	@python="$(PYTHON)"; \
 	if [ -z "$$python" ]; then \
 	    for name in python3 python3.14 python3.13 python3.12 python3.11 python; do \
@@ -144,9 +146,17 @@ $(STAMP): setup.cfg pyproject.toml $(CONSTRAINTS)
 	    "$$python" -m venv --clear $(VENV) || { \
 	        echo "could not make $(VENV); on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }; \
 	fi
+	@touch $@
+
+$(VENV)/.runtime: $(REQUIREMENTS) | $(VENV)/.created
+	@echo "installing zkv into $(VENV)"
+	@$(INSTALL) --editable .
+	@touch $@
+
+$(STAMP): $(REQUIREMENTS) | $(VENV)/.created
 	@echo "installing zkv and its tools into $(VENV)"
 	@$(INSTALL) --editable '.[dev]'
-	@touch $@
+	@touch $(VENV)/.runtime $@
 
 # Apart from the target that needs it, so that a site is made without internet once its tools are here.
 $(VENV)/.docs: $(STAMP)
