@@ -25,11 +25,15 @@ from zkv import (
     Entry,
     Event,
     Hash,
+    Job,
     LocalCluster,
+    Lock,
     Map,
     PutResult,
     SortedSet,
     Transaction,
+    Watch,
+    WorkQueue,
     codecs,
     errors,
 )
@@ -38,12 +42,9 @@ from zkv.client.options import ClientBase
 from zkv.client.pipelines import Pipeline
 from zkv.client.plans import Handle
 from zkv.client.ranges import RangeOperations
-from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.mirrors import Mirror
-from zkv.client.recipes.queues import Job, WorkQueue
 from zkv.client.recipes.queues.transactional import TransactionQueue
 from zkv.client.scan import ScanOperations
-from zkv.client.watch import Watch
 from zkv.codecs import Codec, PickleCodec
 
 HEAD: Final = """\
@@ -64,11 +65,8 @@ ASYNC: Final = """\
 Its methods return coroutines, except for these, which return immediately:
 
 - `pipeline()`: use the pipeline with `async with`, or call `await p.execute()`.
-- `lock()`: use the lock with `async with`, or await its methods, as in `await lock.acquire()`.
 - `scan()`: iterate with `async for`.
-- `watch()`: use the watch with `async with` and `async for`, or call `await watch.poll()`.
-- `queue()`: await the methods of the queue, and use its jobs with `async with`.
-- `hash()`, `deque()` and `sorted_set()`: await the methods of the collection.
+- `lock()`, `watch()`, `queue()`, `hash()`, `deque()` and `sorted_set()`: await the methods of the result.
 - `ephemeral()`: use it with `async with`.
 - `mirror()`: use the mirror with `async with`.
 - `stats()`.
@@ -120,23 +118,28 @@ def to_markdown() -> str:
             cls.__name__: [
                 *_class(cls, _doc(cls), signature=False),
                 *_methods(cls, [name for name in _public(cls) if hasattr(cls.__bases__[0], name)]),
-                f"### Async{cls.__name__}",
-                *_doc(getattr(zkv, f"Async{cls.__name__}")),
+                *_async_class(cls),
             ]
             for cls in (Hash, Deque, SortedSet)
         },
         "Lock": [
             *_class(Lock, _doc(Lock), ["Created by `Client.lock`."], signature=False),
             *_methods(Lock, _public(Lock)),
+            *_async_class(Lock),
         ],
         "Watch": [
             *_class(Watch, _doc(Watch), ["Created by `Client.watch`."], signature=False),
             *_methods(Watch, _public(Watch)),
+            *_async_class(Watch),
+        ],
+        "WorkQueue": [
+            *_class(WorkQueue, _doc(WorkQueue), signature=False),
+            *_methods(WorkQueue, _public(WorkQueue)),
+            *_async_class(WorkQueue),
         ],
         **{
             cls.__name__: [*_class(cls, _doc(cls), signature=False), *_methods(cls, names)]
             for cls, names in (
-                (WorkQueue, _public(WorkQueue)),
                 (Job, ["value"]),
                 (TransactionQueue, _public(TransactionQueue)),
                 (Mirror, ["wait_for", "age_s", "close"]),
@@ -168,6 +171,12 @@ def _class(cls: type, *about: Section, signature: bool = True) -> Section:
     if signature:
         parts.append(f"`{_signature(cls.__name__, inspect.signature(cls))}`")
     return parts + [part for section in about for part in section]
+
+
+def _async_class(cls: type) -> Section:
+    """Format the asyncio counterpart of a class. Its methods are not repeated."""
+    name = f"Async{cls.__name__}"
+    return [f"### {name}", *_doc(getattr(zkv, name))]
 
 
 def _introduction(cls: type) -> str:

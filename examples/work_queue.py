@@ -13,8 +13,7 @@ import os
 import signal
 from multiprocessing import get_context
 
-from zkv import Client, LocalCluster, Transaction
-from zkv.client.recipes.queues import Job
+from zkv import Client, Job, LocalCluster, Transaction
 
 JOBS = 30
 WORKERS = 2

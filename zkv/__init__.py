@@ -34,7 +34,10 @@ if TYPE_CHECKING:
     from zkv.client.collections.deques import AsyncDeque, Deque
     from zkv.client.collections.hashes import AsyncHash, Hash
     from zkv.client.collections.sorted_sets import AsyncSortedSet, SortedSet
+    from zkv.client.recipes.locks import AsyncLock, Lock
+    from zkv.client.recipes.queues import AsyncWorkQueue, Job, WorkQueue
     from zkv.client.transactions.interface import AsyncTransaction, Transaction
+    from zkv.client.watch import AsyncWatch, Watch
     from zkv.errors import (
         AccessDenied,
         ClosedError,
@@ -78,6 +81,13 @@ __all__ = [
     "AsyncDeque",
     "SortedSet",
     "AsyncSortedSet",
+    "Lock",
+    "AsyncLock",
+    "Watch",
+    "AsyncWatch",
+    "WorkQueue",
+    "AsyncWorkQueue",
+    "Job",
     "DeleteResult",
     "Entry",
     "Event",
@@ -113,6 +123,9 @@ _MODULES = {
     **dict.fromkeys(("AsyncDeque", "Deque"), "zkv.client.collections.deques"),
     **dict.fromkeys(("AsyncHash", "Hash"), "zkv.client.collections.hashes"),
     **dict.fromkeys(("AsyncSortedSet", "SortedSet"), "zkv.client.collections.sorted_sets"),
+    **dict.fromkeys(("AsyncLock", "Lock"), "zkv.client.recipes.locks"),
+    **dict.fromkeys(("AsyncWatch", "Watch"), "zkv.client.watch"),
+    **dict.fromkeys(("AsyncWorkQueue", "Job", "WorkQueue"), "zkv.client.recipes.queues"),
     "CollectionInfo": "zkv.client",
     "LocalCluster": "zkv.launcher.local_cluster",
     "AdminRefused": "zkv.runtime.client.admin_link",

@@ -517,10 +517,9 @@ class Watch(WatchOperations, Blocking):
 
 
 class AsyncWatch(WatchOperations, Awaiting):
-    """A stream of the changes of the keys with a prefix, for use with `async with` and `async for`.
+    """A `Watch` for use with `async with` and `async for`. Its methods are coroutines.
 
-    The watch starts when its block is entered or the first event is requested. Its methods are those of `Watch`, as
-    coroutines.
+    The watch starts when its block is entered or the first event is requested.
 
     >>> async def first():
     ...     async with AsyncClient(cluster.manager) as kv, kv.watch("color") as events:

@@ -490,9 +490,7 @@ class Lock(LockOperations, Blocking):
 
 
 class AsyncLock(LockOperations, Awaiting):
-    """A distributed lock with a time to live and a fencing token. `zkv.client.recipes.locks` explains its limits.
-
-    Its methods are those of `Lock`, as coroutines.
+    """A `Lock` for use with `async with`. Its methods are coroutines.
 
     >>> async def report():
     ...     async with AsyncClient(cluster.manager) as kv, kv.lock("report", ttl_s=5) as lock:
