@@ -207,6 +207,18 @@ def _lock_op(op: int) -> int:
     return operations.DELETE if op in operations.WRITES else operations.EXISTS
 
 
+def _final_version(reported: int, first_version: int) -> int:
+    """Return the version of an operation, given the version that its step has reported.
+
+    A write has no version until its step commits, so the step reports -n for its nth write. The writes of a step get
+    consecutive versions from `first_version` on. If that is 0, which means unknown, the result is 0 as well.
+    """
+    if reported >= 0:
+        return reported
+    write_number = -reported
+    return first_version + write_number - 1 if first_version else 0
+
+
 def _results(share: Share, reply: OpResult, first_version: int | None) -> dict[int, OpResult]:
     """Return the results of a share's operations. A write that a node has finished by itself has the version 0."""
     if not share.ops:
@@ -214,6 +226,6 @@ def _results(share: Share, reply: OpResult, first_version: int | None) -> dict[i
     step = steps.StepResult(*wire.unpack(reply.value))
     first = first_version or step.first_version
     return {
-        place: OpResult(status, version if version >= 0 else first and first - version - 1, result, reply.source)
+        place: OpResult(status, _final_version(version, first), result, reply.source)
         for place, (status, version, result) in zip(share.places, step.results, strict=True)
     }
