@@ -62,7 +62,7 @@ def conversation() -> list[Sent]:
 
     def send(sender: int, name: str, to: Any, frame: bytes) -> None:
         """Deliver a frame as the sockets would: a reply on a route reaches the requester from the sender's address."""
-        sent.append(Sent(name, frame[3], frame))
+        sent.append(Sent(name, frame[wire.KIND_OFFSET], frame))
         if isinstance(to, bytes):
             inboxes[int(to, 16)].append((sender, frame))
         elif to == PUBLISH:
@@ -81,7 +81,7 @@ def conversation() -> list[Sent]:
             if isinstance(effect, Send):
                 send(MANAGER, "manager", effect.route, effect.frame)
             elif isinstance(effect, Publish):
-                sent.append(Sent("manager", effect.frame[3], effect.frame))
+                sent.append(Sent("manager", effect.frame[wire.KIND_OFFSET], effect.frame))
                 for boot in nodes:
                     inboxes[boot].append((PUBLISH, effect.frame))
         for boot, node in nodes.items():

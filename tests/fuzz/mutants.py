@@ -153,7 +153,7 @@ class FrameMutator:
 
 def body_start(frame: bytes) -> int:
     """Return the offset of a frame's MessagePack body."""
-    return wire.HEADER.size + wire.STREAM.size * (frame[3] == wire.BATCH)
+    return wire.HEADER.size + wire.STREAM.size * (frame[wire.KIND_OFFSET] == wire.BATCH)
 
 
 def change_at(body: Any, place: tuple[Any, ...], change: Callable[[Any], Any]) -> Any:

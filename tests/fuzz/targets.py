@@ -69,9 +69,9 @@ class _Recorded(FuzzedCluster):
     def _fuzz_copy(self, process: Process) -> None:
         inbox, earlier = [received for received in process.inbox if len(received[1]) <= LONGEST], self._earlier[process]
         for source, frame in inbox:
-            earlier[frame[3]].append((source, frame))
-            kept = self.snapshots[type(process).__name__][frame[3]]
-            if self.mutants.rng.random() * len(kept) ** 2 < (100 if frame[3] in wire.LONG else 1):
+            earlier[frame[wire.KIND_OFFSET]].append((source, frame))
+            kept = self.snapshots[type(process).__name__][frame[wire.KIND_OFFSET]]
+            if self.mutants.rng.random() * len(kept) ** 2 < (100 if frame[wire.KIND_OFFSET] in wire.LONG else 1):
                 with suppress(TypeError):  # a scan in progress cannot be copied
                     core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
                     kept.append(

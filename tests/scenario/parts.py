@@ -75,7 +75,7 @@ class Frame:
 
     @property
     def kind(self) -> str:
-        return wire.KIND_NAMES[self.data[3]]
+        return wire.KIND_NAMES[self.data[wire.KIND_OFFSET]]
 
 
 @dataclass

@@ -78,7 +78,7 @@ def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True
                     dealer.send(frame, zmq.NOBLOCK)
             with suppress(zmq.Again):
                 while answer := dealer.recv(zmq.NOBLOCK):
-                    if answer[3] != wire.REFUSED and not may_get:
+                    if answer[wire.KIND_OFFSET] != wire.REFUSED and not may_get:
                         print(LET_IN, flush=True)  # noqa: T201
 
 

@@ -52,8 +52,8 @@ class ThrottledNetwork(Network):
 
     def _transmit(self, link: tuple[str, str], message: Any, delay_ms: float, *, in_order: bool) -> None:
         frame, sender = message[1], link[0]
-        self.sent[wire.KIND_NAMES.get(frame[3], "?")] += len(frame)
-        name = (*link, frame[3] in REPLY_KINDS)
+        self.sent[wire.KIND_NAMES.get(frame[wire.KIND_OFFSET], "?")] += len(frame)
+        name = (*link, frame[wire.KIND_OFFSET] in REPLY_KINDS)
         if name not in self._waiting:
             self._waiting[name] = deque()
             self._flows[sender].append(name)

@@ -305,9 +305,9 @@ class SimCluster:
     def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
         peer = self.by_boot.get(address)
         if peer is not None and self.direct.is_enabled:
-            if frame[3] == wire.REQUEST:
+            if frame[wire.KIND_OFFSET] == wire.REQUEST:
                 self.order_checker.check_request(process.pid, address, frame)
-            elif frame[3] == wire.BATCH and isinstance(process, NodeProcess):
+            elif frame[wire.KIND_OFFSET] == wire.BATCH and isinstance(process, NodeProcess):
                 self.order_checker.check_batch(process, address, frame)
             if self.direct.send(process, peer, address, frame):
                 return
@@ -396,13 +396,13 @@ class SimCluster:
             if len(waiting) < OUTBOX_FRAMES:
                 waiting.append(message)
             return False
-        if self.reply_loss and message[1][3] == wire.REPLY and self.rng.random() < self.reply_loss:
+        if self.reply_loss and message[1][wire.KIND_OFFSET] == wire.REPLY and self.rng.random() < self.reply_loss:
             return False
         if self.interceptor is not None and self.interceptor(
-            message[1][3], self.processes.get(sender), process, message
+            message[1][wire.KIND_OFFSET], self.processes.get(sender), process, message
         ):
             return False
-        if self.direct.is_enabled and message[1][3] in (wire.REPLY, wire.REFUSED, wire.FRAGMENT):
+        if self.direct.is_enabled and message[1][wire.KIND_OFFSET] in (wire.REPLY, wire.REFUSED, wire.FRAGMENT):
             self.order_checker.record_reply(receiver, message[0], message[1])
         process.receive(*message)
         return True

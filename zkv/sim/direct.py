@@ -100,13 +100,13 @@ class DirectNetwork:
 
     def send(self, opener: Process, node: NodeProcess, address: int, frame: bytes) -> bool:
         """Send a frame directly if its address asks for that and the connection is ready. Return whether it was."""
-        if not self.is_enabled or frame[3] not in (wire.REQUEST, wire.BATCH):
+        if not self.is_enabled or frame[wire.KIND_OFFSET] not in (wire.REQUEST, wire.BATCH):
             return False
         connection = self.connections.get((opener.pid, node.pid))
         if connection is None:
             self._open(opener, node)
         elif connection.is_ready and type(address) is DirectPeer:
-            self._sim.counters["direct requests" if frame[3] == wire.REQUEST else "direct batches"] += 1
+            self._sim.counters["direct requests" if frame[wire.KIND_OFFSET] == wire.REQUEST else "direct batches"] += 1
             connection.owes_reply = True
             self._transmit(connection, node, frame)
             return True

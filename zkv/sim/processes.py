@@ -283,7 +283,7 @@ class NodeProcess(Process):
         die_at = len(out)
         if self.crash_in_batches:
             # Crash after sending to one backup and before the next, so that the takeover finds different tails.
-            batches = [place for place, (_, frame) in enumerate(out) if frame[3] == wire.BATCH]
+            batches = [place for place, (_, frame) in enumerate(out) if frame[wire.KIND_OFFSET] == wire.BATCH]
             if len(batches) > 1:
                 die_at = self.sim.rng.choice(batches[1:])
         for address, frame in out[:die_at]:
@@ -298,7 +298,7 @@ class NodeProcess(Process):
     def _lose_power_after_batches(self, out: Sequence[tuple[int | bytes, bytes]]) -> None:
         """Send only the batches of a step, and crash without having stored its WAL records (SAFETY 34)."""
         for address, frame in out:
-            if frame[3] == wire.BATCH:
+            if frame[wire.KIND_OFFSET] == wire.BATCH:
                 self.sim.counters["batches sent before a lost sync"] += 1
                 self.sim.from_node(self, address, frame)
         self.sim.crash_node(self.name)

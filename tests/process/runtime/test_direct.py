@@ -192,7 +192,7 @@ def connections_to(port):
 def test_calls_come_to_use_it(counter, monkeypatch):
     counter.go_direct()
     sent, send = [], Stream.send
-    monkeypatch.setattr(Stream, "send", lambda self, frame: sent.append(frame[3]) or send(self, frame))
+    monkeypatch.setattr(Stream, "send", lambda self, frame: sent.append(frame[wire.KIND_OFFSET]) or send(self, frame))
     counter.add_until(lambda: sent.count(wire.REQUEST) >= CALLS)
 
 

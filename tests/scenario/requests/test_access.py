@@ -25,7 +25,7 @@ def test_rule_38_ack_counts_only_from_the_backup() -> None:
 
     def commits(source: Address, cluster: int) -> bool:
         frame = encode(Ack(node.state.peers.outgoing[backup].last_seq, False, ()), cluster, backup, 0, node.map.version)
-        return any(sent[3] == wire.REPLY for _, sent in node.step([(source, frame)], node.state.now_ms))
+        return any(sent[wire.KIND_OFFSET] == wire.REPLY for _, sent in node.step([(source, frame)], node.state.now_ms))
 
     assert not commits(ClientRoute(b"client"), node.map.cluster)
     assert not commits(b"anybody", node.map.cluster)

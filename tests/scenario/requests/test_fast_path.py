@@ -79,7 +79,7 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
         return stepping(self, *rest)
 
     def take(self: FastPath, source: Any, frame: bytes) -> bool:
-        node, kind = turns[-1], frame[3]
+        node, kind = turns[-1], frame[wire.KIND_OFFSET]
         if kind not in (wire.REQUEST, wire.BATCH, wire.ACK):
             return short(self, source, frame)
         what = wire.KIND_NAMES[kind]

@@ -31,7 +31,7 @@ def held_get(bench):
 
 def step(bench, frames, pid="P", **how):
     """Run one step, and return the kinds of the frames that it sends."""
-    return [frame[3] for _, frame in bench.node(pid).step(frames, bench.clock_ms(pid), **how)]
+    return [frame[wire.KIND_OFFSET] for _, frame in bench.node(pid).step(frames, bench.clock_ms(pid), **how)]
 
 
 def request_ends_idle_mode():

@@ -146,7 +146,7 @@ class MapSync:
         while stash and stash[0][0] <= now_ms - STASH_MS:
             self._stash_bytes -= len(stash.popleft()[2])
         # Byte 3 of the header is the message kind. A frame that does not fit is dropped, and its sender retries.
-        part = 0.75 if frame[3] == wire.REQUEST else 1.0  # reserve the remainder for peers
+        part = 0.75 if frame[wire.KIND_OFFSET] == wire.REQUEST else 1.0  # reserve the remainder for peers
         if len(stash) < part * STASH_LIMIT and self._stash_bytes + len(frame) <= part * STASH_BYTES:
             stash.append((now_ms, source, frame))
             self._stash_bytes += len(frame)

@@ -101,4 +101,4 @@ class Rejections:
             has_room = sum(kind.startswith(PROTOCOL_KIND) for kind in self.counts) < PROTOCOLS_COUNTED
             return kind if has_room or kind in self.counts else NOISE
         is_frame = len(frame) >= wire.HEADER.size and frame.startswith(wire.MAGIC)
-        return wire.KIND_NAMES.get(frame[3], NOISE) if is_frame else NOISE
+        return wire.KIND_NAMES.get(frame[wire.KIND_OFFSET], NOISE) if is_frame else NOISE

@@ -32,6 +32,11 @@ PROTOCOL: Final = 9
 
 HEADER: Final = struct.Struct("<2sBBQQQQ")
 """Magic, protocol version, kind, cluster id, sender (boot or client id), target boot id (0 for any), map version."""
+PROTOCOL_OFFSET: Final = 2
+KIND_OFFSET: Final = 3
+"""`frame[KIND_OFFSET]` is the kind of a frame. Reading it in this way is faster than decoding the header."""
+KIND_SLICE: Final = slice(KIND_OFFSET, KIND_OFFSET + 1)
+"""`frame[KIND_SLICE]` is the kind as `bytes`. It is for unchecked input, for which it is empty if that is too short."""
 
 STREAM: Final = struct.Struct("<QQ")
 """The stream header, after the header of a BATCH: its sequence number and the newest committed sequence number."""
@@ -293,7 +298,7 @@ def encode_header(kind: int, cluster: int, sender: int, target: int, map_version
 def other_protocol(frame: bytes) -> int | None:
     """Return the protocol version of a zkv frame if it is not ours, and None for anything else."""
     is_frame = len(frame) >= HEADER.size and frame.startswith(MAGIC)
-    return frame[2] if is_frame and frame[2] != PROTOCOL else None
+    return frame[PROTOCOL_OFFSET] if is_frame and frame[PROTOCOL_OFFSET] != PROTOCOL else None
 
 
 def decode_header(frame: bytes) -> Header:
@@ -330,11 +335,11 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         if len(frame) <= _UNCHECKED_BYTES:
             return _unpackb(frame[offset:], strict_map_key=False)
         body, size = memoryview(frame)[offset:], len(frame) - offset
-        if frame[3] == REPLY:  # trusted, as it comes from a node; a copy would slow a large get by a fifth
+        if frame[KIND_OFFSET] == REPLY:  # trusted, as it comes from a node; a copy would slow a large get by a fifth
             return _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
         reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
         reader.feed(body)
-        if frame[3] not in _FLAT:
+        if frame[KIND_OFFSET] not in _FLAT:
             reader.skip()
             return _unpackb(body, strict_map_key=False)
         found = _read_flat(reader, body, 0)
@@ -390,7 +395,7 @@ def may_be_frame(head: bytes | memoryview, size: int) -> bool:
 
     The runtime checks this before it copies the message.
     """
-    return size <= SHORT_BYTES or (bytes(head[:2]) == MAGIC and head[3] in LONG)
+    return size <= SHORT_BYTES or (bytes(head[: len(MAGIC)]) == MAGIC and head[KIND_OFFSET] in LONG)
 
 
 def number(item: object, maximum: int = 2**64 - 1) -> int:

@@ -144,9 +144,9 @@ class Fragments:
         to_send, self._acks = self._acks, []
         for to, frame in out:
             outbox = self._outboxes.get(to)
-            # `frame[3]` is the kind in the frame's header. A batch for the direct connection must not queue, because it
+            # A batch for the direct connection must not queue, because it
             # would leave on the DEALER (SAFETY 7). The peer has already acknowledged any batches that are queued.
-            may_overtake = outbox is None or frame[3] not in STREAM_KINDS or type(to) is DirectPeer
+            may_overtake = outbox is None or frame[wire.KIND_OFFSET] not in STREAM_KINDS or type(to) is DirectPeer
             if may_overtake and self._admit_whole(to, frame, now_ms):
                 to_send.append((to, frame))
                 continue
@@ -175,11 +175,11 @@ class Fragments:
 
     def _whole_bytes(self, to: Address, frame: bytes, now_ms: float) -> int:
         """Return the size up to which a frame of this kind is sent whole on this link."""
-        if len(frame) <= ALWAYS_WHOLE_BYTES or frame[3] not in FAST_WHOLE_KINDS:
+        if len(frame) <= ALWAYS_WHOLE_BYTES or frame[wire.KIND_OFFSET] not in FAST_WHOLE_KINDS:
             return FRAGMENT_BYTES
         if self._speeds.is_fast(to, now_ms):
             return FAST_WHOLE_FRAGMENTS * FRAGMENT_BYTES
-        return ALWAYS_WHOLE_BYTES if frame[3] in CLIENT_KINDS else FRAGMENT_BYTES
+        return ALWAYS_WHOLE_BYTES if frame[wire.KIND_OFFSET] in CLIENT_KINDS else FRAGMENT_BYTES
 
     def _pump(self, to: Address, to_send: list[tuple[Address, bytes]], now_ms: float) -> None:
         """Abandon stalled transfers to `to`, and send as many fragments as its window allows."""
@@ -220,7 +220,7 @@ class Fragments:
 
     def _begin(self, to: Address, frame: bytes, now_ms: float) -> _Transfer:
         self._transfers += 1
-        is_client_kind = frame[3] in CLIENT_KINDS
+        is_client_kind = frame[wire.KIND_OFFSET] in CLIENT_KINDS
         fragment_bytes = self._speeds.fragment_bytes(to, now_ms, assume_slow=is_client_kind)
         if len(frame) <= fragment_bytes:  # split it anyway: an acknowledgement shows that the receiver is reading
             fragment_bytes = -(-len(frame) // 2)

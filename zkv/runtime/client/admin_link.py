@@ -159,7 +159,7 @@ class AdminLink:
         versions = {
             address: _parse(partial(read, Version), reply).version
             for address, reply in replies.items()
-            if reply[3] == wire.VERSION
+            if reply[wire.KIND_OFFSET] == wire.VERSION
         }
         return [
             {"endpoint": endpoint, "version": versions.get(address, UNANNOUNCED_VERSION)}

@@ -296,8 +296,8 @@ class NodeServer:
             location = wal.append(records, port.segment_header, is_awaited=not overlaps)
             if overlaps and location is not None:
                 # Let the backups sync at the same time as this node. Byte 3 of a frame's header is its kind.
-                self._send(outgoing for outgoing in out if outgoing[1][3] == wire.BATCH)
-                out = [outgoing for outgoing in out if outgoing[1][3] != wire.BATCH]
+                self._send(outgoing for outgoing in out if outgoing[1][wire.KIND_OFFSET] == wire.BATCH)
+                out = [outgoing for outgoing in out if outgoing[1][wire.KIND_OFFSET] != wire.BATCH]
                 wal.sync()
                 location = location if wal.failure is None else None
             port.on_appended(location)
@@ -328,7 +328,7 @@ class NodeServer:
                 self.links.send(address, frame)
                 if type(address) is DirectPeer:
                     self._was_direct = True
-                elif frame[3] == wire.BATCH and len(frame) <= DIRECT_BYTES and self._direct.fd >= 0:
+                elif frame[wire.KIND_OFFSET] == wire.BATCH and len(frame) <= DIRECT_BYTES and self._direct.fd >= 0:
                     self.links.want_direct(address, frame)
 
     def _report_load(self, load: Load, events: list[Event]) -> None:

@@ -374,7 +374,7 @@ class Links:
                 return
         elif address == MANAGER:
             self.find_leader(frame)
-        elif self.direct.ready and frame[3] in (wire.REQUEST, wire.BATCH):
+        elif self.direct.ready and frame[wire.KIND_OFFSET] in (wire.REQUEST, wire.BATCH):
             self.direct.close_if_stalled(address)
         link = self._links.get(address)
         if link is None:
@@ -387,8 +387,8 @@ class Links:
             except zmq.Again:
                 self.poller.modify(link.socket, READABLE | WRITABLE)
         # Byte 3 of a frame's header is its kind.
-        if frame[3] in COALESCED_KINDS:
-            self._drop_older(link, frame[3])
+        if frame[wire.KIND_OFFSET] in COALESCED_KINDS:
+            self._drop_older(link, frame[wire.KIND_OFFSET])
         if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:
             link.outbox.append(frame)
             link.bytes += len(frame)
@@ -437,14 +437,14 @@ class Links:
             reply: bytes = socket.recv(sockets.NOW)
         except zmq.Again:
             return None  # the notification was not about a frame
-        if reply[3:4] == _DIRECT_PORT:
+        if reply[wire.KIND_SLICE] == _DIRECT_PORT:
             self._connect_direct(address, reply)
             return None
         return reply
 
     def _drop_older(self, link: _Link, kind: int) -> None:
         for index, frame in enumerate(link.outbox):
-            if frame[3] == kind:
+            if frame[wire.KIND_OFFSET] == kind:
                 link.bytes -= len(frame)
                 del link.outbox[index]
                 return
@@ -482,7 +482,7 @@ class Links:
                 try:
                     for taken in range(STEP_FRAMES):
                         frame = receive(sockets.NOW)
-                        if frame[3:4] == _DIRECT_PORT and address > PUBLISH:
+                        if frame[wire.KIND_SLICE] == _DIRECT_PORT and address > PUBLISH:
                             self._connect_direct(address, frame)
                         else:
                             into.append((address, frame))

@@ -19,7 +19,7 @@ import zmq
 from zkv.core.limits import CLIENT_BACKLOG_FRAMES, CONNECTION_STEP_FRAMES, SHORT_BYTES, STEP_BYTES, STEP_FRAMES
 from zkv.core.protocol.access import NOISE
 from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
-from zkv.core.protocol.wire import FRAGMENT, FRAGMENT_ACK, may_be_frame
+from zkv.core.protocol.wire import FRAGMENT, FRAGMENT_ACK, KIND_SLICE, may_be_frame
 from zkv.runtime.transport.connection_limits import ConnectionLimits, close_connection
 from zkv.runtime.transport.poller import has_frames
 from zkv.runtime.transport.secret import CLIENT, MEMBER, READER
@@ -91,7 +91,9 @@ class Receiver:
         self._behind = 0
         self._read(socket, frames, FLOOD_CHECK_FRAMES, 2 * CLIENT_BACKLOG_FRAMES)
         requests = Counter(
-            route for route, frame in frames if isinstance(route, ClientRoute) and frame[3:4] not in _FRAGMENT_KINDS
+            route
+            for route, frame in frames
+            if isinstance(route, ClientRoute) and frame[KIND_SLICE] not in _FRAGMENT_KINDS
         )
         if floods := {route for route, count in requests.items() if count > CLIENT_BACKLOG_FRAMES}:
             self.ban(floods)

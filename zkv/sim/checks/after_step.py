@@ -52,7 +52,7 @@ class StepChecker:
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""
-        kind = frame[3]
+        kind = frame[wire.KIND_OFFSET]
         if isinstance(address, bytes):
             if kind in GRANT_KINDS:
                 holder = self._sim.processes[pid_of(address)]

@@ -42,9 +42,9 @@ class OrderChecker:
 
     def record_reply(self, pid: str, node: int, frame: bytes) -> None:
         """Record a REPLY or REFUSED that has reached a client. A large REPLY counts from its first FRAGMENT."""
-        if frame[3] == wire.FRAGMENT:
+        if frame[wire.KIND_OFFSET] == wire.FRAGMENT:
             fragment = read(Fragment, frame)
-            if fragment.index or fragment.data[3] != wire.REPLY:
+            if fragment.index or fragment.data[wire.KIND_OFFSET] != wire.REPLY:
                 return
             frame = fragment.data
         requests = self._requests[pid, node]

@@ -60,8 +60,8 @@ class RandomFastPath(FastPath):
     def try_handle(self, source: Address, frame: bytes) -> bool:
         if self.node.fast_path_rng.random() < 0.5 or not super().try_handle(source, frame):
             return False
-        self.state.counters[FAST_PATH_COUNTERS[frame[3]]] += 1
-        if frame[3] == wire.REQUEST:
+        self.state.counters[FAST_PATH_COUNTERS[frame[wire.KIND_OFFSET]]] += 1
+        if frame[wire.KIND_OFFSET] == wire.REQUEST:
             self.node.record_request(source, wire.decode_header(frame), frame)
         return True
 

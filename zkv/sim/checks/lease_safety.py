@@ -79,7 +79,7 @@ class LeaseChecker:
 
     def record_grant(self, grantor: int, holder: int, frame: bytes, now_ms: float) -> None:
         """Record a GRANT or READ_GRANT frame."""
-        if frame[3] == wire.READ_GRANT:
+        if frame[wire.KIND_OFFSET] == wire.READ_GRANT:
             token, lasting_ms, shards, epochs = read(ReadGrant, frame)
             if token <= self._returned[holder]:
                 return  # the reader has returned the leases of this request and ignores the reply

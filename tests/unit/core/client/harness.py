@@ -82,7 +82,12 @@ class ClientHarness:
             out += self.core.step([], self.now_ms)
         self.sent += out
         for to, frame in out:
-            if frame[3] == wire.HELLO and isinstance(to, int) and to != MANAGER and to not in self.silent:
+            if (
+                frame[wire.KIND_OFFSET] == wire.HELLO
+                and isinstance(to, int)
+                and to != MANAGER
+                and to not in self.silent
+            ):
                 body = [wire.decode_body(frame), int(self.node_ms(to)), "name"]
                 self.step(to, wire.encode(wire.HELLO_ACK, CLUSTER, to, 0, 1, body))
 
@@ -108,7 +113,7 @@ class ClientHarness:
         sent, self.sent = self.sent, []
         found = []
         for to, frame in sent:
-            if frame[3] == wire.REQUEST:
+            if frame[wire.KIND_OFFSET] == wire.REQUEST:
                 number, attempt, batch, mark, deadline, op, indices, shards, keys, values, ack, operands, ttls = (
                     wire.decode_body(frame)
                 )
@@ -126,7 +131,7 @@ class ClientHarness:
         return request
 
     def kinds(self, to: int) -> list[str]:
-        return [wire.KIND_NAMES[frame[3]] for address, frame in self.sent if address == to]
+        return [wire.KIND_NAMES[frame[wire.KIND_OFFSET]] for address, frame in self.sent if address == to]
 
     def reply(
         self,

@@ -335,7 +335,7 @@ def test_delayed_hello_does_not_change_clock_estimate() -> None:
     harness.silent.add(A)
     harness.put(S)
     harness.wait(ATTEMPT_MS)
-    (waited,) = [frame for to, frame in harness.sent if to == A and frame[3] == wire.HELLO]
+    (waited,) = [frame for to, frame in harness.sent if to == A and frame[wire.KIND_OFFSET] == wire.HELLO]
     harness.wait(600_000)
     call = harness.put(S)
     harness.requests()

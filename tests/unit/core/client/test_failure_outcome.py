@@ -144,7 +144,7 @@ def test_call_continues_with_new_map_after_wrong_boot_refusal() -> None:
 
 def client_reports(harness: ClientHarness) -> list[list[int]]:
     sent, harness.sent = harness.sent, []
-    return [wire.decode_body(frame)[0] for _, frame in sent if frame[3] == wire.ACCUSE]
+    return [wire.decode_body(frame)[0] for _, frame in sent if frame[wire.KIND_OFFSET] == wire.ACCUSE]
 
 
 def test_rule_32_silent_node_is_reported_until_it_responds() -> None:

@@ -90,7 +90,7 @@ def test_inconsistent_newer_map_is_refused(forge: Callable[[ShardMap], ShardMap]
     for offered in (forge(genuine), genuine):
         frame = wire.encode(wire.MAP, CLUSTER, 2**40, 0, offered.version, offered.to_wire())
         effects = harness.manager.step([(b"q", frame)], harness.now_ms)
-        refused = wire.REFUSED in [effect.frame[3] for effect in effects if isinstance(effect, Send)]
+        refused = wire.REFUSED in [effect.frame[wire.KIND_OFFSET] for effect in effects if isinstance(effect, Send)]
         assert refused == (offered is not genuine)
         assert harness.manager.map == (known if refused else genuine)
 
@@ -107,4 +107,4 @@ def test_repeated_map_requests_are_rate_limited() -> None:
     for kind in (wire.HELLO, wire.MAP_PULL):
         requests = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, None))]
         effects = [effect for _ in range(100) for effect in harness.step(requests) if isinstance(effect, Send)]
-        assert sum(effect.frame[3] == wire.MAP for effect in effects) == 3
+        assert sum(effect.frame[wire.KIND_OFFSET] == wire.MAP for effect in effects) == 3

@@ -141,7 +141,9 @@ def test_repeated_requests_get_one_reply_per_step() -> None:
     """Otherwise a thousand queued requests would take seconds, during which no failure is detected."""
     harness = ManagerHarness()
     requests = [harness.frame(kind, name, None) for kind in (wire.STATUS_PULL, wire.HELLO) for name in "AB"] * 50
-    kinds = [(effect.route, effect.frame[3]) for effect in harness.step(requests) if isinstance(effect, Send)]
+    kinds = [
+        (effect.route, effect.frame[wire.KIND_OFFSET]) for effect in harness.step(requests) if isinstance(effect, Send)
+    ]
     assert sorted(kinds) == [(name, kind) for name in (b"A", b"B") for kind in (wire.WELCOME, wire.STATUS)]
 
 

@@ -21,7 +21,7 @@ def test_frame_round_trip(kind: int, cluster: int, sender: int, target: int, map
     frame = wire.encode(kind, cluster, sender, target, map_version, body)
     assert wire.decode_header(frame) == (kind, cluster, sender, target, map_version)
     assert wire.decode_body(frame) == body
-    assert frame[3] == kind, "the runtime reads the kind without decoding"
+    assert frame[wire.KIND_OFFSET] == kind, "the runtime reads the kind without decoding"
     assert frame.startswith(wire.encode_header(kind, cluster, sender, target, map_version))
 
 

@@ -41,7 +41,7 @@ class Link:
 
     def enqueue(self, out: list[tuple[Address, bytes]]) -> None:
         assert all(to == RECEIVER for to, _ in out)
-        assert all(len(frame) <= FRAGMENT_BYTES + 100 or frame[3] in CLIENT_KINDS for _, frame in out)
+        assert all(len(frame) <= FRAGMENT_BYTES + 100 or frame[wire.KIND_OFFSET] in CLIENT_KINDS for _, frame in out)
         self.fragments.extend(frame for _, frame in out)
 
     def arrive(self) -> None:
@@ -181,7 +181,7 @@ def test_lease_overtakes_large_batch_but_batch_does_not() -> None:
     link.send(long)
     link.send(batch, lease)
     link.run()
-    assert [wire.KIND_NAMES[frame[3]] for frame in link.arrived] == ["LEASE", "BATCH", "BATCH"]
+    assert [wire.KIND_NAMES[frame[wire.KIND_OFFSET]] for frame in link.arrived] == ["LEASE", "BATCH", "BATCH"]
     assert link.arrived[1:] == [long, batch]
 
 

@@ -24,7 +24,7 @@ def test_outbox_keeps_only_newest_of_repeated_requests() -> None:
             for kind in (wire.HELLO, wire.LEASE) if number else (wire.HELLO, wire.REQUEST, wire.LEASE):
                 ours.send(MANAGER, wire.encode(kind, 1, 2, 0, 0, number))
         link = ours._links[MANAGER]
-        waiting = [(frame[3], wire.decode_body(frame)) for frame in link.outbox]
+        waiting = [(frame[wire.KIND_OFFSET], wire.decode_body(frame)) for frame in link.outbox]
         assert waiting == [(wire.REQUEST, 0), (wire.HELLO, 999), (wire.LEASE, 999)]
         assert link.bytes == sum(map(len, link.outbox))
         ours.close()

@@ -91,8 +91,8 @@ class Leadership:
             self.manager.placement.offer(layout)
         manager = self.manager if election.is_confirmed(now_ms) else None
         if manager is not None:
-            ours = [received for received in frames if received[1][3:4] != _PULL]
-            frames = [received for received in frames if received[1][3:4] == _PULL]
+            ours = [received for received in frames if received[1][wire.KIND_SLICE] != _PULL]
+            frames = [received for received in frames if received[1][wire.KIND_SLICE] == _PULL]
             self._hold(manager, manager.step(ours, now_ms, probes, wall_ms))
         effects = self._release()
         effects += self._reply_directly(frames, now_ms, leads=manager is not None)
