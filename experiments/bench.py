@@ -25,10 +25,10 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import RESULTS, ROOT
 
-Step = tuple[str, int]
+Script = tuple[str, int]
 """A script in experiments/ with its arguments, and its timeout in seconds, which is well above its usual duration."""
 
-EXPERIMENTS: Final[dict[str, list[Step]]] = {
+EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "compare": [("speed/compare.py --secret", 300)],
     "transactions": [("speed/transactions.py", 300)],
     "collections": [("speed/collection_costs.py", 600)],
@@ -56,7 +56,7 @@ EXPERIMENTS: Final[dict[str, list[Step]]] = {
     ],
 }
 """By the name of the file in results/ that the steps write."""
-DOCUMENTS: Final[list[Step]] = [
+DOCUMENTS: Final[list[Script]] = [
     ("benchmarks_page.py", 30),
     ("notebooks/figures.py", 120),
     ("notebooks/run.py", 180),
@@ -66,7 +66,7 @@ STOP_S: Final = 10.0
 """How long a script may take to stop its clusters after an interrupt."""
 
 
-def run(step: Step) -> tuple[str, float, str]:
+def run(step: Script) -> tuple[str, float, str]:
     """Run a step. Return its command, its duration in seconds, and why it failed, or "" if it succeeded."""
     command, timeout_s = step
     click.echo(f"\n== {command}")

@@ -83,12 +83,12 @@ class Client:
 
     def __init__(self) -> None:
         self.budget = RetryBudget()
-        self.waiting: deque[Request] = deque()
+        self.waiting: deque[ModelRequest] = deque()
         """Retries that are waiting for the budget."""
 
 
 @dataclass(slots=True)
-class Request:
+class ModelRequest:
     """One request, across all its attempts."""
 
     client: Client
@@ -105,13 +105,13 @@ class Node:
     """A server with a queue. It works on one request at a time."""
 
     def __init__(self) -> None:
-        self.new: deque[tuple[Request, int]] = deque()
+        self.new: deque[tuple[ModelRequest, int]] = deque()
         """(request, attempt number)."""
-        self.again: deque[tuple[Request, int]] = deque()
+        self.again: deque[tuple[ModelRequest, int]] = deque()
         self.busy = False
         self.still_until_ms = 0.0
 
-    def next(self, now_ms: float) -> tuple[Request, int] | None:
+    def next(self, now_ms: float) -> tuple[ModelRequest, int] | None:
         """Return the next attempt to serve, dropping those that are past their deadline."""
         for queue in (self.new, self.again):
             while queue:
@@ -162,7 +162,7 @@ class Model:
 
     def _arrive(self) -> None:
         """Send a new request and schedule the next one after a random interval."""
-        request = Request(self._rng.choice(self._clients), self.now_ms, self._rng.randrange(NODES))
+        request = ModelRequest(self._rng.choice(self._clients), self.now_ms, self._rng.randrange(NODES))
         self.asked[int(self.now_ms / 1000)] += 1
         request.client.budget.on_first_attempt()
         self._send(request)
@@ -170,7 +170,7 @@ class Model:
         if next_ms < 1000 * self.seconds:
             self._at(next_ms, self._arrive)
 
-    def _send(self, request: Request) -> None:
+    def _send(self, request: ModelRequest) -> None:
         request.attempt += 1
         self.tries += 1
         timeout_ms = min(ATTEMPT_MS * 2 ** (request.attempt - 1), ATTEMPT_MAX_MS) if self.retries.pauses else ATTEMPT_MS
@@ -180,7 +180,7 @@ class Model:
         queue.append((request, request.attempt))
         self._work(node)
 
-    def _time_out(self, request: Request) -> None:
+    def _time_out(self, request: ModelRequest) -> None:
         """Handle a timed-out attempt by moving on to the next node."""
         if request.answered:
             return
@@ -189,7 +189,7 @@ class Model:
         pause = backoff_ms(request.attempt, self._rng) if self.retries.pauses else 0.0
         self._at(self.now_ms + pause, self._send_again, request)
 
-    def _send_again(self, request: Request) -> None:
+    def _send_again(self, request: ModelRequest) -> None:
         """Queue a retry after its backoff, until the budget allows it."""
         request.client.waiting.append(request)
         if len(request.client.waiting) == 1:
@@ -219,7 +219,7 @@ class Model:
         node.busy = True
         self._at(self.now_ms + self._rng.expovariate(PER_S / 1000), self._answer, node, *found)
 
-    def _answer(self, node: Node, request: Request, attempt: int) -> None:
+    def _answer(self, node: Node, request: ModelRequest, attempt: int) -> None:
         """Complete an attempt. Its reply counts if the client is still waiting for it."""
         node.busy = False
         self.worked += 1

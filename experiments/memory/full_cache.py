@@ -70,7 +70,7 @@ SHAPES: Final = (
     *(Shape(kind, 20, 10_000, 1) for kind in ("hash", "deque")),
     Shape("sorted set", 100, 500, 1),  # a member is part of a key, whose length is limited
 )
-Request = tuple[str, Shape]
+CacheRequest = tuple[str, Shape]
 
 
 def contents(key: str, shape: Shape) -> Any:
@@ -89,7 +89,7 @@ def key_count(limit_bytes: int) -> int:
     return round(DATA_PER_LIMIT * limit_bytes / mean_bytes)
 
 
-def requests(keys: int, seed: int) -> Iterator[Request]:
+def requests(keys: int, seed: int) -> Iterator[CacheRequest]:
     """Yield requests without end. The shape of a key does not depend on its popularity."""
     rng = random.Random(seed)
     shapes = rng.choices(SHAPES, [shape.weight for shape in SHAPES], k=keys)
@@ -115,7 +115,7 @@ class Side:
         self.longest_call = ""
         self.errors: list[str] = []
 
-    def serve(self, turn: Sequence[Request]) -> None:
+    def serve(self, turn: Sequence[CacheRequest]) -> None:
         """Read the key of each request, and fill it if it is missing."""
         for key, shape in turn:
             if len(self.errors) >= MAX_ERRORS:

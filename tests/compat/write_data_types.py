@@ -79,10 +79,11 @@ def leave_transactions_open(cluster):
 
     Their clients stop forever before the next step. The caller must stop the cluster before the nodes take over.
     """
-    from zkv.client.transactions.commit import Attempt
+    from zkv.client.transactions import commit
     from zkv.core import operations
 
-    send, stopped = Attempt._send, threading.Semaphore(0)
+    attempt_class = getattr(commit, "TransactionAttempt", None) or commit.Attempt  # its name in release e55a988b
+    send, stopped = attempt_class._send, threading.Semaphore(0)
     first_unsent = {"prepared": operations.COMMIT, "committed": operations.FINISH}
 
     def send_or_stop(attempt, op, *arguments, **options):
@@ -94,7 +95,7 @@ def leave_transactions_open(cluster):
     clients = {name: cluster.client(timeout_s=WAIT_S) for name in contents.ACCOUNTS}
     for name, kv in clients.items():
         kv.mput(dict.fromkeys(contents.ACCOUNTS[name], 100))
-    with mock.patch.object(Attempt, "_send", send_or_stop):
+    with mock.patch.object(attempt_class, "_send", send_or_stop):
         for name, kv in clients.items():
             threading.Thread(
                 target=kv.transact, args=(transfer, *contents.ACCOUNTS[name]), name=name, daemon=True

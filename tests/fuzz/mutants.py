@@ -30,7 +30,7 @@ from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import packed
-from zkv.core.protocol.steps import Op, RangeRead, Read, Step, range_digest
+from zkv.core.protocol.steps import Op, RangeRead, Read, TransactionStep, range_digest
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.sim.processes import ClientProcess, Process
 
@@ -306,7 +306,7 @@ def _submit_all_steps(cluster: FuzzedCluster, client: ClientProcess) -> None:
         low, row = pack_tuple((names[shard], "empty")), pack_tuple((names[shard], 1))
         ranges = [RangeRead(low, low + END, 0, range_digest([], []))]
         ops = [Op(operations.INCR, row, 1), Op(operations.TOUCH, row, ttl_ms=60_000)]
-        return packed(Step([Read(names[shard], 0)], ranges, ops, 0, [] if shard else [1], version))
+        return packed(TransactionStep([Read(names[shard], 0)], ranges, ops, 0, [] if shard else [1], version))
 
     record, intent = internal_key(0, b"id"), internal_key(1, b"id")
     ask(operations.ATOMIC, record, step(0))

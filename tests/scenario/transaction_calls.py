@@ -22,7 +22,7 @@ from zkv.core.keys import END, internal_key, is_internal, mark_key, pack_tuple, 
 from zkv.core.node.transactions.resolver import ABANDONED_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page, packed
-from zkv.core.protocol.steps import Op, RangeRead, Read, Step, range_digest
+from zkv.core.protocol.steps import Op, RangeRead, Read, TransactionStep, range_digest
 
 RESOLVED_MS = ABANDONED_MS + 500
 """A time within which healthy nodes resolve an abandoned transaction and drop its tombstones."""
@@ -106,13 +106,13 @@ class Steps:
 
     def _open(self, op, shard, ops, reads, ranges):
         others = [1 - SHARDS[shard]] if shard == self.home else []
-        ask = self.send(op, shard, Step(reads, ranges, ops, SHARDS[self.home], others, self.version))
+        ask = self.send(op, shard, TransactionStep(reads, ranges, ops, SHARDS[self.home], others, self.version))
         if shard == self.home and ask.status == "OK":
             self.version = ask.version
         return ask
 
     def atomic(self, shard, *ops, reads=(), ranges=(), **how):
-        return self.send(operations.ATOMIC, shard, Step(reads, ranges, ops), **how)
+        return self.send(operations.ATOMIC, shard, TransactionStep(reads, ranges, ops), **how)
 
     def lock(self, shard, *ops, reads=(), ranges=()):
         return self._open(operations.LOCK, shard, ops, reads, ranges)

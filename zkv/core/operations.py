@@ -352,7 +352,7 @@ def _add_step(number: int, name: str, *, value: bool = False, result: str = "") 
 
 
 # The steps of a transaction (SAFETY 42 to 48). The key is the internal key of its record or intent in the shard, and
-# the value is a `zkv.core.protocol.steps.Step`.
+# the value is a `zkv.core.protocol.steps.TransactionStep`.
 ATOMIC: Final = _add_step(23, "atomic", value=True, result="the step's result")
 """Validate the reads and execute the operations."""
 LOCK: Final = _add_step(24, "lock", value=True)

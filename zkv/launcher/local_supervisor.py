@@ -15,7 +15,7 @@ from typing import Any, Final
 from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
-from zkv.launcher.control.channel import Reply
+from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.logfile import last_line
@@ -41,7 +41,7 @@ class LocalSupervisor(Supervisor):
         """The manager's listening socket. None before the start, and while a dead manager awaits `restart_manager`."""
         self._manager_backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
         self._restart_due = False
-        self._restart_replies: list[Reply] = []
+        self._restart_replies: list[ControlReply] = []
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         cleanup.callback(self._close_port)
@@ -168,7 +168,7 @@ class LocalSupervisor(Supervisor):
             reply.error(message)
         self._restart_replies.clear()
 
-    def restart_manager(self, reply: Reply) -> None:
+    def restart_manager(self, reply: ControlReply) -> None:
         """Restart the manager, terminating it first if it is running, and reply once it is listening."""
         if self.phase != "running":
             reply.error(f"the cluster is {self.phase}: try again when it is running")

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
-from zkv.launcher.control.channel import Reply
+from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.processes import Process
 from zkv.launcher.spec import ClusterSpec, NodeTraits, node_names
 from zkv.runtime.wal.node_directory import has_segments
@@ -55,7 +55,7 @@ class _Node:
 class _Addition:
     """A pending "add" request, which gets its reply once each of its nodes is listening or has exited."""
 
-    reply: Reply
+    reply: ControlReply
     names: list[str]
     missing: set[str] = field(default_factory=set)
     failures: dict[str, str] = field(default_factory=dict)
@@ -150,7 +150,7 @@ class Nodes:
             zones, key=nodes_per_zone.__getitem__, default=""
         )  # ties go to the first zone, which gives round-robin
 
-    def reply_when_ready(self, reply: Reply, names: list[str]) -> None:
+    def reply_when_ready(self, reply: ControlReply, names: list[str]) -> None:
         """Reply once all these nodes are listening, or with an error if one exits before that."""
         self._additions.append(_Addition(reply, names, set(names)))
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from zkv.launcher.control.channel import Reply
+from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.runtime.partition_file import CUTS_FD_ENV, CUTS_FILE_ENV, Partition, PartitionTable
@@ -36,7 +36,7 @@ class _Channel:
 class _PendingChange:
     """A request that gets its reply once the nodes in `missing` (boot id -> name) have confirmed change `number`."""
 
-    reply: Reply
+    reply: ControlReply
     number: int
     missing: dict[int, str] = field(default_factory=dict)
 
@@ -75,7 +75,7 @@ class Partitions:
         """Return whether the partitions let the node reach the manager (see `zkv.runtime.partition_file`)."""
         return self._current.reaches_manager(name)
 
-    def add(self, partition: Partition, awaited: Mapping[int, str], reply: Reply) -> None:
+    def add(self, partition: Partition, awaited: Mapping[int, str], reply: ControlReply) -> None:
         """Add a partition, and reply when the `awaited` nodes (boot id -> name) have applied it."""
         if len(self._current.partitions) >= PARTITIONS_LIMIT:
             reply.error(f"the limit of {PARTITIONS_LIMIT} partitions is reached: reconnect first")
@@ -87,11 +87,13 @@ class Partitions:
         )
         self._change(partitions, awaited, reply, str(partition))
 
-    def reconnect(self, awaited: Mapping[int, str], reply: Reply) -> None:
+    def reconnect(self, awaited: Mapping[int, str], reply: ControlReply) -> None:
         """Remove all partitions, and reply when the `awaited` nodes have confirmed it."""
         self._change((), awaited, reply, "all partitions healed")
 
-    def _change(self, partitions: tuple[Partition, ...], awaited: Mapping[int, str], reply: Reply, what: str) -> None:
+    def _change(
+        self, partitions: tuple[Partition, ...], awaited: Mapping[int, str], reply: ControlReply, what: str
+    ) -> None:
         updated = replace(self._current, number=self._current.number + 1, partitions=partitions)
         try:
             self._run_dir.write_partitions(updated.to_json())

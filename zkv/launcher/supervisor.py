@@ -21,7 +21,7 @@ from typing import Any, Final, Literal
 
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.autoscale import AutoscaleLoop
-from zkv.launcher.control.channel import ControlServer, Reply
+from zkv.launcher.control.channel import ControlReply, ControlServer
 from zkv.launcher.control.handlers import SIGNALS, handle
 from zkv.launcher.control.manager_link import ManagerLink
 from zkv.launcher.dashboard import Dashboard
@@ -76,7 +76,7 @@ class Supervisor(ABC):
         """Node, "manager" or "secret" -> a warning from the start, such as why a node's data was not used."""
         self._manager_endpoint = ""
         self.nodes = Nodes(spec, start=self._start_node, call_later=self.call_later, announce=self.announce)
-        self._stop_replies: list[Reply] = []
+        self._stop_replies: list[ControlReply] = []
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
         self._dashboard: Dashboard | None = None
         self._changed = False
@@ -126,7 +126,7 @@ class Supervisor(ABC):
         """Handle the exit of a manager while the cluster is not stopping. `how` describes the exit."""
 
     @abstractmethod
-    def restart_manager(self, reply: Reply) -> None:
+    def restart_manager(self, reply: ControlReply) -> None:
         """Execute a request to restart the manager."""
 
     @abstractmethod
@@ -503,7 +503,7 @@ class Supervisor(ABC):
         """Call `callback(name)` once that process has been reaped."""
         self._on_death.setdefault(name, []).append(callback)
 
-    def restart_node(self, name: str, reply: Reply) -> None:
+    def restart_node(self, name: str, reply: ControlReply) -> None:
         """Restart a node that has exited, under the same name, and reply once it is listening."""
         if self.phase != "running":
             reply.error(f"the cluster is {self.phase}: try again when it is running")
@@ -515,7 +515,7 @@ class Supervisor(ABC):
             return
         self.nodes.reply_when_ready(reply, [name])
 
-    def reply_when_stopped(self, reply: Reply) -> None:
+    def reply_when_stopped(self, reply: ControlReply) -> None:
         """Reply when all processes have exited and the run directory is released."""
         self._stop_replies.append(reply)
 

@@ -140,4 +140,4 @@ async def _run_concurrently(kv: AsyncClient, scripts: Sequence[Script[Any]]) -> 
     return await asyncio.gather(*(_run_script_async(kv, script) for script in scripts))
 
 
-__all__ = ["FRONT_ENDS", "ScriptCall", "Awaited", "FrontEnd", "Script", "script_call"]
+__all__ = ["FRONT_ENDS", "Awaited", "FrontEnd", "Script", "ScriptCall", "script_call"]

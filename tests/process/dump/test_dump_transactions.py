@@ -21,13 +21,13 @@ ACCOUNTS = [key for number in range(20) for key in (f"account:{number}", (f"acco
 STOPS_AFTER_COMMIT = """
 import sys, time
 from zkv import Client
-from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.commit import TransactionAttempt
 
 def stop(*_):
     print("committed", flush=True)
     time.sleep(600)
 
-Attempt._finish = stop
+TransactionAttempt._finish = stop
 Client(sys.argv[1]).transact(lambda tx: [tx.incr(f"account:{n}", 7 if n % 2 else -7) for n in range(20)], timeout_s=20)
 """
 

@@ -12,7 +12,7 @@ from zkv.core.node.storage.entries import SPILLED
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import HASH, MAX_ITEMS, Header
 from zkv.core.protocol.messages import packed
-from zkv.core.protocol.steps import Step
+from zkv.core.protocol.steps import TransactionStep
 from zkv.core.shardmap import shard_of
 
 HEADER = Header(HASH, 1, 1, 0).packed()
@@ -46,7 +46,7 @@ def test_work_of_failed_evaluations_counts_against_their_request():
 def test_work_of_failed_steps_counts_against_their_request():
     bench = cluster()
     fill(bench, MAX_ITEMS)
-    failing = packed(Step((), (), [op(*PAGE)] * 40 + [op("deque.length")]))
+    failing = packed(TransactionStep((), (), [op(*PAGE)] * 40 + [op("deque.length")]))
     keys = [internal_key(0, b"1"), internal_key(0, b"2")]
     assert bench.op(operations.ATOMIC, "P", keys, [failing] * 2).statuses == ["WRONG_TYPE", "BUSY"]
 

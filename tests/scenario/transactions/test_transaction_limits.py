@@ -12,7 +12,7 @@ from zkv.core.node.serving import ranges
 from zkv.core.node.transactions import lock_queue, step_executor
 from zkv.core.node.wal.buffer import DiskStatus
 from zkv.core.protocol.messages import packed
-from zkv.core.protocol.steps import Op, RangeRead, Step
+from zkv.core.protocol.steps import Op, RangeRead, TransactionStep
 
 
 def test_shard_with_too_many_open_transactions_lets_only_those_proceed(monkeypatch):
@@ -82,9 +82,9 @@ def test_step_with_too_large_results_fails():
 @pytest.mark.parametrize(
     "step",
     [
-        Step((), (), [Op(operations.GET, S2)]),
-        Step((), (), [Op(operations.TOUCH, S2)]),
-        Step((), [RangeRead(PARTITION, PARTITION + END, 4096, b"")], ()),
+        TransactionStep((), (), [Op(operations.GET, S2)]),
+        TransactionStep((), (), [Op(operations.TOUCH, S2)]),
+        TransactionStep((), [RangeRead(PARTITION, PARTITION + END, 4096, b"")], ()),
     ],
     ids=["results", "writes", "ranges"],
 )

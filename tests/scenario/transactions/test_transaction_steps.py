@@ -26,7 +26,7 @@ from zkv.core import operations
 from zkv.core.keys import internal_key
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import packed
-from zkv.core.protocol.steps import Op, Step, StepResult
+from zkv.core.protocol.steps import Op, StepResult, TransactionStep
 
 # --- rule 42: a step is atomic ----------------------------------------------------------------------------------------
 
@@ -67,7 +67,7 @@ def test_rule_42_step_is_one_batch_and_one_wal_append():
 def test_rule_42_prepare_is_not_acknowledged_before_the_backup_has_it():
     bench = cluster(ack="primary")
     batches = bench.hold("P", "B", "BATCH")
-    ask = Steps(bench).send(operations.PREPARE, "s", Step((), (), [put(S)], 0, [1]), ack="primary")
+    ask = Steps(bench).send(operations.PREPARE, "s", TransactionStep((), (), [put(S)], 0, [1]), ack="primary")
     assert ask.status == "UNANSWERED", "B would take over without the locks"
     bench.heal(batches)
     assert ask.status == "OK"
@@ -107,7 +107,7 @@ def test_rule_42_adopted_step_is_whole_and_its_retry_gets_the_result():
 
 def test_rule_42_rows_of_a_step_do_not_stand_for_the_next_step_of_its_request():
     bench = cluster()
-    steps = [packed(Step((), (), ops)) for ops in ([put(S), put(S2)], [put(ROW1)])]
+    steps = [packed(TransactionStep((), (), ops)) for ops in ([put(S), put(S2)], [put(ROW1)])]
     keys = [internal_key(0, name) for name in (b"1", b"2")]
     bench.op(operations.ATOMIC, "P", keys[:1], steps[:1], client="y", batch=1)
     both = Ask("y", 1, 0, operations.ATOMIC, keys, steps, None, bench.now_ms + 1000)

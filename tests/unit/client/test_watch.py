@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.wording import raises
-from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, Request, S, T, map_of
+from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, SentRequest, T, map_of
 from zkv import Event
 from zkv.client import watch
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
@@ -116,7 +116,7 @@ class WatchHarness:
     def begin(self) -> None:
         self.front_end.run(self.watch._begin_steps(), lambda: self.reply({A: [(100, None)], B: [(100, None)]}))
 
-    def sent(self) -> dict[int, Request]:
+    def sent(self) -> dict[int, SentRequest]:
         """Return the requests sent since the last call, by node."""
         return {request.to: request for request in self.harness.requests()}
 
@@ -320,7 +320,7 @@ class Waiter(WaitOperations):
 def test_wait_watches_only_missing_keys() -> None:
     harness = ClientHarness()
     front_end = FakeFrontEnd(harness)
-    sent: list[Request] = []
+    sent: list[SentRequest] = []
 
     def responder(value: Any, version: int = 100, status: int = wire.OK) -> Any:
         def reply() -> None:

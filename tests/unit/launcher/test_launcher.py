@@ -20,7 +20,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.errors import LaunchError, NoAnswer, NotRunning, SettingError
 from zkv.launcher.autoscale import Autoscaler, Change
 from zkv.launcher.backoff import Backoff
-from zkv.launcher.control.channel import ControlServer, Reply, call
+from zkv.launcher.control.channel import ControlReply, ControlServer, call
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
@@ -338,7 +338,7 @@ class EchoServer:
         run_dir.path.mkdir(exist_ok=True)
         self.server = ControlServer(loop, run_dir, self._handle)
 
-    def _handle(self, request: dict[str, Any], reply: Reply) -> None:
+    def _handle(self, request: dict[str, Any], reply: ControlReply) -> None:
         self.requests.append(request)
         if request["do"] == "break":
             raise TypeError("unexpected")

@@ -12,7 +12,7 @@ from typing import Any, Final
 from zkv.client.collections.calls import result_of
 from zkv.client.plans import One, Step
 from zkv.client.results import StoredKey
-from zkv.client.transactions.commit import Attempt, Conflict
+from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, size_on_wire
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
@@ -32,7 +32,9 @@ STALE_RESENDS: Final = 2
 class CollectionWrites:
     """The writes of one attempt to one key, in order."""
 
-    def __init__(self, key: StoredKey, footprint: Footprint, attempt: Attempt, left_s: Callable[[], float]) -> None:
+    def __init__(
+        self, key: StoredKey, footprint: Footprint, attempt: TransactionAttempt, left_s: Callable[[], float]
+    ) -> None:
         """`key` is the checked key, without the namespace."""
         self.key = key
         self._footprint, self._attempt, self._left_s = footprint, attempt, left_s

@@ -3,8 +3,9 @@
 This is two-phase commit as in Percolator (Peng and Dabek, 2010): the client coordinates, and the record at the home is
 the commit point. Whatever the client leaves undone, the nodes abort or finish, so ABORT and FINISH may fail harmlessly.
 
-An exception can arrive at any line, for example from a signal handler, and `Attempt.abort` is called afterwards.
-Invariant: before a step is sent, the attempt's state already assumes that it was executed. Only a reply revises that.
+An exception can arrive at any line, for example from a signal handler, and `TransactionAttempt.abort` is called
+afterwards. Invariant: before a step is sent, the attempt's state already assumes that it was executed. Only a reply
+revises that.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Conflict(Exception):
     """An attempt has certainly not committed, and another one may."""
 
 
-class Attempt:
+class TransactionAttempt:
     """The steps of one attempt, which has its own transaction id."""
 
     def __init__(
@@ -138,7 +139,10 @@ class Attempt:
         home, timeout_s = self._home or 0, self._left_s()
         values = None
         if op != operations.COMMIT:
-            values = [packed(steps.Step(*share[:3], home, participants, self._version)) for share in shares.values()]
+            values = [
+                packed(steps.TransactionStep(*share[:3], home, participants, self._version))
+                for share in shares.values()
+            ]
         held = self._holding
         if op in (operations.LOCK, operations.PREPARE):
             self._holding = held | dict.fromkeys(shares, op)

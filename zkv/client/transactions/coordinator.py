@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, Many, One, Pause, Step
-from zkv.client.transactions.commit import Attempt, Conflict
+from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.translate import call_error
 from zkv.core import operations
@@ -30,7 +30,7 @@ ID_BYTES: Final = 16
 _SYSTEM_RANDOM: Final = random.SystemRandom()
 """Ids must differ between processes even if they seed the `random` module alike."""
 
-Body = Callable[[Footprint, Attempt], Generator[Step, Any, Any]]
+Body = Callable[[Footprint, TransactionAttempt], Generator[Step, Any, Any]]
 """A procedure that fills the footprint of an attempt, and returns the transaction's result."""
 
 
@@ -73,7 +73,7 @@ class Coordinator:
         shards, footprint = len(shard_map.shards), Footprint()
         result, must_run = None, True
         while True:
-            attempt = Attempt(self._rng.randbytes(ID_BYTES), self.manager, self.left_s, self._clock)
+            attempt = TransactionAttempt(self._rng.randbytes(ID_BYTES), self.manager, self.left_s, self._clock)
             try:
                 if self.conflicts >= OPTIMISTIC_ATTEMPTS:
                     yield from attempt.lock(footprint.by_shard(shards, footprint.ops))
@@ -93,7 +93,9 @@ class Coordinator:
             self.conflicts += 1
             yield Pause(min(self._rng.uniform(0, backoff_ms) / 1000, self.left_s()))
 
-    def _run_body(self, body: Body, footprint: Footprint, attempt: Attempt, shards: int) -> Generator[Step, Any, Any]:
+    def _run_body(
+        self, body: Body, footprint: Footprint, attempt: TransactionAttempt, shards: int
+    ) -> Generator[Step, Any, Any]:
         """Run `body`. If it raises, make sure that it has not merely seen a state that never existed."""
         try:
             return (yield from body(footprint, attempt))
@@ -104,7 +106,7 @@ class Coordinator:
             raise
 
     def _commit(
-        self, footprint: Footprint, ops: Sequence[Op], attempt: Attempt, shards: int
+        self, footprint: Footprint, ops: Sequence[Op], attempt: TransactionAttempt, shards: int
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Validate the reads of a footprint and execute `ops`. Raises `Conflict`."""
         if footprint.is_stale:
@@ -128,7 +130,7 @@ class Coordinator:
 def execute_atomically(client: Any, plans: Sequence[One[Any]], limit_ms: float) -> Generator[Step, Any, Committed]:
     """Execute the operations of `plans` as one transaction of `client`."""
 
-    def body(footprint: Footprint, _: Attempt) -> Generator[Step, Any, None]:
+    def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:
         for plan in plans:
             footprint.add_op(
                 Op(plan.op, stored_key(client.namespace, plan.key), plan.value, plan.operand or 0, plan.ttl_ms)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from zkv.client.plans import Invoke, Step
 from zkv.client.transactions.arguments import BoundFunction
-from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Committed, Coordinator
 from zkv.client.transactions.deferred_results import find_deferred
 from zkv.client.transactions.footprint import Footprint
@@ -43,7 +43,7 @@ def run_function(
 ) -> Generator[Step, Any, Any]:
     """Call `function` with a new `front_end` for each attempt, and return the result of the attempt that commits."""
 
-    def body(footprint: Footprint, attempt: Attempt) -> Generator[Step, Any, Any]:
+    def body(footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:
         tx, enclosing = front_end(client, coordinator, footprint, attempt), _ENCLOSING.get()
         function.begin_run()
         try:

@@ -16,7 +16,7 @@ from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Procedure, S
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.transactions.collection_writes import CollectionWrites
-from zkv.client.transactions.commit import Attempt, Conflict
+from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.completeness import Completeness
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.footprint import Footprint
@@ -41,7 +41,9 @@ if TYPE_CHECKING:
 class TransactionOperations:
     """The reads and writes of one attempt. Reads go to the primaries, and writes are buffered until the commit."""
 
-    def __init__(self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+    def __init__(
+        self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
+    ) -> None:
         self._client = client
         self._codec: Encoding = client._codec
         self._coordinator = coordinator
@@ -387,7 +389,9 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
     1
     """
 
-    def __init__(self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+    def __init__(
+        self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
+    ) -> None:
         from zkv.client.transactions.async_calls import AsyncCalls  # it imports asyncio
 
         super().__init__(client, coordinator, footprint, attempt)

@@ -1,7 +1,7 @@
 """Calls of the client API, the batches that they are sent in, and the attempts that carry a batch.
 
 A `Call` holds operations that are submitted together. A `Batch` holds operations that go to one node together: a
-large call gets batches of its own, while small calls share them (see `batches`). An `Attempt` is one request for a
+large call gets batches of its own, while small calls share them (see `batches`). An `BatchAttempt` is one request for a
 batch. Calls and batches refer to each other, because a batch delivers results to its calls as replies arrive, and a
 call that fails must find its batches.
 
@@ -359,7 +359,7 @@ class Batch:
 
     def merge(
         self,
-        attempt: Attempt,
+        attempt: BatchAttempt,
         sender: int,
         statuses: bytes,
         versions: Sequence[int],
@@ -426,7 +426,7 @@ class Batch:
             finished.append(call)
 
 
-class Attempt:
+class BatchAttempt:
     """One request that carries a batch, or some of its operations, to one node."""
 
     __slots__ = ("batch", "hedged", "indices", "kind", "large", "number", "offset_ms", "op", "sent_ms", "timeout_ms")

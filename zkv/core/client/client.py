@@ -24,8 +24,8 @@ from zkv.core.client.calls import (
     UNAVAILABLE,
     UNREACHABLE,
     UNSUPPORTED,
-    Attempt,
     Batch,
+    BatchAttempt,
     Call,
     Failure,
 )
@@ -438,7 +438,7 @@ class ClientCore:
             self.liveness.pull_map(source)
 
     def _merge(
-        self, attempt: Attempt, sender: int, statuses: bytes, versions: Sequence[int], values: Sequence[Any] | None
+        self, attempt: BatchAttempt, sender: int, statuses: bytes, versions: Sequence[int], values: Sequence[Any] | None
     ) -> None:
         """Handle a reply that covers only part of a batch, or in which some operation did not succeed."""
         batch = attempt.batch

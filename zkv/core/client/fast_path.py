@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.client.calls import Attempt, Batch, Call, OpResult
+from zkv.core.client.calls import Batch, BatchAttempt, Call, OpResult
 from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.routing import LARGE_RESULTS_BYTES, Router
 from zkv.core.client.sending import ATTEMPT_MS, Sender
@@ -232,7 +232,7 @@ class FastPath:
         batch = Batch(call.op, call.ack, *columns, calls=(call,), number=sent.batch)
         batch.attempts = 1
         self.router.register(batch)
-        self.sender.register(sent.link, sent.request, Attempt(batch, call.op, range(1), 1), sent.sent_ms)
+        self.sender.register(sent.link, sent.request, BatchAttempt(batch, call.op, range(1), 1), sent.sent_ms)
         if sent.direct_frame is not None:
             sent.link.direct_request = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
 

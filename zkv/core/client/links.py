@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from zkv.core.client.batches import OpQueue
-from zkv.core.client.calls import Attempt, BatchKind
+from zkv.core.client.calls import BatchAttempt, BatchKind
 from zkv.core.transport.rtt import RoundTrip
 
 CLOCK_DRIFT: Final = 0.1
@@ -74,13 +74,13 @@ class Link:
         """Smoothed latency of reads that any replica may serve, or None if not yet known."""
         self.passed_over = 0
         """Number of reads sent to other replicas since the latency was last measured."""
-        self.queue: list[Attempt] = []
+        self.queue: list[BatchAttempt] = []
         """Attempts that have not been sent yet, oldest first."""
         self.small_ops: dict[BatchKind, OpQueue] = {}
         """Operations of small calls that wait for the next request."""
-        self.in_flight: dict[int, Attempt] = {}
+        self.in_flight: dict[int, BatchAttempt] = {}
         """Attempts in flight, by request number."""
-        self.late: dict[int, Attempt] = {}
+        self.late: dict[int, BatchAttempt] = {}
         """Timed-out attempts, by request number. Their replies are still accepted."""
         self.round_trip = RoundTrip()
         """The round-trip time estimate for the node."""
@@ -111,7 +111,7 @@ class Link:
             map(len, self.small_ops.values())
         )
 
-    def attempt_for(self, request: int) -> Attempt | None:
+    def attempt_for(self, request: int) -> BatchAttempt | None:
         """Return the attempt with this request number, or None if it is unknown or already has a reply."""
         return self.in_flight.get(request) or self.late.get(request)
 
@@ -122,14 +122,14 @@ class Link:
         if self.in_flight.pop(request, None) is None:
             self.late.pop(request, None)
 
-    def mark_late(self, request: int) -> Attempt:
+    def mark_late(self, request: int) -> BatchAttempt:
         """Move an attempt from `in_flight` to `late`, and return it."""
         attempt = self.late[request] = self.in_flight.pop(request)
         if len(self.late) > LATE_LIMIT:
             del self.late[next(iter(self.late))]
         return attempt
 
-    def expiry_ms(self, attempt: Attempt) -> float:
+    def expiry_ms(self, attempt: BatchAttempt) -> float:
         """Return the time at which an attempt times out.
 
         A node executes a client's large requests in order, interleaved with those of other clients. The timeout of a

@@ -15,7 +15,7 @@ from typing import Final
 
 from zkv.core import operations
 from zkv.core.client.batches import OpQueue, are_small, even_length, picker, split_batches
-from zkv.core.client.calls import Attempt, Batch, BatchKind, Call
+from zkv.core.client.calls import Batch, BatchAttempt, BatchKind, Call
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import ReplicaSelector
@@ -133,7 +133,7 @@ class Router:
                     last.next = batch
                 last = batch
 
-    def gather(self, link: Link, kind: BatchKind) -> Attempt | None:
+    def gather(self, link: Link, kind: BatchKind) -> BatchAttempt | None:
         """Turn queued operations of small calls into a batch, and return its first attempt.
 
         Return None if all their calls are already done.
@@ -209,19 +209,19 @@ class Router:
         for primary, chosen in by_primary.items():
             self._queue(batch, primary, op, chosen)
 
-    def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> Attempt:
+    def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> BatchAttempt:
         attempt = self._new_attempt(batch, op, indices)
         self.state.links.setdefault(boot, Link()).queue.append(attempt)
         return attempt
 
     def _new_attempt(
         self, batch: Batch, op: int | bytes, indices: Sequence[int], kind: BatchKind | None = None
-    ) -> Attempt:
+    ) -> BatchAttempt:
         batch.attempts += 1
         if batch.attempts > 1:
             batch.latest_attempt.update(dict.fromkeys(indices, batch.attempts))
         whole = len(indices) == len(batch.keys)
-        return Attempt(batch, op, range(len(indices)) if whole else indices, batch.attempts, kind)
+        return BatchAttempt(batch, op, range(len(indices)) if whole else indices, batch.attempts, kind)
 
     def reroute_small_ops(self, link: Link) -> None:
         """Route the queued small operations of `link` again, under the current map."""
@@ -280,7 +280,7 @@ class Router:
             for attempt in stuck:
                 self.retry(attempt.batch, attempt.still_open())
 
-    def _is_primary(self, boot: int, attempt: Attempt) -> bool:
+    def _is_primary(self, boot: int, attempt: BatchAttempt) -> bool:
         return all(self.primaries[attempt.batch.shards[index]] == boot for index in attempt.indices)
 
 

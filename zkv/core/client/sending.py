@@ -17,7 +17,7 @@ from typing import Final
 
 from zkv.core import operations
 from zkv.core.client.batches import picker
-from zkv.core.client.calls import Attempt, Batch, BatchKind
+from zkv.core.client.calls import Batch, BatchAttempt, BatchKind
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
 from zkv.core.client.liveness import HELLO_MS, Liveness
@@ -175,7 +175,7 @@ class Sender:
         self._requests += 1
         return self._requests
 
-    def register(self, link: Link, request: int, attempt: Attempt, sent_ms: float) -> None:
+    def register(self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float) -> None:
         """Record an attempt as in flight, and set its timeout."""
         state = self.state
         assert link.offset_ms is not None
@@ -193,7 +193,7 @@ class Sender:
             if attempt.batch.any_replica:
                 self.router.selector.earn_hedges(len(attempt.indices))
 
-    def _send_attempt(self, boot: int, link: Link, attempt: Attempt) -> None:
+    def _send_attempt(self, boot: int, link: Link, attempt: BatchAttempt) -> None:
         state, batch = self.state, attempt.batch
         if batch.done:
             return

@@ -1,6 +1,7 @@
 """Define the steps of a transaction as clients send them, and the records and intents in which nodes store them.
 
-Each is packed into a bytes value: a `Step` is the value of an operation, and an `Intent` is the value of an entry.
+Each is packed into a bytes value: a `TransactionStep` is the value of an operation, and an `Intent` is the value of an
+entry.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Op(NamedTuple):
     ttl_ms: Annotated[int, number_up_to(TTL_LIMIT_MS)] = 0
 
 
-class Step(NamedTuple):
+class TransactionStep(NamedTuple):
     """The part of a transaction in one shard."""
 
     reads: Annotated[Sequence[Read], array_of(Read)]
@@ -109,7 +110,7 @@ class Intent(NamedTuple):
     """(key, value, expiry) of each evaluated write, in order."""
 
 
-CODECS.factories[Step] = CODECS.factories[Op] = as_array
+CODECS.factories[TransactionStep] = CODECS.factories[Op] = as_array
 
 
 def range_digest(keys: Sequence[Any], versions: Sequence[int]) -> bytes:
@@ -117,11 +118,11 @@ def range_digest(keys: Sequence[Any], versions: Sequence[int]) -> bytes:
     return xxhash.xxh3_128_digest(wire.pack((keys, versions)))
 
 
-def read_step(packed: Any, shard: int, shards: int) -> Step:
+def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
     """Return the step that a client has sent to `shard`, one of `shards`. Raises one of `wire.UNPARSABLE`."""
     if type(packed) is not bytes or len(packed) > STEP_BYTES:
         raise Malformed(f"invalid step: expected at most {STEP_BYTES} bytes")
-    step: Step = CODECS[Step].decode(wire.unpack_foreign(packed))
+    step: TransactionStep = CODECS[TransactionStep].decode(wire.unpack_foreign(packed))
     reads, ranges, ops = step[:3]
     if (
         len(ranges) > TRANSACTION_RANGES

@@ -19,13 +19,13 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.runtime.client.discovery import address_of
 
-__all__ = ["ControlServer", "Reply", "call"]
+__all__ = ["ControlReply", "ControlServer", "call"]
 
 _REQUEST_LIMIT_BYTES = 65536
 _SEND_TIMEOUT_S = 2.0
 
 
-class Reply:
+class ControlReply:
     """Sends the reply to one request, immediately or later. The client closes the connection."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -51,7 +51,7 @@ class Reply:
 class ControlServer:
     """Listens on the control socket and passes each request to `handle(request, reply)`."""
 
-    def __init__(self, loop: Loop, run_dir: RunDir, handle: Callable[[dict[str, Any], Reply], None]) -> None:
+    def __init__(self, loop: Loop, run_dir: RunDir, handle: Callable[[dict[str, Any], ControlReply], None]) -> None:
         self._loop = loop
         self._handle = handle
         self._connections: dict[socket.socket, bytes] = {}
@@ -120,7 +120,7 @@ class ControlServer:
         self._connections[connection] = b"" if newline else text
         if not newline:
             return
-        reply = Reply(connection)
+        reply = ControlReply(connection)
         try:
             request = json.loads(line)
         except ValueError:

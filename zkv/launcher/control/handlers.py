@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeGuard
 
 from zkv.core.settings import NodeConfig
 from zkv.errors import LaunchError, SettingError, UsageError
-from zkv.launcher.control.channel import Reply
+from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
 from zkv.launcher.processes import Process
@@ -35,15 +35,15 @@ class Controllable(Protocol):
     def status(self) -> dict[str, Any]: ...
     def children(self) -> list[Process]: ...
     def stop(self, reason: str) -> None: ...
-    def reply_when_stopped(self, reply: Reply) -> None: ...
-    def restart_manager(self, reply: Reply) -> None: ...
-    def restart_node(self, name: str, reply: Reply) -> None: ...
+    def reply_when_stopped(self, reply: ControlReply) -> None: ...
+    def restart_manager(self, reply: ControlReply) -> None: ...
+    def restart_node(self, name: str, reply: ControlReply) -> None: ...
     def send_signal(self, names: list[str], signal_name: str) -> None: ...
     def on_death(self, name: str, callback: Callable[[str], None]) -> None: ...
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None: ...
 
 
-def handle(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
+def handle(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
     """Execute one request. The reply is sent when the request has completed, which may be after this returns."""
     match request.get("do"):
         case "status":
@@ -69,7 +69,7 @@ def handle(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> N
             reply.error(f"unknown request {do!r}: the launcher may be running another version of zkv", exit_status=2)
 
 
-def _add(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
+def _add(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
     count, zone, weight = request.get("count"), request.get("zone"), request.get("weight")
     limit = request.get("memory_limit_bytes")
     if type(count) is not int or count < 1 or not isinstance(zone, str):
@@ -92,7 +92,7 @@ def _add(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> Non
     supervisor.nodes.reply_when_ready(reply, names)
 
 
-def _kill(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
+def _kill(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
     names, signal_name, after_s = request.get("names"), request.get("signal"), request.get("after_s", 0)
     if not _are_names(names) or not names or not isinstance(after_s, int | float):
         reply.error("kill needs names, a signal and a number of seconds", exit_status=2)
@@ -133,7 +133,7 @@ def _are_names(given: Any) -> TypeGuard[list[str]]:
     return isinstance(given, list) and all(isinstance(name, str) for name in given)
 
 
-def _partition(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
+def _partition(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
     names, apart_from = request.get("names"), request.get("apart_from")
     if not _are_names(names) or not (apart_from is None or _are_names(apart_from)):
         reply.error("partition needs a list of names, and optionally a list for the other side", exit_status=2)

@@ -23,7 +23,7 @@ from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.core.shardmap import ShardMap
 from zkv.core.text import decode_text
 from zkv.errors import LaunchError, UsageError
-from zkv.launcher.control.channel import Reply
+from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import LOCATIONS_FILE, delete, open_data_dir, previous_cluster, spec_files
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.logfile import last_line
@@ -454,7 +454,7 @@ class RemoteSupervisor(Supervisor):
         else:
             self.announce(f"{child.name} {how}; the other managers continue, and it will be replaced")
 
-    def restart_manager(self, reply: Reply) -> None:
+    def restart_manager(self, reply: ControlReply) -> None:
         reply.error(
             f"kill one of {', '.join(self._manager_processes)} instead: it is restarted automatically", exit_status=2
         )

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zkv.checkers.violations import Violation
-from zkv.core.client.calls import Attempt, Batch, Call
+from zkv.core.client.calls import Batch, BatchAttempt, Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
@@ -220,7 +220,7 @@ class RecordingRouting(Router):
 class CheckedSending(Sender):
     """A sender that checks every attempt."""
 
-    def register(self, link: Link, request: int, attempt: Attempt, sent_ms: float) -> None:
+    def register(self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float) -> None:
         super().register(link, request, attempt, sent_ms)
         left = attempt.batch.remaining
         if left is not None and not left.issuperset(attempt.indices):

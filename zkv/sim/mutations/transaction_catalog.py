@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.core.node.eviction.evictor import Evictor
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -273,7 +273,7 @@ def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_participants_prepared_with_the_home(patch: Patch) -> None:
     """The client prepares the participants without waiting for the record."""
-    patch.edit(Attempt, "commit", "{home: shares[home]}", "shares")
+    patch.edit(TransactionAttempt, "commit", "{home: shares[home]}", "shares")
 
 
 @transaction_mutation
@@ -303,7 +303,12 @@ def _discard_on_abort(patch: Patch) -> None:
 def rule_46_abort_discards_prepared_intent(patch: Patch) -> None:
     """A participant obeys ABORT, and the client sends it after an exception that follows its COMMIT."""
     _discard_on_abort(patch)
-    patch.edit(Attempt, "_send_checked", "if isinstance(reply, OpResult) and reply.status:", _FORGETS_SUCCESSFUL_COMMIT)
+    patch.edit(
+        TransactionAttempt,
+        "_send_checked",
+        "if isinstance(reply, OpResult) and reply.status:",
+        _FORGETS_SUCCESSFUL_COMMIT,
+    )
 
 
 @transaction_mutation
@@ -323,13 +328,15 @@ def rule_46_home_deletes_record_early(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_client_deletes_record_early(patch: Patch) -> None:
     """The client deletes the record although a participant has not finished."""
-    patch.edit(Attempt, "_finish", "None not in finished", "True")
+    patch.edit(TransactionAttempt, "_finish", "None not in finished", "True")
 
 
 @transaction_mutation
 def rule_46_refused_finish_counts(patch: Patch) -> None:
     """The client takes the refusal of a FINISH for its success."""
-    patch.edit(Attempt, "_finish", "None not in finished", "all(isinstance(reply, OpResult) for reply in replies)")
+    patch.edit(
+        TransactionAttempt, "_finish", "None not in finished", "all(isinstance(reply, OpResult) for reply in replies)"
+    )
 
 
 @transaction_mutation
@@ -389,26 +396,26 @@ def rule_47_idle_nodes_do_not_resolve(patch: Patch) -> None:
 def rule_48_unknown_outcome_aborted(patch: Patch) -> None:
     """The client aborts a transaction whose COMMIT has an unknown outcome, on nodes that obey it."""
     _discard_on_abort(patch)
-    patch.edit(Attempt, "_send_checked", "raise reply", "self._may_have_committed = False; raise reply")
+    patch.edit(TransactionAttempt, "_send_checked", "raise reply", "self._may_have_committed = False; raise reply")
 
 
 @transaction_mutation
 def rule_48_interrupted_commit_aborted(patch: Patch) -> None:
     """The client aborts a transaction when an exception interrupts its COMMIT, on nodes that obey it."""
     _discard_on_abort(patch)
-    patch.edit(Attempt, "_send_checked", "self._may_have_committed = decides", "pass")
+    patch.edit(TransactionAttempt, "_send_checked", "self._may_have_committed = decides", "pass")
 
 
 @transaction_mutation
 def rule_48_unknown_outcome_reported_as_failure(patch: Patch) -> None:
     """The client reports that an ATOMIC without a reply was not done."""
-    patch.edit(Attempt, "commit", "shares, decides=writes)", "shares)")
+    patch.edit(TransactionAttempt, "commit", "shares, decides=writes)", "shares)")
 
 
 @transaction_mutation
 def rule_48_unknown_outcome_repeated(patch: Patch) -> None:
     """The client runs the function again after a step with an unknown outcome."""
-    patch.edit(Attempt, "_send_checked", "raise reply", "raise Conflict if reply.outcome_unknown else reply")
+    patch.edit(TransactionAttempt, "_send_checked", "raise reply", "raise Conflict if reply.outcome_unknown else reply")
 
 
 @transaction_mutation

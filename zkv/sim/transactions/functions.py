@@ -15,7 +15,7 @@ from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Tr
 from zkv.checkers.violations import Violation
 from zkv.client.plans import Many, One, Pause, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
-from zkv.client.transactions.commit import Attempt
+from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Committed, Coordinator
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.interface import TransactionOperations
@@ -58,7 +58,9 @@ class RecordingTransaction:
     _codec = TYPED
     """These two attributes are all that `TransactionOperations` needs of a client."""
 
-    def __init__(self, seen: Observation, coordinator: Coordinator, footprint: Footprint, attempt: Attempt) -> None:
+    def __init__(
+        self, seen: Observation, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
+    ) -> None:
         self.seen = seen
         self.footprint = footprint
         self.conflicts = coordinator.conflicts
@@ -197,7 +199,7 @@ class Actions:
         coordinator = Coordinator(MANAGER_PID, 1000 * timeout_s, client.now_ms, self.rng)
         attempts = [self.begin(client)]
 
-        def body(footprint: Footprint, attempt: Attempt) -> Procedure[Any]:
+        def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
             self.end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
             attempts.append(self.begin(client))
             counters["attempts after a conflict"] += coordinator.conflicts > 0

@@ -28,7 +28,7 @@ S, S2, S3 = keys_of(0, 3)
 T, T2 = keys_of(1, 2)
 
 
-class Request(NamedTuple):
+class SentRequest(NamedTuple):
     """A REQUEST as a node sees it."""
 
     to: int
@@ -108,7 +108,7 @@ class ClientHarness:
     def put(self, *keys: str, timeout_ms: float = 5000.0) -> Call:
         return self.call(operations.PUT, list(keys), [f"v{key}" for key in keys], timeout_ms)
 
-    def requests(self) -> list[Request]:
+    def requests(self) -> list[SentRequest]:
         """Return the REQUESTs sent since the last call, oldest first."""
         sent, self.sent = self.sent, []
         found = []
@@ -122,10 +122,10 @@ class ClientHarness:
                 version = wire.decode_header(frame).map_version
                 assert isinstance(to, int)
                 columns = where, keys, values, ack, given, version, lives, wire.unpack_u16(shards)
-                found.append(Request(to, number, attempt, batch, mark, deadline, op, *columns))
+                found.append(SentRequest(to, number, attempt, batch, mark, deadline, op, *columns))
         return found
 
-    def request(self) -> Request:
+    def request(self) -> SentRequest:
         """Return the only REQUEST sent since the last call."""
         (request,) = self.requests()
         return request
@@ -135,7 +135,7 @@ class ClientHarness:
 
     def reply(
         self,
-        to: Request,
+        to: SentRequest,
         versions: list[int],
         statuses: list[int] | None = None,
         values: list[Any] | None = None,
@@ -152,7 +152,7 @@ class ClientHarness:
         ]
         self.step(to.to, wire.encode(wire.REPLY, CLUSTER, to.to, 0, map_version, body))
 
-    def refuse(self, to: Request, code: int, sender: int | None = None) -> None:
+    def refuse(self, to: SentRequest, code: int, sender: int | None = None) -> None:
         self.step(to.to, wire.encode(wire.REFUSED, CLUSTER, sender or to.to, 0, 1, [to.number, code, "because"]))
 
 

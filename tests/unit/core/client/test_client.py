@@ -23,7 +23,7 @@ from tests.unit.core.client.harness import (
     map_of,
 )
 from zkv.core import operations
-from zkv.core.client.calls import REFUSED, Attempt, Batch, Call
+from zkv.core.client.calls import REFUSED, Batch, BatchAttempt, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
 from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.routing import BATCH_OPS, SMALL_OPS
@@ -428,7 +428,7 @@ def test_late_reply_to_pipeline_is_not_applied_in_part() -> None:
 def test_number_of_remembered_late_attempts_is_bounded() -> None:
     link = Link()
     for number in range(LATE_LIMIT + 3):
-        link.in_flight[number] = Attempt(
+        link.in_flight[number] = BatchAttempt(
             Batch(operations.GET, 0, [0], [0], ["k"], None, None), operations.GET, range(1), 1
         )
         link.mark_late(number)

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from zkv.core.client import replica_selection, retry_policy
-from zkv.core.client.calls import Attempt, Batch
+from zkv.core.client.calls import Batch, BatchAttempt
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import PROBE_EVERY, ReplicaSelector
 from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, backoff_ms
@@ -23,7 +23,7 @@ def link(latency_ms: float | None, in_flight: int = 0, *, silent: bool = False) 
     made.pinged_ms = 0.0 if silent else None
     if in_flight:
         batch = Batch(1, 0, range(in_flight), [0] * in_flight, ["k"] * in_flight, None, None)
-        made.in_flight[1] = Attempt(batch, 1, range(in_flight), 1)
+        made.in_flight[1] = BatchAttempt(batch, 1, range(in_flight), 1)
     return made
 
 

@@ -23,7 +23,7 @@ from zkv.core.node import map_sync
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import PARTS, AdoptPart, BackfillPart, WritesPart
-from zkv.core.protocol.steps import Step
+from zkv.core.protocol.steps import TransactionStep
 from zkv.core.shardmap import shard_of
 
 KINDS = sorted(wire.KIND_NAMES)
@@ -332,7 +332,7 @@ def test_welcome_with_invalid_time_is_dropped(cluster_ms: Any) -> None:
 # --- steps of transactions, and RESOLVE -------------------------------------------------------------------------------
 
 RECORD = internal_key(0, b"t")
-STEP = Step([[S2, 0]], [], [[operations.PUT, S2, "v", 0, 0]], 0, [1], 0)
+STEP = TransactionStep([[S2, 0]], [], [[operations.PUT, S2, "v", 0, 0]], 0, [1], 0)
 
 
 def send_step(bench: Bench, op: int, step: Any, key: Any = RECORD, shard: int = 0) -> str:
@@ -373,7 +373,7 @@ def test_invalid_step_is_refused(name: str) -> None:
     assert send_step(bench, operations.PREPARE, STEP) == "OK"
 
 
-@given(st.sampled_from(sorted(operations.STEPS)), st.sampled_from(Step._fields), BODIES)
+@given(st.sampled_from(sorted(operations.STEPS)), st.sampled_from(TransactionStep._fields), BODIES)
 def test_step_with_one_arbitrary_field_is_harmless(formed: Bench, op: int, name: str, value: Any) -> None:
     send_step(formed, op, STEP._replace(**{name: value}))
     Steps(formed).abort("s")

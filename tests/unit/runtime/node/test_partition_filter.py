@@ -16,7 +16,7 @@ from tests.support.wording import check_wording, raises
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.errors import UsageError
-from zkv.launcher.control.channel import Reply
+from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.partitions import PARTITIONS_LIMIT, Partitions
@@ -234,13 +234,13 @@ def test_filter_exists_only_under_a_launcher(monkeypatch: pytest.MonkeyPatch, tm
 # --- at the launcher ----------------------------------------------------------------------------------------------
 
 
-class Request:
+class ControlRequest:
     """A control request that waits for the launcher's reply."""
 
     def __init__(self) -> None:
         self._connection, theirs = socket.socketpair()
         self._theirs = theirs
-        self.reply = Reply(theirs)
+        self.reply = ControlReply(theirs)
 
     def result(self) -> dict[str, object] | None:
         self._connection.setblocking(False)
@@ -266,12 +266,12 @@ def partitions(tmp_path: Path) -> Iterator[tuple[Partitions, Loop, list[str]]]:
 
 
 @pytest.fixture
-def make_request() -> Iterator[Callable[[], Request]]:
+def make_request() -> Iterator[Callable[[], ControlRequest]]:
     """Yield a function that creates a request."""
-    made: list[Request] = []
+    made: list[ControlRequest] = []
 
-    def make() -> Request:
-        made.append(Request())
+    def make() -> ControlRequest:
+        made.append(ControlRequest())
         return made[-1]
 
     yield make
@@ -286,7 +286,7 @@ def node_of(name: str, channel: socket.socket, environment: dict[str, str]) -> P
 
 
 def test_launcher_replies_after_all_running_nodes_acknowledge(
-    partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], Request]
+    partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], ControlRequest]
 ) -> None:
     launcher, loop, logged = partitions
     nodes = {boot: node_of(name, *launcher.register_node(name, boot)) for boot, name in BOOTS.items()}
@@ -318,7 +318,7 @@ def test_launcher_replies_after_all_running_nodes_acknowledge(
 
 
 def test_node_started_during_partition_is_announced_to_others(
-    partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], Request]
+    partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], ControlRequest]
 ) -> None:
     launcher, _, _ = partitions
     old = node_of("server1", *launcher.register_node("server1", 11))
@@ -334,7 +334,7 @@ def test_node_started_during_partition_is_announced_to_others(
 
 
 def test_launcher_rejects_partition_beyond_limit(
-    partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], Request]
+    partitions: tuple[Partitions, Loop, list[str]], make_request: Callable[[], ControlRequest]
 ) -> None:
     launcher, _, _ = partitions
     last = make_request()

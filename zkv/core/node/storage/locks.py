@@ -15,7 +15,7 @@ from typing import Any
 from zkv.core import operations
 from zkv.core.keys import is_tuple, mark_key
 from zkv.core.protocol import wire
-from zkv.core.protocol.steps import PREPARED, Intent, Step
+from zkv.core.protocol.steps import PREPARED, Intent, TransactionStep
 
 Key = str | bytes
 
@@ -30,7 +30,7 @@ class Claim:
         self.ranges = list(ranges)
 
     @classmethod
-    def of(cls, step: Step) -> Claim:
+    def of(cls, step: TransactionStep) -> Claim:
         """Return the locks that a step needs."""
         writes = [step_op.key for step_op in step.ops if step_op.op in operations.WRITES]
         reads = [read.key for read in step.reads] + [

@@ -29,7 +29,7 @@ from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.staging import Failed, Row, Staging
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
-from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent, Op, Step, StepResult, range_digest
+from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent, Op, StepResult, TransactionStep, range_digest
 
 RANGE_KEY_BYTES: Final = 256
 """The validation of one key of a range counts as copying this many bytes."""
@@ -96,7 +96,7 @@ class StepExecutor:
         if op == operations.ABORT:
             return self._abort(writer, shard, key)
         assert request.values is not None
-        step: Step = request.values[at]
+        step: TransactionStep = request.values[at]
         if self._handled_bytes > MAX_REPLY_BYTES:
             raise Failed(wire.BUSY)
         self._handled_bytes += RANGE_KEY_BYTES * sum(span.length for span in step.ranges)
@@ -130,7 +130,7 @@ class StepExecutor:
             rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
         return self.apply(writer, shard, rows, result)
 
-    def _check_record(self, shard: int, step: Step, own: OpenTransaction | None, *, is_atomic: bool) -> None:
+    def _check_record(self, shard: int, step: TransactionStep, own: OpenTransaction | None, *, is_atomic: bool) -> None:
         """Raise `Failed` unless the step may create or replace its record or intent (SAFETY 46)."""
         if own is not None and own.intent.state != LOCKED:
             raise Failed(wire.CONFLICT)
@@ -148,7 +148,7 @@ class StepExecutor:
 
     # --- evaluation ---------------------------------------------------------------------------------------------------
 
-    def _remove_due_entries(self, shard: int, step: Step, claim: Claim, *, may_wait: bool) -> list[Key]:
+    def _remove_due_entries(self, shard: int, step: TransactionStep, claim: Claim, *, may_wait: bool) -> list[Key]:
         """Expire the entries that a step uses, before it is validated. Return the keys that must not be evicted."""
         if not (self.memory.limited or self.expiration.is_behind):
             return []
@@ -167,7 +167,7 @@ class StepExecutor:
             self.memory.record_access(repeat(shard), keys)
         return True
 
-    def _reads_are_current(self, shard: int, step: Step) -> bool:
+    def _reads_are_current(self, shard: int, step: TransactionStep) -> bool:
         """Return whether the keys and ranges that the transaction has read are unchanged (SAFETY 43)."""
         store = self.state.storage.store
         table = store.tables[shard]
