@@ -34,7 +34,7 @@ def test_rules_2_4_10_and_31_have_mutations():
 
 def test_random_search_detects_a_blatant_mutation():
     """Almost every seed detects this one, so the test does not depend on the simulator's random schedule."""
-    assert any(run_seed(seed, "rule-09-conditions-not-looked-at").kind for seed in range(1, 20))
+    assert any(run_seed(seed, "rule-09-conditions-ignored").kind for seed in range(1, 20))
 
 
 @pytest.mark.parametrize("name", MUTATIONS)

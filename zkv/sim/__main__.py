@@ -11,6 +11,7 @@
     python -m zkv.sim --limiters --seeds 300 --jobs 2         expiring counters, puts that keep a TTL
     python -m zkv.sim --transactions --seeds 300 --jobs 2     transactions, whose clients die and pause
     python -m zkv.sim --bulk --seeds 20 --jobs 2              much data, to find steps with unbounded work
+    python -m zkv.sim --list-mutations                        the mutations that --plant accepts
     python -m zkv.sim --hunt --seeds 300                      seeds needed to detect each mutation
     python -m zkv.sim --seeds 200 --cover 30                  30 seeds that cover every rare event
 
@@ -23,6 +24,7 @@ The exit status is 1 if there was a violation, or if a required event never occu
 from __future__ import annotations
 
 import gc
+import inspect
 import json
 import multiprocessing
 import os
@@ -51,6 +53,7 @@ from zkv.sim.direct import DIRECT_COUNTERS
 from zkv.sim.faults.injector import FAULTS
 from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.catalog import REQUIRED_VARIANT, mutated
+from zkv.sim.mutations.old_names import current_name
 from zkv.sim.mutations.search import covering_seeds, search_mutations
 from zkv.sim.processes import op_counter
 from zkv.sim.run import SimRun
@@ -60,20 +63,20 @@ from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
 
 REQUIRED_COUNTERS: Final = (
-    "calls that went alone",
+    "calls on the fast path",
     *FAST_PATH_COUNTERS.values(),
     *DIRECT_COUNTERS,
     "overtaken operations",
     "stale reads",
     "scans",
-    "shards surveyed",
+    "shards read by multi-shard scans",
     "hedges",
     "retries",
     "conditions that failed",
     "takeovers",
-    "reconciles with a tail",
+    "takeovers with a lagging replica",
     "tails adopted",
-    "re-sends",
+    "retransmissions",
     "lease expiries",
     "fenced entries",
     "fenced batches",
@@ -87,41 +90,41 @@ REQUIRED_COUNTERS: Final = (
     "node crashes",
     "node pauses",
     "node restarts",
-    "cuts",
+    "network partitions",
     "node joins",
     "nodes drained",
-    "fills begun",
-    "fills reported",
-    "fills struck",
-    "chunks taken",
+    "backfills started",
+    "backfills reported",
+    "faults during a backfill",
+    "chunks received",
     "shards reset",
     "requests parked",
     "writes acknowledged early",
-    "backups dismissed",
+    "partitioned backups removed",
     "entries expired",
-    "expiries met",
+    "entries found expired on access",
     "entries evicted",
-    "writes refused for want of memory",
-    "events told",
+    "writes refused at the memory limit",
+    "watch events delivered",
     "watches lost",
     "frozen scans restarted",
-    "rests ended by clients",
-    "leases lapsed",
+    "idle periods ended by clients",
+    "expired leases dropped",
     "read leases returned",
     "epochs skipped",
     "duplicate requests",
     "old routes refused",
     "managers with an old state",
     "managers without a state",
-    "struck between decision and news",
-    "struck between chunks and report",
-    "struck in a takeover",
-    "struck at a lease's end",
+    "faults between the commit and the publication of a map",
+    "faults between the chunks and the report of a backfill",
+    "faults during a takeover",
+    "faults at the renewal or expiry of a lease",
     "takeovers that wait",
-    "takeovers from the living",
-    "second managers",
-    "work turned away",
-    "nodes silent for good",
+    "takeovers from a live primary",
+    "second managers started",
+    "frames refused by a full work queue",
+    "nodes that stopped responding permanently",
     *(
         op_counter(op)
         for op in operations.TABLE
@@ -132,25 +135,25 @@ REQUIRED_COUNTERS: Final = (
 DUMP_COUNTERS: Final = (
     "dumps",
     "dumps killed",
-    "dumps and loads struck",
+    "node crashes during a dump or load",
     "dump snapshots restarted",
     "loads",
     "loads killed",
     "loads repeated",
     "entries loaded that expire",
     "entries that expired before they were loaded",
-    "entries kept",
+    "existing entries kept by loads",
     *RULE_COUNTERS[49],
 )
 """Additional required counters for runs with dumps."""
 DISK_COUNTERS: Final = (
-    "full stops",
-    "nodes back with data",
-    "machines that ended",
-    "machines copied",
+    "crashes of all nodes",
+    "nodes restarted with data",
+    "power failures",
+    "nodes started from a copied disk",
     "segments dropped",
     "values read from disks",
-    "chunks made of remnants",
+    "chunks that reused recovered values",
     "appends sent whole for overflow",
     *RULE_COUNTERS[41],
 )
@@ -169,14 +172,14 @@ TRANSACTION_COUNTERS: Final = (
     "clients paused in a transaction",
     "exceptions between steps",
     "exceptions while waiting for a step",
-    "aborts at a wrong moment",
+    "aborts at a random moment",
     "long transactions on collections",
     "transactions that only write",
     "transactions that used a key again",
     "bank totals checked",
     "watches beside transactions",
     "entries evicted",
-    "full stops",
+    "crashes of all nodes",
     "values read from disks",
     "leaders elected",
 )
@@ -230,7 +233,7 @@ def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> Outco
 
     `variant` is a key of `VARIANTS`. By default it is the variant that the mutation requires, if any.
     """
-    variant = variant or REQUIRED_VARIANT.get(mutation or "", "")
+    variant = variant or REQUIRED_VARIANT.get(current_name(mutation or ""), "")
     run_class, options = VARIANTS[variant].run_class, f" --{variant}" if variant else ""
     gc.disable()  # collecting is wasted time: all objects of a run become garbage when it finishes
     try:
@@ -345,7 +348,8 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @click.option("--seeds", type=click.IntRange(min=1), help="Number of seeds to run.  [default: 100]")
 @click.option("--minutes", type=FiniteRange(min=0, min_open=True), help="Run for this long instead of using --seeds.")
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Number of processes.")
-@click.option("--plant", type=click.Choice(sorted(MUTATIONS)), help="Apply this mutation (a deliberate bug).")
+@click.option("--plant", metavar="NAME", help="Apply this mutation (a deliberate bug).")
+@click.option("--list-mutations", is_flag=True, help="Print the name and description of each mutation, and exit.")
 @_variant_option("--dumps", "Dump and load the cluster continuously")
 @_variant_option("--disks", "Crash all nodes at once and recover them from their disks")
 @_variant_option("--limiters", "Add expiring counters and conditional puts that keep the TTL")
@@ -355,8 +359,8 @@ def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Cal
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
 @click.option("--cover", type=int, help="List this many seeds that together cover every required event.")
 @click.option("--hunt", "hunting", is_flag=True, help="Run each mutation until it is detected, for at most --seeds.")
-@click.option("--plants", help="With --hunt, test only these mutations (comma-separated).")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON: the summary, or with --hunt a line per mutation.")
+@click.option("--plants", metavar="NAME,...", help="With --hunt, test only these mutations (comma-separated).")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON: the summary, or a line for each mutation.")
 def main(
     seed: int | None,
     first_seed: int,
@@ -364,6 +368,7 @@ def main(
     minutes: float | None,
     jobs: int,
     plant: str | None,
+    list_mutations: bool,
     first_only: bool,
     cover: int | None,
     hunting: bool,
@@ -371,6 +376,11 @@ def main(
     as_json: bool,
     **mix: int,
 ) -> None:
+    if list_mutations:
+        _print_mutations(as_json=as_json)
+        return
+    if plant is not None:
+        _check_mutations([plant], "--plant")
     if minutes is not None and (hunting or seeds is not None or seed is not None):
         raise click.UsageError("--minutes cannot be combined with --seeds, --seed or --hunt")
     if hunting:
@@ -448,14 +458,26 @@ def _print_summary(figures: dict[str, Any], missing: Sequence[str]) -> None:
     )
 
 
+def _print_mutations(*, as_json: bool) -> None:
+    """Print a line for each mutation, with the first paragraph of its docstring."""
+    width = max(map(len, MUTATIONS))
+    for name, apply in sorted(MUTATIONS.items()):
+        description = " ".join((inspect.getdoc(apply) or "").partition("\n\n")[0].split())
+        click.echo(
+            json.dumps({"plant": name, "description": description}) if as_json else f"{name:<{width}}  {description}"
+        )
+
+
+def _check_mutations(names: Iterable[str], option: str) -> None:
+    for name in names:
+        if current_name(name) not in MUTATIONS:
+            raise click.BadParameter(f"unknown mutation {name!r}; --list-mutations shows the names", param_hint=option)
+
+
 def _search_mutations(
     names: Sequence[str], first_seed: int, seeds: int, mix: Mapping[str, int], *, as_json: bool
 ) -> None:
-    unknown = [name for name in names if name not in MUTATIONS]
-    if unknown:
-        raise click.BadParameter(
-            f"unknown mutation {unknown[0]!r}; see the choices of --plant in --help", param_hint="--plants"
-        )
+    _check_mutations(names, "--plants")
     survivors = 0
 
     def run(seed: int, plant: str) -> Outcome:

@@ -155,7 +155,7 @@ class SimCluster:
         self.misled = misled.pid
         self.rival = ManagerProcess(self, RIVAL_PID)
         self.processes[RIVAL_PID] = self.rival
-        self.counters["second managers"] += 1
+        self.counters["second managers started"] += 1
 
     def stop_rival(self) -> None:
         """Stop the second manager, if there is one."""
@@ -213,7 +213,7 @@ class SimCluster:
 
     def node_exited(self, process: NodeProcess) -> None:
         """Handle a node that exits by itself, because it was drained or the manager rejected it."""
-        self.counters["nodes drained" if process.core.manager_link.released else "nodes turned away"] += 1
+        self.counters["nodes drained" if process.core.manager_link.released else "nodes rejected by the manager"] += 1
         self.collect_counters(process)
         process.kill()
         self._disconnect_clients(process.boot)
@@ -555,7 +555,7 @@ class SimCluster:
         self.counters["conditions that failed"] += status == wire.UNMET
         if status == wire.NO_ROOM:
             operation.outcome = NOT_DONE
-            self.counters["writes refused for want of memory"] += 1
+            self.counters["writes refused at the memory limit"] += 1
             return
         if status not in (wire.OK, wire.UNMET):
             raise Violation("wrong-result", f"a reply has the unexpected status {status}: {operation}")
@@ -568,7 +568,7 @@ class SimCluster:
             written = [write for write in self.history.operations[operation.key] if write.version == operation.version]
             operation.value = next((write.value for write in written if write.kind == "put" and write.existed), None)
             operation.outcome = OK if operation.value is not None else UNKNOWN
-            self.counters["existence seen"] += 1
+            self.counters["positive results of exists and ttl"] += 1
         elif op in (operations.EXISTS, operations.TTL):
             operation.value = None
         elif operation.kind == "get":

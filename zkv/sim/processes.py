@@ -55,7 +55,7 @@ STEP_DELAY_MS: Final = (0.01, 0.4)
 
 def op_counter(op: int) -> str:
     """Return the name of the counter of clients' requests for this operation."""
-    return f"clients asked for {operations.TABLE[op].name}"
+    return f"{operations.TABLE[op].name} operations requested"
 
 
 class Environment(Protocol):
@@ -253,7 +253,7 @@ class NodeProcess(Process):
             self.drive.segments.append(len(self.drive))
             self.drive.append(self.core.wal.segment_header())
             self.synced = len(self.drive)
-            sim.counters["nodes back with data"] += bool(self.core.wal.recovered.shards)
+            sim.counters["nodes restarted with data"] += bool(self.core.wal.recovered.shards)
         self.wake_in(0.0)
 
     def step(self) -> None:
@@ -554,7 +554,7 @@ class ClientProcess(Process):
         self.sim.counters.update(op_counter(number) for number in (op if isinstance(op, bytes) else (op,)))
         self.calls[call] = context
         if self.fast_path_rng.random() < 0.8 and (fast := self.core.send_fast(call, now_ms)) is not None:
-            self.sim.counters["calls that went alone"] += 1
+            self.sim.counters["calls on the fast path"] += 1
             self.sim.from_client(self, *fast)
             self.wake_at(self.core.next_wake_ms)
         else:
@@ -580,7 +580,7 @@ class ClientProcess(Process):
             self.sim.probe_for_client(self, peer)
         core.pending_peers.to_probe.clear()
         if core.gone:
-            self.sim.counters["clients that began anew"] += 1
+            self.sim.counters["clients replaced after a change of cluster"] += 1
             self.core = self._new_core()
             # A real client would have new connections. Here late replies still arrive, so keep the request numbers
             # distinct.

@@ -488,7 +488,7 @@ class SimRun:
                     "unavailable",
                     f"the cluster does not serve reads since {gone.pid} stopped responding: {self._describe_cluster()}",
                 )
-        sim.counters["nodes silent for good"] += 1
+        sim.counters["nodes that stopped responding permanently"] += 1
 
     def _read_all(self, client: ClientProcess, keys: list[str]) -> bool:
         """Read all `keys` in one call, and return whether every read succeeded."""

@@ -61,7 +61,7 @@ class Scanner:
                 return
             for shards, (*columns, lacking, count) in zip(by_node, call.columns()[1], strict=True):
                 left = () if lacking is None else wire.unpack_u16(lacking)
-                self.sim.counters["shards surveyed"] += len(shards) - len(left)
+                self.sim.counters["shards read by multi-shard scans"] += len(shards) - len(left)
                 for shard in set(shards).difference(left):
                     del self.cursors[shard]
                 self._record_page([*columns, None, count], began_ms)
@@ -197,7 +197,7 @@ class Watcher:
             return
         versions, kinds, keys, values, _ = events
         for number, kind, key, value in zip(wire.unpack_u64(versions), kinds, keys, values, strict=True):
-            sim.counters["events told"] += 1
+            sim.counters["watch events delivered"] += 1
             self.open[shard].events.append(WatchEvent(number, kind, key, value))
             if number > version or (kind == wire.PUT_EVENT) == (value is None):
                 raise Violation(

@@ -82,7 +82,7 @@ class MapSync:
                     self._stash_frame(source, frame)
                     return True
         elif kind in PEER_KINDS and not self.state.map.descends_from(version):
-            self.state.counters["frames of another line"] += 1
+            self.state.counters["frames from another map timeline"] += 1
             return True
         return False
 
@@ -133,7 +133,7 @@ class MapSync:
 
     def _relay_map(self) -> None:
         for source, request_header in self._follower.take_due_pulls(self.state.map):
-            self.state.counters["maps passed on"] += 1
+            self.state.counters["maps relayed"] += 1
             self._send_map(source, request_header)
 
     def _send_map(self, source: Address, request_header: wire.Header) -> None:

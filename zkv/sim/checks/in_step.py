@@ -45,9 +45,9 @@ class RecordingHistory(History):
 
 
 FAST_PATH_COUNTERS: Final = {
-    wire.REQUEST: "requests that went alone",
-    wire.BATCH: "batches that went alone",
-    wire.ACK: "acknowledgements that went alone",
+    wire.REQUEST: "requests on the fast path",
+    wire.BATCH: "batches on the fast path",
+    wire.ACK: "acknowledgements on the fast path",
 }
 """Kind of frame -> the counter of those that took the fast path."""
 

@@ -210,7 +210,7 @@ class LeaseChecker:
             until_ms = self._former_lease_end_ms(former, self._ending_version(shard, former.entry.epoch))
             lasting_ms = {boot: until_ms for boot in takeover.wait if boot in former.entry.replicas}
         process.core.state.counters["takeovers that wait"] += 1
-        process.core.state.counters["takeovers from the living"] += (
+        process.core.state.counters["takeovers from a live primary"] += (
             former.primary is not process and former.primary.alive
         )
         longest_ms = max(lasting_ms.values(), default=NEVER)

@@ -47,52 +47,57 @@ TRIGGERS: Final[tuple[int | str, ...]] = (
     wire.JOIN,
     "takeovers",
     "takeovers",
-    "reconciles with a tail",
+    "takeovers with a lagging replica",
     "tails adopted",
     "demotions",
-    "fills begun",
-    "fills reported",
-    "chunks taken",
+    "backfills started",
+    "backfills reported",
+    "chunks received",
     "fenced entries",
     "lease expiries",
-    "re-sends",
+    "retransmissions",
 )
 """The events that a fault can wait for: the arrival of a frame of this kind, or an increase of this node counter.
 Repeated events are chosen more often.
 """
 TRIGGER_COUNTERS: Final[dict[str, tuple[int | str, ...]]] = {
-    "struck between decision and news": (wire.MAP_DELTA, wire.MAP),
-    "struck between chunks and report": (wire.FILLED, wire.FILLED_ACK, "chunks taken", "fills reported"),
-    "struck in a takeover": (
+    "faults between the commit and the publication of a map": (wire.MAP_DELTA, wire.MAP),
+    "faults between the chunks and the report of a backfill": (
+        wire.FILLED,
+        wire.FILLED_ACK,
+        "chunks received",
+        "backfills reported",
+    ),
+    "faults during a takeover": (
         wire.TAIL_PULL,
         wire.TAILS,
         wire.FENCE,
         wire.FENCED,
         wire.ACTIVE,
         "takeovers",
-        "reconciles with a tail",
+        "takeovers with a lagging replica",
         "tails adopted",
     ),
-    "struck at a lease's end": (wire.GRANT, wire.READ_GRANT, "lease expiries"),
+    "faults at the renewal or expiry of a lease": (wire.GRANT, wire.READ_GRANT, "lease expiries"),
 }
 """Counter -> the triggers that it counts."""
 PAUSES: Final = {"node pauses": NodeProcess, "manager pauses": ManagerProcess, "client pauses": ClientProcess}
 FAULTS: Final = (
     "node crashes",
     *PAUSES,
-    "cuts",
-    "frames held up",
+    "network partitions",
+    "frames delayed or dropped by a trigger",
     "connections broken",
     "slow links",
     "node joins",
     "nodes drained",
-    "backups dismissed",
+    "partitioned backups removed",
     "manager crashes",
     "managers with an old state",
     "managers without a state",
-    "second managers",
+    "second managers started",
     "leaders cut off",
-    "register time-outs",
+    "state store timeouts",
 )
 """The counters of injected faults."""
 TRIGGER_TIMEOUT_MS: Final = 1500.0
@@ -207,7 +212,7 @@ class FaultInjector:
             if left >= 0:
                 return False
             sim.interceptor = None
-            sim.counters["ambushes"] += 1
+            sim.counters["triggered faults"] += 1
             for name, kinds in TRIGGER_COUNTERS.items():
                 sim.counters[name] += what in kinds
             return self._on_trigger(sender, receiver, message)
@@ -228,7 +233,7 @@ class FaultInjector:
             link = sender.pid, receiver.pid
             hold = rng.random() < 0.7
             self.sim.network.partition(link, hold=hold)
-            self.sim.counters["frames held up"] += 1
+            self.sim.counters["frames delayed or dropped by a trigger"] += 1
             if hold:
                 self.sim.network.send(*link, message)
             self._heal_after([link], self._duration_ms())
@@ -293,7 +298,7 @@ class FaultInjector:
         process = sim.by_boot[self.rng.choice((*shard.learners, *shard.learners, *shard.replicas))]
         if not process.alive or process is not sim.nodes[process.name]:
             return
-        sim.counters["fills struck"] += 1
+        sim.counters["faults during a backfill"] += 1
         if self.rng.random() < 0.15:
             self._kill_manager()
         else:
@@ -392,7 +397,7 @@ class FaultInjector:
         hold = self.rng.random() < 0.5
         for link in links:
             self.sim.network.partition(link, hold=hold)
-        self.sim.counters["cuts"] += 1
+        self.sim.counters["network partitions"] += 1
         self._heal_after(links, self._duration_ms())
 
     def _heal_after(self, links: Iterable[Link], after_ms: float) -> None:
@@ -455,7 +460,7 @@ class FaultInjector:
         others = [pid for pid in self._pids() if pid != process.pid and not pid.startswith("client")]
         self._partition_links([(process.pid, other) for other in others] + [(other, process.pid) for other in others])
         sim.manager.core.backup_to_drop = process.core.boot
-        sim.counters["backups dismissed"] += 1
+        sim.counters["partitioned backups removed"] += 1
 
     def _reset(self) -> None:
         """Break three random connections."""

@@ -53,7 +53,7 @@ def takeovers_end_one_batch_early(patch: Patch) -> None:
 
 
 @blind_mutation
-def read_leases_outlast_the_primarys(patch: Patch) -> None:
+def read_lease_outlasts_primary_lease(patch: Patch) -> None:
     """A primary grants a read lease of full length, even if its own lease expires sooner.
 
     P and B are partitioned from N and M. P grants B a read lease just before its own lease expires. N waits only for
@@ -95,7 +95,7 @@ def expiry_slots_end_too_soon(patch: Patch) -> None:
 
 
 @blind_mutation
-def histories_inherited_but_for_the_last_event(patch: Patch) -> None:
+def learner_history_lacks_last_event(patch: Patch) -> None:
     """A learner inherits the watch history without the last event before its backfill.
 
     A watcher is disconnected while a shard moves from P to L. It resumes at L with a token older than that event, and
@@ -105,7 +105,7 @@ def histories_inherited_but_for_the_last_event(patch: Patch) -> None:
 
 
 @blind_mutation
-def surveys_silent_about_unserved_shards(patch: Patch) -> None:
+def multi_shard_scan_hides_unserved_shards(patch: Patch) -> None:
     """A multi-shard scan reports the shards that it omitted for lack of space, but not those that it does not serve.
 
     A client with an old map scans P just after a shard has moved to N. It treats the shard as empty, so the scan misses
@@ -139,7 +139,7 @@ def map_changes_applied_over_a_gap(patch: Patch) -> None:
 
 
 @blind_mutation
-def refusals_end_the_doubt(patch: Patch) -> None:
+def refused_retry_clears_unknown_outcome(patch: Patch) -> None:
     """When a retry is refused, the client forgets that an earlier attempt may have succeeded.
 
     The reply to an increment is lost, and a takeover refuses the retries until the deadline. The client reports the
@@ -154,7 +154,7 @@ def refusals_end_the_doubt(patch: Patch) -> None:
 
 
 @blind_mutation
-def any_answer_is_that_of_the_only_call(patch: Patch) -> None:
+def fast_path_ignores_request_number(patch: Patch) -> None:
     """The client's fast path accepts a reply without checking its request number.
 
     A late or duplicated reply arrives while the next call is in flight, and completes that call. A read returns the
@@ -164,7 +164,7 @@ def any_answer_is_that_of_the_only_call(patch: Patch) -> None:
 
 
 @blind_mutation
-def first_failure_speaks_for_all(patch: Patch) -> None:
+def first_error_applied_to_whole_batch(patch: Patch) -> None:
     """When a call fails, all unfinished operations of a batch get the error of the first.
 
     A batch writes to two shards. The first write is refused on every attempt, and the second is applied without a
@@ -174,7 +174,7 @@ def first_failure_speaks_for_all(patch: Patch) -> None:
 
 
 @blind_mutation
-def moves_wait_for_nobody(patch: Patch) -> None:
+def moves_omit_wait_list(patch: Patch) -> None:
     """The manager omits the wait list when it moves a shard without a failure.
 
     A shard moves from P to N, but P does not receive the new map. N accepts a write at once, and P returns the old
@@ -216,7 +216,7 @@ def postponed_change_forgotten(patch: Patch) -> None:
 
 
 @blind_mutation
-def survey_keeps_what_it_read_of_lost_shards(patch: Patch) -> None:
+def multi_shard_scan_keeps_lost_shards(patch: Patch) -> None:
     """A multi-shard scan that waits for a commit keeps its results for a shard that the node has lost.
 
     The scan reads an uncommitted write at P and waits. P learns that the shard has moved to N, and sends the reply with
@@ -231,7 +231,7 @@ def survey_keeps_what_it_read_of_lost_shards(patch: Patch) -> None:
 
 
 @blind_mutation
-def chunks_commit_what_went_before(patch: Patch) -> None:
+def chunks_advance_commit_point(patch: Patch) -> None:
     """A batch that needs no commit, such as a backfill chunk, advances the commit point past uncommitted writes.
 
     P replicates s to B and C, and backfills t to B. A write of s has reached only B when P sends B a chunk. B treats
@@ -241,7 +241,7 @@ def chunks_commit_what_went_before(patch: Patch) -> None:
 
 
 @blind_mutation
-def second_changes_end_the_wait(patch: Patch) -> None:
+def second_epoch_change_ends_lease_wait(patch: Patch) -> None:
     """A new primary stops waiting for the former one's lease if the epoch changes again during the takeover.
 
     P is partitioned from the manager, and N waits for P's lease. Another replica is removed, which raises the epoch. N
@@ -258,7 +258,7 @@ def second_changes_end_the_wait(patch: Patch) -> None:
 
 
 @blind_mutation
-def joined_groups_take_further_shards(patch: Patch) -> None:
+def shard_added_to_backfilled_group(patch: Patch) -> None:
     """A primary adds a shard to a group whose learner has already completed its backfill.
 
     P has reported the backfill of s to L. Before the manager promotes L, P activates t with the same backups and
@@ -268,7 +268,7 @@ def joined_groups_take_further_shards(patch: Patch) -> None:
 
 
 @blind_mutation
-def shards_that_leave_take_the_batch_along(patch: Patch) -> None:
+def leaving_shard_drops_other_session_records(patch: Patch) -> None:
     """A node that gives up a shard also drops the session records of other shards in the same request.
 
     A client increments keys of s and t in one request to P. The reply is lost, and s moves away. P is still the primary
@@ -278,7 +278,7 @@ def shards_that_leave_take_the_batch_along(patch: Patch) -> None:
 
 
 @blind_mutation
-def returned_leases_come_back(patch: Patch) -> None:
+def grant_accepted_after_lease_recall(patch: Patch) -> None:
     """A backup that has returned its read leases still accepts a grant that was in flight.
 
     P grants B a read lease and then recalls it for an early acknowledgement. The recall overtakes the grant, and B
@@ -288,7 +288,7 @@ def returned_leases_come_back(patch: Patch) -> None:
 
 
 @blind_mutation
-def filled_learners_save_no_shard(patch: Patch) -> None:
+def backfilled_learner_not_promoted(patch: Patch) -> None:
     """When no in-sync replica is left, the manager does not promote a learner whose backfill is complete.
 
     P is the only replica of a shard and has reported the backfill of L. P crashes before L is promoted. The shard stays
@@ -298,7 +298,7 @@ def filled_learners_save_no_shard(patch: Patch) -> None:
 
 
 @blind_mutation
-def ended_operations_sent_again(patch: Patch) -> None:
+def failed_operations_resent(patch: Patch) -> None:
     """A client sends a queued retry unchanged, including operations that have failed in the meantime.
 
     The writes of two callers share a retry that waits for the handshake with N. The first caller times out and is told
@@ -308,7 +308,7 @@ def ended_operations_sent_again(patch: Patch) -> None:
 
 
 @blind_mutation
-def new_walks_skip_where_they_begin(patch: Patch) -> None:
+def resumed_scan_skips_cursor_key(patch: Patch) -> None:
     """A scan that starts from a cursor skips the key that the cursor points to.
 
     A client has the first page of a shard when the node crashes or drops the scan. The next node starts a scan from the

@@ -4,7 +4,7 @@ guarantees.
 A mutation is a function that uses a `Patch` to put one plausible bug into the production code. Its docstring describes
 that bug. A run without violations is evidence of correctness only if the same checks detect these bugs.
 
-The names of the mutations are the values of `python -m zkv.sim --plant`, so they must not change.
+The names of the mutations are the values of `python -m zkv.sim --plant`. If you rename one, add it to `old_names`.
 """
 
 from __future__ import annotations
@@ -74,6 +74,7 @@ from zkv.dump.barrier import Barrier
 from zkv.dump.load_batches import Batches
 from zkv.dump.snapshots import SnapshotWriter
 from zkv.sim.faults import random_reconfig
+from zkv.sim.mutations.old_names import current_name
 from zkv.sim.mutations.patch import Patch
 
 Mutation = Callable[[Patch], None]
@@ -106,7 +107,7 @@ transaction_mutation, bulk_mutation = map(_for_variant, ("transactions", "bulk")
 def mutated(name: str) -> Iterator[None]:
     """Apply the named mutation for the duration of a `with` block. Raise KeyError if the name is unknown."""
     patch = Patch()
-    MUTATIONS[name](patch)
+    MUTATIONS[current_name(name)](patch)
     try:
         yield
     finally:
@@ -114,7 +115,7 @@ def mutated(name: str) -> Iterator[None]:
 
 
 @mutation
-def rule_01_named_learners_join(patch: Patch) -> None:
+def rule_01_learners_promoted_before_backfill(patch: Patch) -> None:
     """The manager promotes learners to in-sync replicas before their backfill is reported complete."""
     patch.edit(
         PrimaryReports,
@@ -162,7 +163,7 @@ def rule_06_refusal_not_counted(patch: Patch) -> None:
 
 
 @mutation
-def rule_06_entries_of_the_turn_not_stranded(patch: Patch) -> None:
+def rule_06_unsent_entries_not_orphaned(patch: Patch) -> None:
     """After a refusal, a primary orphans the entries that it has sent, but not those of the current step."""
     patch.edit(Primary, "fence", "self.flush()", "pass")
 
@@ -186,7 +187,7 @@ def rule_08_reads_before_commit(patch: Patch) -> None:
 
 
 @mutation
-def rule_08_surveys_before_commit(patch: Patch) -> None:
+def rule_08_multi_shard_scans_before_commit(patch: Patch) -> None:
     """A multi-shard scan returns uncommitted writes."""
     patch.set(Primary, "depend_on_groups", lambda self, waits, shards: None)
 
@@ -216,7 +217,7 @@ def rule_11_leases_never_expire(patch: Patch) -> None:
 
 
 @mutation
-def rule_11_leases_from_their_arrival(patch: Patch) -> None:
+def rule_11_lease_starts_when_grant_arrives(patch: Patch) -> None:
     """A primary starts a lease when the grant arrives, instead of when it sent the request."""
     original = patch.set(Node, "_on_grant", None)
 
@@ -230,7 +231,7 @@ def rule_11_leases_from_their_arrival(patch: Patch) -> None:
 
 
 @mutation
-def rule_12_grants_count_for_all(patch: Patch) -> None:
+def rule_12_grants_ignore_map_versions(patch: Patch) -> None:
     """A primary uses a grant regardless of the map versions of the two nodes."""
     patch.set(Leases, "is_usable", lambda self, grantor_version, own_version: True)
 
@@ -272,7 +273,7 @@ def rule_15_last_grant_forgotten(patch: Patch) -> None:
 
 
 @mutation
-def rule_15_waits_from_its_last_grant_alone(patch: Patch) -> None:
+def rule_15_wait_ignores_grants_of_others(patch: Patch) -> None:
     """A new primary waits only from its last grant, although others may have granted leases until it was in sync."""
     patch.set(LeaseGrants, "wait_from_ms", lambda self, shard: self._wait_from.get(shard, float("-inf")))
 
@@ -288,7 +289,7 @@ def rule_16_longest_tail_not_adopted(patch: Patch) -> None:
 
 
 @mutation
-def rule_16_lacking_not_resent(patch: Patch) -> None:
+def rule_16_adopted_tail_not_resent(patch: Patch) -> None:
     """A new primary adopts the longest tail, but does not send it to the replicas that lack it."""
 
     def send_lacking(self: Takeovers) -> None:
@@ -307,13 +308,13 @@ def rule_18_demotion_says_not_done(patch: Patch) -> None:
 
 
 @mutation
-def rule_19_reigns_over_skipped_epochs(patch: Patch) -> None:
+def rule_19_primary_term_spans_skipped_epochs(patch: Patch) -> None:
     """A primary that skips an epoch assumes that its primary term includes that epoch."""
     patch.edit(MapInstaller, "_change_roles", "after.epoch == before.epoch + 1", "after.epoch > before.epoch")
 
 
 @mutation
-def rule_20_fills_onto_what_is_there(patch: Patch) -> None:
+def rule_20_learner_keeps_old_entries(patch: Patch) -> None:
     """A learner keeps the entries that it has from an earlier membership or from an aborted backfill."""
 
     def clear_shards(self: Storage, shards: Any) -> None:
@@ -337,13 +338,13 @@ def rule_20_tails_kept(patch: Patch) -> None:
 
 
 @mutation
-def rule_20_shards_that_left_count_as_sent(patch: Patch) -> None:
+def rule_20_returning_shard_not_resent(patch: Patch) -> None:
     """A shard that leaves a group during a backfill and then returns to it is not sent again."""
     patch.set(Backfill, "remove_shards", lambda self, shards: None)
 
 
 @mutation
-def rule_20_tombstones_dropped_while_filling(patch: Patch) -> None:
+def rule_20_tombstones_dropped_during_backfill(patch: Patch) -> None:
     """A primary drops tombstones that a learner of the shard has not received yet."""
     patch.edit(TombstoneCollector, "_may_drop", "by_client and entry.learners", "False")
 
@@ -359,7 +360,7 @@ def rule_21_chunks_overwrite_newer(patch: Patch) -> None:
 
 
 @mutation
-def rule_22_reported_before_it_has_all(patch: Patch) -> None:
+def rule_22_backfill_reported_before_chunks_acked(patch: Patch) -> None:
     """A backfill is reported complete when all chunks have been sent, before they are acknowledged."""
 
     def promote(self: Backfills, backfill: Backfill) -> None:
@@ -372,25 +373,25 @@ def rule_22_reported_before_it_has_all(patch: Patch) -> None:
 
 
 @mutation
-def rule_22_reported_before_the_commit_point(patch: Patch) -> None:
+def rule_22_backfill_reported_before_commit_point(patch: Patch) -> None:
     """A backfill is reported complete although the learner lacks writes that were committed without it."""
     patch.set(Backfills, "is_caught_up", lambda self, backfill, acked: True)
 
 
 @mutation
-def rule_22_stale_reports_count(patch: Patch) -> None:
+def rule_22_stale_reports_accepted(patch: Patch) -> None:
     """The manager accepts backfill reports from an earlier epoch."""
     patch.edit(PrimaryReports, "record_backfilled", "shard.epoch == epoch and ", "")
 
 
 @mutation
-def rule_22_filled_learners_not_required(patch: Patch) -> None:
+def rule_22_commit_ignores_backfilled_learners(patch: Patch) -> None:
     """A primary commits writes without a learner whose backfill it has reported complete."""
     patch.set(Group, "join", lambda self, learner: None)
 
 
 @mutation
-def rule_22_filled_only_when_nothing_is_under_way(patch: Patch) -> None:
+def rule_22_backfill_completes_only_when_idle(patch: Patch) -> None:
     """A backfill completes only when no batch is in flight, which never happens under load."""
 
     def is_caught_up(self: Backfills, backfill: Backfill, acked: int) -> bool:
@@ -400,7 +401,7 @@ def rule_22_filled_only_when_nothing_is_under_way(patch: Patch) -> None:
 
 
 @mutation
-def rule_23_sessions_not_filled(patch: Patch) -> None:
+def rule_23_sessions_not_backfilled(patch: Patch) -> None:
     """A backfill copies the entries without the sessions, so the new replica cannot deduplicate retries."""
     patch.set(Backfills, "_next_sessions_batch", lambda self, backfill: None)
 
@@ -416,7 +417,7 @@ def rule_24_sessions_not_replicated(patch: Patch) -> None:
 
 
 @mutation
-def rule_24_record_blanked(patch: Patch) -> None:
+def rule_24_demotion_overwrites_stored_result(patch: Patch) -> None:
     """A demoted primary overwrites the columns of a held reply, which the session record shares."""
     patch.edit(Reply, "demote", "self.versions = list(self.versions)", "pass")
 
@@ -428,13 +429,13 @@ def rule_24_watermark_ignored(patch: Patch) -> None:
 
 
 @mutation
-def misses_of_former_reigns_count(patch: Patch) -> None:
+def failed_condition_replayed_after_primary_change(patch: Patch) -> None:
     """The stored result of a failed condition is replayed after another primary has executed a preceding operation."""
     patch.edit(Deduplicator, "replay_result", "stored_result.version < after", "after >= 2**64")
 
 
 @mutation
-def rule_24_any_miss_counts(patch: Patch) -> None:
+def rule_24_miss_accepted_from_any_attempt(patch: Patch) -> None:
     """A client accepts a miss from any attempt, and the primary does not record failed operations."""
     patch.set(Batch, "is_latest", lambda self, index, attempt: True)
 
@@ -442,13 +443,13 @@ def rule_24_any_miss_counts(patch: Patch) -> None:
 
 
 @mutation
-def rule_25_duplicates_denied(patch: Patch) -> None:
+def rule_25_duplicates_reported_as_not_done(patch: Patch) -> None:
     """A primary reports a duplicate as not done while the original write waits for its commit."""
     patch.edit(Deduplicator, "open_session", "session, wire.MAYBE", "session, wire.NOT_READY")
 
 
 @mutation
-def rule_25_turned_away_and_done_later(patch: Patch) -> None:
+def rule_25_refused_write_executed_later(patch: Patch) -> None:
     """A busy node refuses a write, and then executes it when a duplicate of the request arrives."""
     patch.edit(Admission, "_refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
 
@@ -460,7 +461,7 @@ def rule_25_timeouts_reported_as_not_done(patch: Patch) -> None:
 
 
 @mutation
-def rule_25_new_identity_for_retries(patch: Patch) -> None:
+def rule_25_retries_get_new_batch_numbers(patch: Patch) -> None:
     """A client retries with a new batch number, which defeats deduplication."""
     original = patch.set(Router, "retry", None)
 
@@ -476,7 +477,7 @@ def rule_25_new_identity_for_retries(patch: Patch) -> None:
 
 
 @mutation
-def rule_27_copies_not_counted_again(patch: Patch) -> None:
+def rule_27_min_in_sync_not_rechecked(patch: Patch) -> None:
     """A primary acknowledges a write although the shard has become under-replicated since it was executed."""
     patch.edit(Primary, "_send_reply", " and not (reply.writes and self.is_under_replicated(answered))", "")
 
@@ -488,7 +489,7 @@ def rule_27_early_writes_read(patch: Patch) -> None:
 
 
 @mutation
-def rule_27_backups_read_beside_early_writes(patch: Patch) -> None:
+def rule_27_read_leases_kept_during_early_acks(patch: Patch) -> None:
     """Backups keep serving reads under their leases while the primary acknowledges writes early."""
     patch.set(ReadLeases, "has_backup_readers", lambda self, shards: False)
     original = patch.set(ReadLeases, "grant", None)
@@ -511,13 +512,13 @@ def rule_06_stale_reads_of_refused_entries(patch: Patch) -> None:
 
 
 @mutation
-def rule_09_conditions_not_looked_at(patch: Patch) -> None:
+def rule_09_conditions_ignored(patch: Patch) -> None:
     """A compare-and-swap ignores the expected version."""
     patch.set_item(operations.EVALUATIONS, operations.PUT_IF_VERSION, operations.EVALUATIONS[operations.PUT])
 
 
 @mutation
-def rule_09_conditions_looked_at_before_the_batch(patch: Patch) -> None:
+def rule_09_conditions_ignore_earlier_operations(patch: Patch) -> None:
     """An operation does not see the effects of earlier operations in the same request."""
     patch.edit(Executor, "_current_entry", "fresh.get(key) or ", "")
 
@@ -550,7 +551,7 @@ def rule_24_batches_of_one_call_not_in_order(patch: Patch) -> None:
 
 
 @mutation
-def scans_by_place(patch: Patch) -> None:
+def scan_cursor_is_table_position(patch: Patch) -> None:
     """A scan cursor is a position in the table, although the order of the table differs between replicas."""
 
     original = patch.set(ShardScan, "page", None)
@@ -583,7 +584,7 @@ def rule_28_expiries_lost_in_takeovers(patch: Patch) -> None:
 
 
 @mutation
-def rule_28_expiries_lost_in_fills(patch: Patch) -> None:
+def rule_28_expiries_lost_in_backfills(patch: Patch) -> None:
     """A learner drops the expiry times of backfilled entries."""
     original = patch.set(Store, "apply_chunk", None)
 
@@ -594,13 +595,13 @@ def rule_28_expiries_lost_in_fills(patch: Patch) -> None:
 
 
 @mutation
-def rule_28_own_clocks(patch: Patch) -> None:
+def rule_28_local_clock_used_as_cluster_time(patch: Patch) -> None:
     """Each node uses its own clock as cluster time."""
     patch.set(NodeClock, "at", lambda self, now_ms: int(now_ms))
 
 
 @mutation
-def rule_28_the_wall_clock_counts(patch: Patch) -> None:
+def rule_28_wall_clock_used_as_cluster_time(patch: Patch) -> None:
     """A restarted manager takes cluster time from the wall clock, and nodes adopt it at once."""
 
     def resolve(self: ClusterClock, now_ms: float, wall_ms: float, living: Any) -> str:
@@ -616,44 +617,44 @@ def rule_28_the_wall_clock_counts(patch: Patch) -> None:
 
 
 @mutation
-def rule_28_due_entries_forgotten_in_takeovers(patch: Patch) -> None:
+def rule_28_expired_entries_kept_after_takeover(patch: Patch) -> None:
     """A new primary never deletes the entries that expired while it was a backup."""
     patch.set(TimingWheel, "unpark", lambda self, shard: None)
 
 
 @mutation
-def rule_28_operations_do_not_look(patch: Patch) -> None:
+def rule_28_operations_ignore_expiry(patch: Patch) -> None:
     """Operations see expired entries until those are deleted in the background."""
     patch.set(Expiration, "expire_on_access", lambda self, shards, keys: None)
 
 
 @mutation
-def watches_told_before_commit(patch: Patch) -> None:
+def watch_reports_uncommitted_events(patch: Patch) -> None:
     """A watch reports uncommitted events."""
     patch.set(Watches, "committed", lambda self, shard: self.state.storage.store.positions[shard])
 
 
 @mutation
-def watches_not_told_of_adopted_tails(patch: Patch) -> None:
+def watch_history_omits_adopted_tails(patch: Patch) -> None:
     """The entries that a takeover adopts are not added to the watch history."""
     patch.edit(Storage, "adopt", "self.history.add(part, 0)", "pass")
 
 
 @mutation
-def watches_believe_in_any_history(patch: Patch) -> None:
+def watch_resumes_without_history(patch: Patch) -> None:
     """A watch resumes although the history does not reach back to its token."""
     patch.set(History, "floor", lambda self, shard: 0)
 
 
 @mutation
-def watches_inherit_nothing(patch: Patch) -> None:
+def watch_history_not_stored_by_learner(patch: Patch) -> None:
     """A learner claims to have the history from before its backfill, but stores none of those events."""
     original = patch.set(History, "inherit", None)
     patch.set(History, "inherit", lambda self, shard, floor, events: original(self, shard, floor, ()))
 
 
 @mutation
-def watches_inherit_before_they_subscribe(patch: Patch) -> None:
+def watch_history_sent_with_wrong_epoch(patch: Patch) -> None:
     """The history sent to a learner carries the current epoch instead of the epoch that it was prepared for."""
     original = patch.set(Backfills, "_iter_history", None)
 
@@ -669,7 +670,7 @@ def watches_inherit_before_they_subscribe(patch: Patch) -> None:
 
 
 @mutation
-def watches_tokens_run_ahead(patch: Patch) -> None:
+def watch_token_passes_commit_point(patch: Patch) -> None:
     """A watch token points to the newest entry, even if that is uncommitted."""
     original = patch.set(Watches, "_send_reply", None)
 
@@ -684,14 +685,14 @@ def watches_tokens_run_ahead(patch: Patch) -> None:
 
 
 @mutation
-def watches_told_twice(patch: Patch) -> None:
+def watch_repeats_last_event(patch: Patch) -> None:
     """A watch repeats the last event in its next reply."""
     original = patch.set(Track, "after", None)
     patch.set(Track, "after", lambda self, version: original(self, version - 1))
 
 
 @mutation
-def rule_30_told_before_durable(patch: Patch) -> None:
+def rule_30_published_before_durable(patch: Patch) -> None:
     """The manager publishes a change before it is durable."""
     original = patch.set(Manager, "step", None)
 
@@ -703,7 +704,7 @@ def rule_30_told_before_durable(patch: Patch) -> None:
 
 
 @mutation
-def members_kept_apart_for_changes_of_others(patch: Patch) -> None:
+def member_refused_for_unrelated_lost_change(patch: Patch) -> None:
     """The manager refuses a member that knows of a lost map change, even if the change does not concern it."""
     patch.set(ForeignNodes, "may_still_adopt", lambda self, boot, now_ms: False)
 
@@ -715,13 +716,13 @@ def rule_31_own_pause_counts_as_silence(patch: Patch) -> None:
 
 
 @mutation
-def rule_32_forwarders_taken_for_nodes(patch: Patch) -> None:
+def rule_32_forwarder_refusal_proves_death(patch: Patch) -> None:
     """The manager takes a refused connection as proof of death, even if the port belongs to a forwarder."""
     patch.edit(Probes, "request", "member.owns_port and member.stack", "True")
 
 
 @mutation
-def rule_33_former_life_kept(patch: Patch) -> None:
+def rule_33_earlier_incarnation_kept(patch: Patch) -> None:
     """A node keeps its data from an earlier incarnation of a shard."""
     patch.edit(map_installer, "_must_clear_copy", " or after.created_epoch > before.epoch", "")
 
@@ -733,13 +734,13 @@ def rule_33_reset_on_silence(patch: Patch) -> None:
 
 
 @mutation
-def stranded_tails_forgotten(patch: Patch) -> None:
+def orphaned_tails_released(patch: Patch) -> None:
     """A backup lets the sender's commit point release the tail of a shard whose epoch has changed (SAFETY 17)."""
     patch.set(Storage, "orphan_tails", lambda self, shards: None)
 
 
 @mutation
-def epochs_worn_out(patch: Patch) -> None:
+def epoch_not_renewed_before_counter_exhaustion(patch: Patch) -> None:
     """A primary does not request a new epoch before its version counter is exhausted."""
     patch.set(Takeovers, "request_new_epochs", lambda self: None)
 
@@ -751,7 +752,7 @@ def batches_sent_under_the_next_map(patch: Patch) -> None:
 
 
 @mutation
-def rule_07_streams_begin_anew(patch: Patch) -> None:
+def rule_07_streams_restarted(patch: Patch) -> None:
     """A node without data restarts its streams when it receives a map that does not follow its own."""
     original = patch.set(Node, "_install_map", None)
 
@@ -766,7 +767,7 @@ def rule_07_streams_begin_anew(patch: Patch) -> None:
 
 
 @mutation
-def rule_11_old_questions_forgotten(patch: Patch) -> None:
+def rule_11_old_lease_requests_forgotten(patch: Patch) -> None:
     """A primary remembers only its last 16 lease requests, so it ignores grants that arrive late."""
     original = patch.set(Leases, "record_request", None)
 
@@ -781,7 +782,7 @@ def rule_11_old_questions_forgotten(patch: Patch) -> None:
 
 
 @mutation
-def rule_26_any_greeting_tells_the_time(patch: Patch) -> None:
+def rule_26_less_accurate_clock_estimate_adopted(patch: Patch) -> None:
     """A client replaces its estimate of a node's clock after one second, even with a less accurate one."""
     patch.edit(
         Link, "record_clock", "self.offset_ms is None", "self.offset_ms is None or now_ms - self.clock_ms > 1000.0"
@@ -792,7 +793,7 @@ def rule_26_any_greeting_tells_the_time(patch: Patch) -> None:
 
 
 @mutation
-def rule_08_alone_before_the_commit(patch: Patch) -> None:
+def rule_08_fast_path_reads_before_commit(patch: Patch) -> None:
     """A get on the fast path returns uncommitted writes."""
     patch.edit(FastPath, "try_get", "version_of(entry) > primary.bases[shard] + group.committed", "False")
 
@@ -841,19 +842,19 @@ def rule_07_waiting_batch_overtakes(patch: Patch) -> None:
 
 
 @mutation
-def rule_24_looks_overtake_writes(patch: Patch) -> None:
+def rule_24_fast_path_overtakes_earlier_requests(patch: Patch) -> None:
     """A request on the fast path overtakes earlier requests from the same connection."""
     patch.edit(Node, "_try_fast_path", "held.add(source)", "pass")
 
 
 @mutation
-def rule_24_alone_once_more(patch: Patch) -> None:
+def rule_24_fast_path_repeats_retried_write(patch: Patch) -> None:
     """The fast path executes a retried write a second time."""
     patch.edit(FastPath, "try_write", "or batch in session.records", "or False")
 
 
 @mutation
-def rule_07_alone_takes_gaps(patch: Patch) -> None:
+def rule_07_fast_path_accepts_gaps(patch: Patch) -> None:
     """A backup accepts a write on the fast path although the preceding batch is missing."""
     original = patch.set(FastPath, "_try_batch", None)
 
@@ -871,13 +872,13 @@ def rule_07_alone_takes_gaps(patch: Patch) -> None:
 
 
 @mutation
-def rule_28_alone_does_not_look(patch: Patch) -> None:
+def rule_28_fast_path_ignores_expiry(patch: Patch) -> None:
     """Operations on the fast path see expired entries."""
     patch.edit(FastPath, "_try_request", "self.expiration.is_behind", "False")
 
 
 @dump_mutation
-def dumps_of_several_moments(patch: Patch) -> None:
+def dump_snapshot_continues_after_takeover(patch: Patch) -> None:
     """The snapshot of a shard continues after a takeover, with the current data of the new primary."""
     patch.edit(SnapshotWriter, "_write_page", "shard.position != version", "False")
 
@@ -905,7 +906,7 @@ def rule_49_one_round(patch: Patch) -> None:
 
 
 @dump_mutation
-def dumps_of_walks_that_thaw(patch: Patch) -> None:
+def frozen_scan_returns_current_values(patch: Patch) -> None:
     """A frozen scan returns the current values instead of those from its start."""
     patch.edit(ShardScan, "sort", "(_hash_of(key), key, entry)", "(_hash_of(key), key, None)")
 
@@ -933,19 +934,19 @@ def loads_drop_expiries(patch: Patch) -> None:
 
 
 @dump_mutation
-def loads_of_void_attempts(patch: Patch) -> None:
+def loads_write_abandoned_snapshots(patch: Patch) -> None:
     """A load also writes the entries of snapshot attempts that were abandoned."""
     patch.set(Batches, "_is_final_attempt", lambda self, entries: True)
 
 
 @disk_mutation
-def rule_20_remnants_taken_for_newer_values(patch: Patch) -> None:
+def rule_20_outdated_recovered_values_reused(patch: Patch) -> None:
     """A backfill reuses a recovered value in place of any other value of the same length."""
     patch.set(backfill_reuse, "digest", lambda version, value: len(value))
 
 
 @disk_mutation
-def rule_34_answers_before_notes(patch: Patch) -> None:
+def rule_34_replies_before_wal_records(patch: Patch) -> None:
     """A node writes the WAL records of a step one step late, after the replies have been sent."""
     original = patch.set(WalPort, "take_records", None)
 
@@ -957,55 +958,55 @@ def rule_34_answers_before_notes(patch: Patch) -> None:
 
 
 @disk_mutation
-def rule_35_whoever_comes_back_first(patch: Patch) -> None:
+def rule_35_shard_restored_from_out_of_sync_node(patch: Patch) -> None:
     """The manager restores a shard from any node that once held it, even one that was no longer in sync."""
     patch.edit(DiskRejoin, "restore", " and not replicas.isdisjoint(claim.formers)", "")
 
 
 @disk_mutation
-def rule_36_a_successor_of_the_living(patch: Patch) -> None:
+def rule_36_copy_replaces_live_member(patch: Patch) -> None:
     """The manager lets a node with a copy of a member's data replace that member while it still responds."""
     patch.edit(admission, "_retire_formers", "if roster.is_responsive(former.boot):", "if False:")
 
 
 @disk_mutation
-def rule_37_not_the_furthest(patch: Patch) -> None:
+def rule_37_shard_restored_from_oldest_copies(patch: Patch) -> None:
     """The manager restores a shard from the recovered copies that are furthest behind."""
     patch.edit(DiskRejoin, "restore", "max(returned.values())", "min(returned.values())")
 
 
 @mutation
-def rule_38_the_manager_believes_clients(patch: Patch) -> None:
+def rule_38_manager_accepts_member_frames_from_clients(patch: Patch) -> None:
     """The manager accepts members-only messages, such as a proof of death, from clients."""
     patch.edit(FrameHandler, "receive", "isinstance(route, ClientRoute)", "False")
 
 
 @mutation
-def rule_38_nodes_believe_clients(patch: Patch) -> None:
+def rule_38_nodes_accept_member_frames_from_clients(patch: Patch) -> None:
     """A node treats a client that presents a member's boot id as that member."""
     patch.edit(Node, "_receive", "isinstance(source, ClientRoute)", "False")
 
 
 @standby_mutation
-def rule_39_a_refused_swap_is_repeated(patch: Patch) -> None:
+def rule_39_failed_swap_retried(patch: Patch) -> None:
     """A leader retries a failed compare-and-swap with the new version, even if another manager now leads."""
     patch.edit(Election, "_observe", "not (self.leads and is_same)", "not self.leads")
 
 
 @standby_mutation
-def rule_39_claims_on_an_earlier_reading(patch: Patch) -> None:
+def rule_39_leadership_claimed_with_stale_state(patch: Patch) -> None:
     """A standby claims leadership with an outdated copy of the state."""
     patch.edit(Election, "_as_standby", "if self._is_whole else", "if self._is_whole or self.pages else")
 
 
 @standby_mutation
-def rule_39_told_before_it_is_durable(patch: Patch) -> None:
+def rule_39_messages_sent_before_durable(patch: Patch) -> None:
     """The leader sends messages before the state store has made their changes durable."""
     patch.edit(Leadership, "_release", " and self._held[0][0] <= self.election.durable", "")
 
 
 @standby_mutation
-def rule_40_unanswered_counts_as_done(patch: Patch) -> None:
+def rule_40_unanswered_swap_assumed_successful(patch: Patch) -> None:
     """A leader assumes that a compare-and-swap without a reply succeeded if the head still names it."""
     patch.edit(Election, "_observe", "(self._boot, self._writing.head.serial)", "(self._boot, head.serial)")
 

@@ -147,7 +147,7 @@ class TransactionWorkload:
         shards = [split_internal(key)[0] for key in keys]
 
         def abort() -> Procedure[None]:
-            self.sim.counters["aborts at a wrong moment"] += 1
+            self.sim.counters["aborts at a random moment"] += 1
             yield Many(operations.ABORT, keys, lambda *_: None, timeout_s=1.0, shards=shards, stored=True)
 
         def start() -> None:

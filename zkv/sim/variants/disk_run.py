@@ -124,7 +124,7 @@ class DiskRun(SimRun):
             sim.start_node(CLONE)
             assert isinstance(sim, DiskCluster)
             sim.clones[sim.nodes[CLONE].pid.encode()] = sim.nodes[name].boot
-            sim.counters["machines copied"] += 1
+            sim.counters["nodes started from a copied disk"] += 1
             sim.clock.after(CLONE_MS, self._stop_clone)
 
     def _stop_clone(self) -> None:
@@ -143,7 +143,7 @@ class DiskRun(SimRun):
         if self.variant_rng.random() < CLONE_SHARE:
             self.sim.clock.after(self.variant_rng.uniform(*FULL_STOP_INTERVAL_MS), self._start_clone)
         sim, rng = self.sim, self.variant_rng
-        sim.counters["full stops"] += 1
+        sim.counters["crashes of all nodes"] += 1
         at_once = sim.manager.alive and rng.random() < 0.7
         if at_once:
             sim.crash_manager()
@@ -170,7 +170,7 @@ class DiskRun(SimRun):
                 drive, lost = sim.drives[name], rng.randrange(MAX_LOST_APPENDS)
                 drive.lose(max(sim.nodes[name].synced, len(drive) - lost))
                 sim.torn.add(name)
-                sim.counters["machines that ended"] += 1
+                sim.counters["power failures"] += 1
 
     def _start(self, name: str) -> None:
         if not self.sim.nodes[name].alive:

@@ -146,7 +146,7 @@ class DumpRun(SimRun):
             self.sim.counters["loads" if done else "loads that failed"] += 1
             if done:
                 self._partly_loaded = None
-                self.sim.counters["entries kept"] += load.kept
+                self.sim.counters["existing entries kept by loads"] += load.kept
             self._schedule_command()
 
         pid, most = f"client-load{self._started}", self.variant_rng.choice((1, 3, 4096))
@@ -174,7 +174,7 @@ class DumpRun(SimRun):
             name = rng.choice(sorted(self.sim.nodes))
             if command.alive and self.in_fault_phase and self.sim.may_crash(name):
                 self.sim.crash_node(name)
-                self.sim.counters["dumps and loads struck"] += 1
+                self.sim.counters["node crashes during a dump or load"] += 1
                 clock.after(rng.uniform(100.0, 1000.0), lambda: self._start_again(name))
 
         if choice < 0.7:
@@ -250,7 +250,7 @@ class DumpRun(SimRun):
                     read = Operation(dump.client.pid, "get", key, *times, OK, version)
                     if isinstance(key, str):  # only the ledger knows the keys of transactions
                         sim.history.operations[key].append(read)
-        sim.counters["pictures"] += len(snapshots)
+        sim.counters["dump snapshots checked"] += len(snapshots)
         super()._check()
         ledger.check(snapshots, sim.history, lambda key: shard_of(key, sim.settings.shards))
         self._check_loaded(ledger)

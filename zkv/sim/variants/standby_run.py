@@ -162,7 +162,7 @@ class StandbyCluster(SimCluster):
 
         def serve_after_timeout() -> None:
             is_done = self._serve(sender, request, decided).version is not None
-            self.counters["swaps done without an answer"] += is_done and bool(decided)
+            self.counters["swaps applied after a timeout"] += is_done and bool(decided)
 
         def serve_in_time() -> None:
             after(rng.uniform(*STORE_LATENCY_MS), partial(deliver, self._serve(sender, request, decided)))
@@ -172,7 +172,7 @@ class StandbyCluster(SimCluster):
             after(rng.uniform(*STORE_LATENCY_MS), serve_in_time)
             return
         timeout_ms = rng.choice((0.02, 0.5)) * self.settings.dead_ms
-        self.counters["register time-outs"] += 1
+        self.counters["state store timeouts"] += 1
         after(timeout_ms, partial(deliver, StoreReply(trouble="timed out")))
         if not is_partitioned and rng.random() < 0.8:
             after(

@@ -66,6 +66,6 @@ class AckHandler:
 
     def _retransmit(self, peer: int, frames: list[bytes]) -> None:
         if frames:
-            self.state.counters["re-sends"] += 1
+            self.state.counters["retransmissions"] += 1
             for frame in frames:
                 self.state.outbox.send_frame(peer, frame)

@@ -203,7 +203,7 @@ class Backfills:
             for learner in group.learners:
                 if (group, learner) not in self.running:
                     self.running[group, learner] = Backfill(group, learner)
-                    self.state.counters["fills begun"] += 1
+                    self.state.counters["backfills started"] += 1
 
     def _refill_budget(self) -> None:
         """Add the bandwidth accrued since the last call to the budget. The budget is negative after an overshoot."""
@@ -413,7 +413,7 @@ class Backfills:
             and self.is_durable(backfill)
         ):
             backfill.reported = True
-            state.counters["fills reported"] += 1
+            state.counters["backfills reported"] += 1
             self._report(backfill)
 
     def is_caught_up(self, backfill: Backfill, acked: int) -> bool:

@@ -277,11 +277,11 @@ class Backup:
         shard, state = part.shard, self.state
         if self._is_current_primary(sender, shard, part.epoch):
             whole = state.storage.reusable.resolve_digests(part)
-            state.counters["chunks made of remnants"] += whole is not part
+            state.counters["chunks that reused recovered values"] += whole is not part
             state.storage.apply_chunk(whole)
             if not part.keys:
                 state.peers.seal_backfill(stream)
-            state.counters["chunks taken"] += 1
+            state.counters["chunks received"] += 1
         else:
             self._refuse(stream, shard, seq)
 

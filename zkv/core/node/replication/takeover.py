@@ -240,7 +240,7 @@ class Takeovers:
         takeover.resent = {}
         behind = {peer: position for peer, position in takeover.positions.items() if position < best}
         if behind:
-            state.counters["reconciles with a tail"] += 1
+            state.counters["takeovers with a lagging replica"] += 1
             rows = state.storage.tails_of((shard,))[shard]
             for peer, position in behind.items():
                 missing = [row for row in rows if row.version > position]

@@ -124,7 +124,7 @@ class Expiration:
                 overdue[key] = shard
         if not overdue:
             return True
-        state.counters["expiries met"] += len(overdue)
+        state.counters["entries found expired on access"] += len(overdue)
         rows = [(shard, key) for key, shard in overdue.items() if not state.storage.store.locks.is_pinned(shard, key)]
         self._expire(rows, cluster_ms)
         return len(rows) == len(overdue)
