@@ -85,7 +85,22 @@ The attribute `manager` is the manager's endpoint, which stays the same after a 
 [the testing guide](../guide/testing.md).
 """
 
-CODECS: Final = (Codec, PickleCodec)
+OPTIONS: Final = """\
+[The client guide](../guide/client.md) explains most of these options. Any call may raise a [`ZkvError`](#errors).
+"""
+
+GUIDES: Final[dict[type, tuple[int, str]]] = {
+    Lock: (1, "[Locks](../guide/client.md#locks)"),
+    Watch: (1, "[Watching and waiting](../guide/client.md#watching-and-waiting)"),
+    WorkQueue: (2, "[A work queue](../guide/recipes.md#a-work-queue)"),
+    Job: (2, "[A work queue](../guide/recipes.md#a-work-queue)"),
+    TransactionQueue: (1, "[Jobs in transactions](../guide/recipes.md#jobs-in-transactions)"),
+    Mirror: (1, "[Settings in every process](../guide/recipes.md#settings-in-every-process)"),
+    Codec: (1, "[Codecs](../guide/client.md#codecs)"),
+    PickleCodec: (1, "[Codecs](../guide/client.md#codecs)"),
+}
+"""Class -> how many paragraphs of its docstring the page shows, and a link to the guide that says the rest."""
+
 RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CollectionInfo, CallReport)
 Section = list[str]
 
@@ -98,7 +113,7 @@ def to_markdown() -> str:
     ]
     others = [name for name in _public(Client) if name not in {*single_key, *multi_key, "locate"}]
     client = [
-        *_class(Client, _prose(_introduction(Client)), _bullets(ClientBase)),
+        *_class(Client, _prose(_introduction(Client))[:1], _options(ClientBase)),
         *_methods(Client, single_key, "One key"),
         *_methods(Client, [name for name in multi_key if name != "locate"], "Many keys"),
         *_methods(Client, [*others, "locate"], "More"),
@@ -122,35 +137,28 @@ def to_markdown() -> str:
             ]
             for cls in (Hash, Deque, SortedSet)
         },
-        "Lock": [
-            *_class(Lock, _doc(Lock), ["Created by `Client.lock`."], signature=False),
-            *_methods(Lock, _public(Lock)),
-            *_async_class(Lock),
-        ],
-        "Watch": [
-            *_class(Watch, _doc(Watch), ["Created by `Client.watch`."], signature=False),
-            *_methods(Watch, _public(Watch)),
-            *_async_class(Watch),
-        ],
-        "WorkQueue": [
-            *_class(WorkQueue, _doc(WorkQueue), signature=False),
-            *_methods(WorkQueue, _public(WorkQueue)),
-            *_async_class(WorkQueue),
-        ],
         **{
-            cls.__name__: [*_class(cls, _doc(cls), signature=False), *_methods(cls, names)]
+            cls.__name__: [
+                *_class(cls, _summary(cls), signature=False),
+                *_methods(cls, _public(cls)),
+                *_async_class(cls),
+            ]
+            for cls in (Lock, Watch, WorkQueue)
+        },
+        **{
+            cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, names)]
             for cls, names in (
                 (Job, ["value"]),
                 (TransactionQueue, _public(TransactionQueue)),
                 (Mirror, ["wait_for", "age_s", "close"]),
             )
         },
-        "Map": [*_class(Map, _doc(Map)), *_methods(Map, [name for name in _public(Map) if name in vars(Map)])],
+        "Map": _class(Map, _doc(Map)),
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
         "Codecs": [
             "## Codecs",
-            *_doc(codecs)[:2],
-            *(part for cls in CODECS for part in (f"### {cls.__name__}", *_doc(cls))),
+            *_doc(codecs)[:1],
+            *(part for cls in (Codec, PickleCodec) for part in (f"### {cls.__name__}", *_summary(cls))),
         ],
         "Errors": _errors(),
         "LocalCluster": [
@@ -184,25 +192,20 @@ def _introduction(cls: type) -> str:
     return (cls.__doc__ or "").partition("Args:")[0]
 
 
-def _bullets(cls: type) -> Section:
-    """Format a class's docstring from its second paragraph on, with sections such as `Args:` as lists."""
-    parts: Section = []
-    for paragraph in re.split(r"\n\n(?=\S)", inspect.cleandoc(cls.__doc__ or ""))[1:]:
-        lines: list[str] = []
-        for line in paragraph.splitlines():
-            item = re.match(r" {4}([\w, ]+): (.*)", line)
-            if item:
-                lines.append(f"- {', '.join(f'`{name}`' for name in item[1].split(', '))}: {item[2]}")
-            elif line.startswith(" "):
-                lines.append(f"  {line.strip()}")
-            elif line == "Args:":
-                pass
-            elif line.endswith(":"):
-                lines += [line, ""]
-            else:
-                lines += ["", line] if lines and lines[-1].startswith(("-", "  ")) else [line]
-        parts.append("\n".join(lines).strip("\n"))
-    return parts
+def _options(cls: type) -> Section:
+    """Format the `Args:` of a class's docstring as a list, with the first sentence of each."""
+    arguments = inspect.cleandoc(cls.__doc__ or "").partition("Args:\n")[2].partition("\n\n")[0]
+    items = []
+    for name, text in re.findall(r"(?m)^ {4}(\w+): (.*(?:\n {5,}.*)*)", arguments):
+        first_sentence = " ".join(text.split()).partition(". ")[0].removesuffix(".")
+        items.append(f"- `{name}`: {first_sentence}.")
+    return ["\n".join(items), OPTIONS]
+
+
+def _summary(cls: type) -> Section:
+    """Return the beginning of a class's docstring, with a link to its guide."""
+    paragraphs, link = GUIDES[cls]
+    return ["\n".join([*_doc(cls)[:paragraphs], f"See {link}."])]
 
 
 def _result(cls: type) -> Section:

@@ -3,6 +3,9 @@
 Old producers leave no trace but their jobs, so only a scan finds them. A client scans when it first uses a queue, and
 then rarely. It scans often only while old clients seem to be active. Any number of threads and processes may move jobs
 at the same time, because each move is a transaction that checks the versions of the old keys.
+
+A scan covers a 64th of the shards, or all shards in a namespace. A worker that has new jobs to work on scans large
+shards in the background, and slow scans are repeated less often.
 """
 
 from __future__ import annotations
