@@ -14,6 +14,7 @@ from string import Template
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
+from experiments.shared.ordering import verdict
 from experiments.shared.record import ROOT, recorded
 
 TEMPLATE: Final = Path(__file__).with_suffix(".txt")
@@ -50,6 +51,11 @@ def number(value: float) -> str:
     """Format a measurement with three significant digits, or with two if it is less than 100."""
     rounded = float(f"{value:.{3 if value >= 100 else 2}g}")
     return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:.1f}" if rounded >= 1 else f"{rounded:.2f}"
+
+
+def with_range(values: Sequence[float]) -> str:
+    """Format the median of measurements, followed by the lowest and the highest."""
+    return f"{number(median(values))} ({number(min(values))}–{number(max(values))})"
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -190,14 +196,16 @@ def celery() -> str:
 
 
 def throughput() -> str:
-    rates = {(line["client"], line["replicas"]): line["medians"]["zkv"] for line in recorded("throughput")}
-    counts = sorted({count for _, count in rates})
+    lines = recorded("throughput")
+    counts = sorted({line["replicas"] for line in lines})
     clients = {"batched": "`mput` and `mget`", "pipelined": "pipelines", "asyncio": "256 coroutines"}
-    rows = [
-        [name, *(number(rates[client, count]) if (client, count) in rates else "" for count in counts)]
-        for client, name in clients.items()
-    ]
-    return table(["operations/s", *(f"{count} replica{'s' * (count > 1)}" for count in counts)], rows)
+    rows, verdicts = [], []
+    for client, name in clients.items():
+        rates = {line["replicas"]: line["ops_per_s"]["zkv"] for line in lines if line["client"] == client}
+        rows.append([name, *(with_range(rates[count]) for count in counts)])
+        verdicts.append(f"- With {name}, {verdict(rates)}.")
+    head = ["operations/s", *(f"{count} replica{'s' * (count > 1)}" for count in counts)]
+    return f"{table(head, rows)}\n\nAfter {lines[-1]['runs']} rounds:\n\n" + "\n".join(verdicts)
 
 
 def latency() -> str:

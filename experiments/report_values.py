@@ -10,6 +10,8 @@ import statistics
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from experiments.shared.ordering import verdict
+
 Records = Sequence[dict[str, Any]]
 Values = dict[str, str]
 
@@ -61,22 +63,16 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def throughput(records: Records) -> Values:
-    """Return zkv's rates with one client process."""
-    lines = {(record["client"], record["replicas"]): record for record in records if record["processes"] == 1}
-    batched, coroutines = lines["batched", 3], lines["asyncio", 3]
-    clients = {"batched": f"batches of {batched['step']:,} keys", "asyncio": f"{coroutines['coroutines']} coroutines"}
+    """Return the conditions of the chart of batched calls, and whether its bars can be told apart."""
+    lines = {line["replicas"]: line for line in records if line["client"] == "batched"}
+    line = lines[3]
     return {
-        "nodes": counted(batched["nodes"], "node"),
-        "cores": counted(batched["machine"]["cpus"], "core"),
-        "value": counted(batched["value_bytes"], "byte"),
-        "runs": counted(len(batched["ops_per_s"]["zkv"]), "run"),
-        "table": table(
-            ["operations per second", *(counted(replicas, "replica") for replicas in REPLICAS)],
-            (
-                [label, *(number(lines[client, replicas]["medians"]["zkv"]) for replicas in REPLICAS)]
-                for client, label in clients.items()
-            ),
-        ),
+        "nodes": counted(line["nodes"], "node"),
+        "cores": counted(line["machine"]["cpus"], "core"),
+        "value": counted(line["value_bytes"], "byte"),
+        "batch": counted(line["step"], "key"),
+        "runs": counted(line["runs"], "run"),
+        "verdict": verdict({replicas: lines[replicas]["ops_per_s"]["zkv"] for replicas in REPLICAS}),
     }
 
 

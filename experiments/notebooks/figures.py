@@ -375,11 +375,12 @@ def workload_of(line: Line) -> Hashable:
 @figure("throughput", each=workload_of, part="operations", client="batched", size=(6.4, 3.6))
 def throughput(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
-    rates = {scenario["replicas"]: scenario["medians"]["zkv"] for scenario in line["lines"]}
-    shown = axes.bar(
-        [counted(count, "replica") for count in sorted(rates)], [rates[n] for n in sorted(rates)], 0.6, color=BLUE
-    )
-    axes.bar_label(shown, fmt="{:,.0f}", fontsize=11, padding=3)
+    runs = {measured["replicas"]: measured["ops_per_s"]["zkv"] for measured in line["lines"]}
+    for replicas, rates in sorted(runs.items()):
+        name, median = counted(replicas, "replica"), statistics.median(rates)
+        spread = [[median - min(rates)], [max(rates) - median]]
+        shown = axes.bar([name], [median], 0.6, color=BLUE, yerr=spread, capsize=6)
+        axes.bar_label(shown, [f"{median:,.0f}"], fontsize=11, padding=3)
     axes.margins(y=0.12)
     axes.yaxis.set_major_formatter("{x:,.0f}")
     axes.tick_params(axis="x", labelsize=11)

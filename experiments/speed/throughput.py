@@ -2,8 +2,11 @@
 
 One client process puts new keys with small values and reads each of them back, so half of the operations are puts and
 half are gets. It uses mput and mget (`batched`), pipelines of alternating puts and gets (`pipelined`), or coroutines
-with one operation in flight each (`asyncio`). Each run uses a new cluster, the numbers of replicas take turns, and
-every value read is checked. The script reports medians and ranges.
+with one operation in flight each (`asyncio`). Every value read is checked.
+
+A *round* measures each number of replicas once, on a new cluster, and starts with another one than the round before.
+Rounds are repeated until all numbers of replicas can be told apart for every client (`shared/ordering.py`), or until
+--runs or --seconds is reached. The script reports medians and ranges.
 
 \b
     python experiments/speed/throughput.py
@@ -17,7 +20,8 @@ import gc
 import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
@@ -26,6 +30,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import key_of, value_of
+from experiments.shared.ordering import undecided, verdict
 from experiments.shared.record import experiment, record
 from zkv import AsyncClient, Client, LocalCluster
 
@@ -36,6 +41,8 @@ TIMEOUT_S: Final = 30.0
 WARM_KEYS: Final = 1000
 
 Items = list[tuple[str, bytes]]
+Rates = dict[str, dict[int, list[int]]]
+"""Client -> number of replicas -> the operations per second in each round."""
 Timed = tuple[float, list[Any]]
 """The seconds that a workload took, and the values that it read."""
 
@@ -112,43 +119,68 @@ def measure(client: str, manager: str, operations: int, value_bytes: int) -> flo
     return 2 * len(items) / took_s
 
 
+def in_turn(run: Callable[[int], dict[str, int]], replicas: Sequence[int], most_rounds: int, seconds: float) -> Rates:
+    """Measure rounds until the order is stable. `run(count)` returns the rate of each client with `count` replicas."""
+    rates: Rates = defaultdict(lambda: defaultdict(list))
+    deadline_s = time.monotonic() + seconds
+    for number in range(most_rounds):
+        first = number % len(replicas)
+        for count in (*replicas[first:], *replicas[:first]):
+            for client, rate in run(count).items():
+                rates[client][count].append(rate)
+        is_stable = len(replicas) > 1 and not any(map(undecided, rates.values()))
+        if is_stable or time.monotonic() >= deadline_s:
+            break
+    return rates
+
+
 @experiment(__doc__)
 @click.option("--nodes", default=7, show_default=True)
 @click.option("--replicas", multiple=True, type=click.IntRange(min=1), default=(1, 3, 5), show_default=True)
 @click.option("--client", "clients", multiple=True, type=click.Choice(list(CLIENTS)), default=tuple(CLIENTS))
 @click.option("--operations", type=click.IntRange(min=100), default=300_000, show_default=True, help="For `batched`.")
 @click.option("--value-bytes", default=16, show_default=True)
-@click.option("--runs", type=click.IntRange(min=1), default=3, show_default=True)
+@click.option("--runs", type=click.IntRange(min=1), default=20, show_default=True, help="The most rounds.")
+@click.option("--seconds", default=300.0, show_default=True, help="Start no round after this time.")
 def main(
-    nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, value_bytes: int, runs: int
+    nodes: int,
+    replicas: tuple[int, ...],
+    clients: tuple[str, ...],
+    operations: int,
+    value_bytes: int,
+    runs: int,
+    seconds: float,
 ) -> None:
     if max(replicas) > nodes:
         raise click.UsageError(f"--replicas {max(replicas)} exceeds --nodes {nodes}")
-    rates: dict[tuple[str, int], list[int]] = {(client, count): [] for client in clients for count in replicas}
-    for count in replicas * runs:
+
+    def run(count: int) -> dict[str, int]:
         with LocalCluster(nodes, count) as cluster:
-            for client in clients:
-                rates[client, count].append(round(measure(client, cluster.manager, operations, value_bytes)))
-    for (client, count), found in rates.items():
-        median = round(statistics.median(found))
-        click.echo(f"{client:10} replicas: {count} {median:10,} operations/s ({min(found):,} to {max(found):,})")
-        record(
-            "throughput",
-            key=("client", "replicas"),
-            part="operations",
-            quick=False,
-            client=client,
-            processes=1,
-            nodes=nodes,
-            replicas=count,
-            operations={"zkv": operations // CLIENTS[client][1]},
-            step=STEP,
-            coroutines=COROUTINES,
-            value_bytes=value_bytes,
-            runs=runs,
-            ops_per_s={"zkv": found},
-            medians={"zkv": median},
-        )
+            return {client: round(measure(client, cluster.manager, operations, value_bytes)) for client in clients}
+
+    for client, rates in in_turn(run, sorted(set(replicas)), runs, seconds).items():
+        for count, found in rates.items():
+            median = round(statistics.median(found))
+            click.echo(f"{client:10} replicas: {count} {median:10,} operations/s ({min(found):,} to {max(found):,})")
+            record(
+                "throughput",
+                key=("client", "replicas"),
+                part="operations",
+                quick=False,
+                client=client,
+                processes=1,
+                nodes=nodes,
+                replicas=count,
+                operations={"zkv": operations // CLIENTS[client][1]},
+                step=STEP,
+                coroutines=COROUTINES,
+                value_bytes=value_bytes,
+                runs=len(found),
+                ops_per_s={"zkv": found},
+                medians={"zkv": median},
+            )
+        if len(rates) > 1:
+            click.echo(f"{client:10} {verdict(rates)}")
 
 
 if __name__ == "__main__":
