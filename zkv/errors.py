@@ -191,7 +191,7 @@ RESTART_ADVICE: Final = "; if its nodes are still running, restart its manager w
 def unreachable(endpoint: str, reason: str, *, certain: bool = True) -> ManagerUnreachable:
     """Return the exception for an unreachable manager at `endpoint`, with advice if nothing is listening there."""
     advice = (
-        f": start a cluster with `zkv-launch start`, or specify another manager{RESTART_ADVICE}"
+        f": start a cluster with `zkv start`, or specify another manager{RESTART_ADVICE}"
         if reason == NOT_LISTENING
         else ""
     )

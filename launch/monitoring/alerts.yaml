@@ -6,7 +6,7 @@ groups:
         expr: zkv_shards{state="lost"} > 0
         for: 15s
         labels: {severity: critical}
-        annotations: {summary: "{{ $value }} shards have no copy that is up. zkv-admin status shows which nodes held them."}
+        annotations: {summary: "{{ $value }} shards have no copy that is up. zkv status shows which nodes held them."}
       - alert: ZkvNoManager
         expr: zkv_manager_up == 0
         for: 30s
@@ -36,7 +36,7 @@ groups:
         expr: zkv_disk_trouble == 1
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "The disk of {{ $labels.node }} is in state {{ $labels.state }}. See zkv-admin status."}
+        annotations: {summary: "The disk of {{ $labels.node }} is in state {{ $labels.state }}. See zkv status."}
       - alert: ZkvMemoryShort
         expr: zkv_memory_bytes / (zkv_memory_limit_bytes > 0) > 0.9 unless rate(zkv_evicted_keys_total[1h]) > 0
         for: 10m
@@ -46,9 +46,9 @@ groups:
         expr: increase(zkv_takeovers_total[15m]) > 5
         for: 0s
         labels: {severity: warning}
-        annotations: {summary: "Nodes are failing repeatedly. See zkv-admin events."}
+        annotations: {summary: "Nodes are failing repeatedly. See zkv admin events."}
       - alert: ZkvCommitsSlow
         expr: histogram_quantile(0.99, rate(zkv_commit_duration_seconds_bucket[5m])) > 0.2
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "Writes at {{ $labels.node }} are waiting for a backup or a disk. See zkv-admin slow."}
+        annotations: {summary: "Writes at {{ $labels.node }} are waiting for a backup or a disk. See zkv admin slow."}

@@ -205,9 +205,7 @@ def main(
     if not tally.operations:
         names = {name for errors in tally.errors.values() for name in errors}
         timed_out = bool(names) and all(name.startswith("TimedOut") for name in names)
-        raise Failure(
-            "no operation succeeded: check `zkv-admin status`", EXIT_TIMED_OUT if timed_out else EXIT_UNAVAILABLE
-        )
+        raise Failure("no operation succeeded: check `zkv status`", EXIT_TIMED_OUT if timed_out else EXIT_UNAVAILABLE)
 
 
 main.params += common_options()
@@ -259,7 +257,7 @@ def _delete_keys(kv: Client, workload: Workload, quiet: bool) -> None:
         pass  # no key can have been written either
     except ZkvError as error:
         prefix = shlex.quote(workload.prefix) + (f" --namespace {kv.namespace}" if kv.namespace else "")
-        echo(f"could not delete the benchmark's keys; remove them with `zkv-client flush {prefix}`: {error}", err=True)
+        echo(f"could not delete the benchmark's keys; remove them with `zkv flush {prefix}`: {error}", err=True)
 
 
 # --- the result ------------------------------------------------------------------------------------------------------

@@ -70,7 +70,7 @@ class _Operations(CommandGroup):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if (usage := REDIS_NAMES.get(args[0].lower())) and not ctx.resilient_parsing:
-            ctx.fail(f"no such command {args[0]!r}: use `zkv-client {usage}`")
+            ctx.fail(f"no such command {args[0]!r}: use `zkv {usage}`")
         return super().resolve_command(ctx, args)
 
 

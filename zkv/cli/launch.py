@@ -163,7 +163,7 @@ def add(
     if resolve_run_dir(run_dir).read().get("on"):
         request["timeout_s"] = _QUEUE_TIMEOUT_S
         if not json_:
-            echo(as_typed("requesting machines; the request continues after Ctrl-C, and `zkv-launch status` shows it"))
+            echo(as_typed("requesting machines; the request continues after Ctrl-C, and `zkv launch status` shows it"))
     try:
         nodes = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)["nodes"]
     except Failure as error:
@@ -182,7 +182,7 @@ def add(
     except (ZkvError, Failure) as error:
         raise Failure(
             f"added {', '.join(names)}, but could not wait for the rebalancing ({error}): do not repeat the command, "
-            "and check `zkv-admin status`",
+            "and check `zkv status`",
             3,
         ) from None
     finally:
@@ -254,7 +254,7 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         echo(f"Warning: killed because they did not exit in time: {', '.join(outcome['killed'])}", err=True)
     for file, why in outcome.get("unsaved", {}).items():
         echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
-    start = as_typed("zkv-launch start") + (f" --on {shlex.quote(on)}" if on else "")
+    start = as_typed("zkv start") + (f" --on {shlex.quote(on)}" if on else "")
     if on and run_dir is not None:
         start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:
@@ -265,7 +265,7 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
     if not_saved := outcome.get("not_saved"):
         reasons = "; ".join(not_saved.values())
-        check = f"zkv-admin verify {shlex.quote(str(data_dir))}"
+        check = f"zkv admin verify {shlex.quote(str(data_dir))}"
         raise Failure(f"{where} {state}, but data may be lost ({reasons}): check it with `{check}`", 3)
     if data_dir is None or (phase == "starting" and not on):
         echo(f"{where} {state}")
@@ -337,7 +337,7 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
         if not isinstance(error.__cause__, NoAnswer):
             raise
         raise Failure(
-            f"{error}; some of {', '.join(names)} may have been signalled: check `zkv-launch status`", 3
+            f"{error}; some of {', '.join(names)} may have been signalled: check `zkv launch status`", 3
         ) from None
     for name, pid in reply["pids"].items():
         when = f"will be sent SIG{signal_name} in {after_s:g} s" if after_s else f"was sent SIG{signal_name}"

@@ -46,7 +46,7 @@ class ClientBase:
     Args:
         manager: the address of the cluster, as `zkv://HOST:PORT`, `tcp://HOST:PORT` or `HOST:PORT`, optionally followed
             by `/NAMESPACE` and `?secret=FILE&timeout_s=SECONDS`. If None, the client uses the environment variable
-            ZKV_MANAGER, or else the cluster that `zkv-launch` runs in ZKV_RUN_DIR or ~/.zkv/default, or else
+            ZKV_MANAGER, or else the cluster that `zkv start` runs in ZKV_RUN_DIR or ~/.zkv/default, or else
             `tcp://127.0.0.1:5550`. Each call repeats this search until a cluster is found.
         timeout_s: the default timeout of a call in seconds, including all retries. The maximum is 120.
         namespace: separates this client's keys, locks and queues from those of other namespaces and from keys without

@@ -427,7 +427,7 @@ CHANGEABLE: Final = frozenset(
 
 SECRET_ENV: Final = "ZKV_SECRET_FILE"
 _SECRET: Final = (
-    "File with the cluster's secret, created by `zkv-admin secret new`. Turns on encryption and authentication."
+    "File with the cluster's secret, created by `zkv admin secret new`. Turns on encryption and authentication."
 )
 _INSECURE: Final = (
     "Allow listening beyond loopback without a secret. Anyone who can connect can then read and delete all data."

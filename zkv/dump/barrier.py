@@ -74,7 +74,7 @@ class Barrier:
                 return cut
         raise Unavailable(
             f"transactions were still open after {attempts} waits of at least {DRAIN_MS / 1000:g} s: nothing was "
-            "saved; `zkv-admin status` shows the oldest, retry when it has ended"
+            "saved; `zkv status` shows the oldest, retry when it has ended"
         )
 
     def _drain(self) -> Generator[Step, Any, Cut | None]:

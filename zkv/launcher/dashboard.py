@@ -82,7 +82,7 @@ class Dashboard:
             self._restart_later(f"could not be started ({error})")
 
     def _restart_later(self, why: str) -> None:
-        self._announce(f"zkv-web {why}; restarting it")
+        self._announce(f"zkv web {why}; restarting it")
         self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
 
     def close(self) -> None:

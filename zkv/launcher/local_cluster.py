@@ -1,6 +1,6 @@
 """`LocalCluster`: a cluster on this machine, for tests, experiments and trying zkv out.
 
-The same launcher that `zkv-launch` uses starts and supervises the processes, from a child process. When this process
+The same launcher that `zkv start` uses starts and supervises the processes, from a child process. When this process
 exits for any reason, the launcher and all its processes exit too.
 """
 
@@ -231,7 +231,7 @@ class LocalCluster:
         return status
 
     def health(self) -> dict[str, Any]:
-        """Return the manager's view of the cluster, as `zkv-admin status --json`. Raises ManagerUnreachable."""
+        """Return the manager's view of the cluster, as `zkv status --json`. Raises ManagerUnreachable."""
         with self._admin() as link:
             return link.status()
 

@@ -147,7 +147,7 @@ class LocalSupervisor(Supervisor):
             delay_s = self._manager_backoff.delay_after_exit(time.monotonic())
         else:
             self._close_port()
-            self._log.announce(f"the manager (pid {child.pid}) {how}; restart it with `zkv-launch restart manager`")
+            self._log.announce(f"the manager (pid {child.pid}) {how}; restart it with `zkv launch restart manager`")
             return
         self._log.announce(f"the manager (pid {child.pid}) {how}; restarting it")
         self._restart_due = True

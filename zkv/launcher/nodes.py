@@ -200,7 +200,7 @@ class Nodes:
         if node is None:
             raise LaunchError(f"unknown node {name!r}: choose from {', '.join(self._nodes)}", exit_status=2)
         if node.child.up:
-            raise LaunchError(f"{name} is still running: stop it first with `zkv-launch kill {name}`", exit_status=2)
+            raise LaunchError(f"{name} is still running: stop it first with `zkv launch kill {name}`", exit_status=2)
         node.child = self._start(name, node.traits)
         node.respawn_due = False
         node.backoff.record_start(time.monotonic())

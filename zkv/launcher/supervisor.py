@@ -344,7 +344,7 @@ class Supervisor(ABC):
     def _fail_without_data(self) -> None:
         advice = recovery_advice(self.spec.data_dir)
         if self.spec.remote is not None:
-            advice = "use --restore if the nodes' directories are copies, or run `zkv-admin recover PATH` on them"
+            advice = "use --restore if the nodes' directories are copies, or run `zkv admin recover PATH` on them"
         self._fail(f"none of the stored data could be served: {advice}")
 
     def _fail(self, message: str, exit_status: int = 3) -> None:

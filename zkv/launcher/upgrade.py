@@ -186,7 +186,7 @@ class RollingUpgrade:
             is_stuck = not self.restarted and not self.current and health in ("degraded", "unavailable")
             if is_stuck or now_ms() >= deadline_ms:
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
-                raise LaunchError(f"the cluster is {status['health']}{waited}; `zkv-admin status` shows why")
+                raise LaunchError(f"the cluster is {status['health']}{waited}; `zkv status` shows why")
         return status
 
     def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:

@@ -63,7 +63,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
     inactive, short = status["inactive_shards"] - lost, status["short_shards"] - lost
     if lost:
-        lines.append(f"{_shards(lost)} LOST: no replica is up (zkv-admin map shows the last replicas)")
+        lines.append(f"{_shards(lost)} LOST: no replica is up (zkv admin map shows the last replicas)")
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
         lines.append(f"{_shards(withheld)} withheld: the shard map file assigns no node")
     if inactive > 0 and health_apart_from_memory(status) != "healthy":  # otherwise they are only being handed over

@@ -77,7 +77,7 @@ def keys_in(data: bytes, *, is_json: bool, of_tuples: bool = False) -> list[Key]
             if line:
                 keys.append(parse(line))
         except (ValueError, TypeError, KeyError, RecursionError, UsageError):
-            source = "zkv-client keys" + " --tuple" * of_tuples + " --json" * is_json
+            source = "zkv keys" + " --tuple" * of_tuples + " --json" * is_json
             raise UsageError(
                 f"invalid key on line {number} of standard input, {line[:60]!r}: use the format of `{source}`"
             ) from None

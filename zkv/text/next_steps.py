@@ -8,12 +8,12 @@ from typing import Any, Final
 from zkv.text.render import counted
 
 _DISK_STEPS: Final = {
-    "full": "free disk space on {names}, or add a node with `zkv-launch add`",
-    "failed": "repair the disk of {names}, or move the data away with `zkv-admin drain NAME`",
+    "full": "free disk space on {names}, or add a node with `zkv launch add`",
+    "failed": "repair the disk of {names}, or move the data away with `zkv admin drain NAME`",
     "rewriting": "wait until the WAL of {names} has been rewritten",
 }
 _REMEDIES_SHOWN: Final = 5
-_WATCH: Final = "`zkv-admin status --watch` shows the progress"
+_WATCH: Final = "`zkv status --watch` shows the progress"
 
 
 def next_steps(status: Mapping[str, Any]) -> list[str]:
@@ -21,7 +21,7 @@ def next_steps(status: Mapping[str, Any]) -> list[str]:
     if status["health"] == "healthy":
         return []
     steps = [*_shard_steps(status), *_disk_steps(status), *_memory_steps(status)] or [
-        "look for the cause in `zkv-admin events`"
+        "look for the cause in `zkv admin events`"
     ]
     return [f"what to do: {step}" for step in steps]
 
@@ -31,9 +31,9 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     if status["reading"]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
     elif status["recovery"] and health == "forming":
-        yield "stop the nodes that belong to other clusters, and restart the manager (`zkv-launch restart manager`)"
+        yield "stop the nodes that belong to other clusters, and restart the manager (`zkv launch restart manager`)"
     elif status["recovery"]:
-        yield "start the cluster's nodes that are not running (`zkv-launch restart NAME`), and wait for them to join"
+        yield "start the cluster's nodes that are not running (`zkv launch restart NAME`), and wait for them to join"
     elif health == "forming":
         missing = status["expected_nodes"] - len(status["nodes"])
         start = f"start {counted(missing, 'more node')}" if missing > 0 else "start the nodes that have not joined"
@@ -41,12 +41,12 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif status["lost_shards"]:
         yield _lost_shard_step(status)
     if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")}):
-        resume = f"zkv-launch kill {' '.join(silent[:3])} --signal CONT"
+        resume = f"zkv launch kill {' '.join(silent[:3])} --signal CONT"
         yield f"check the machines and the network of the nodes that do not respond; if they are paused, run `{resume}`"
     if health == "healing":
         yield f"wait while the cluster repairs itself; {_WATCH}"
     if status["withheld_shards"]:
-        yield "assign a node that is up to every shard in the shard map file; `zkv-admin map` shows the withheld shards"
+        yield "assign a node that is up to every shard in the shard map file; `zkv admin map` shows the withheld shards"
     if health == "degraded" and status["short_shards"]:
         yield _replacement_step(status)
 
@@ -57,14 +57,14 @@ def _lost_shard_step(status: Mapping[str, Any]) -> str:
 
     if status["awaited"]:
         return describe_awaited(node["name"] for node in status["awaited"])
-    reset = "`zkv-admin reset-shards --all-lost` recreates the shards empty"
+    reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
     held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
     if names := sorted({node["name"] for node in held if node["disk"]}):
         return (
-            f"restart {', '.join(names)} (`zkv-launch restart {_argument(names)}`), whose disks have the data; if one "
+            f"restart {', '.join(names)} (`zkv launch restart {_argument(names)}`), whose disks have the data; if one "
             f"is already running, its log says why it did not use its data. Only if those disks are lost: {reset}"
         )
-    return f"all replicas of the lost shards are dead: {reset}, and `zkv-admin load FILE` restores a dump"
+    return f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
 
 
 def _replacement_step(status: Mapping[str, Any]) -> str:
@@ -72,13 +72,13 @@ def _replacement_step(status: Mapping[str, Any]) -> str:
     from zkv.core.manager.event_log import join_names
 
     if status["layout"]:
-        return "start the nodes that the shard map file names (`zkv-launch restart NAME`), or name others in the file"
+        return "start the nodes that the shard map file names (`zkv launch restart NAME`), or name others in the file"
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
-    steps = ["add a node with `zkv-launch add`"]
+    steps = ["add a node with `zkv launch add`"]
     if absent := sorted({node["name"] for node in status["nodes"]} - up):
-        steps.insert(0, f"bring back {join_names(absent)} (`zkv-launch restart {_argument(absent)}`)")
+        steps.insert(0, f"bring back {join_names(absent)} (`zkv launch restart {_argument(absent)}`)")
     if status["draining"]:
-        steps.append(f"cancel the drain with `zkv-admin join {_argument(status['draining'])}`")
+        steps.append(f"cancel the drain with `zkv admin join {_argument(status['draining'])}`")
     return ", or ".join(steps)
 
 
@@ -99,7 +99,7 @@ def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
         moves = (
             f"give {join_names(names)} fewer shards in the shard map file"
             if status["layout"]
-            else f"add a node with `zkv-launch add`; shards move off {join_names(names)} if other nodes have room"
+            else f"add a node with `zkv launch add`; shards move off {join_names(names)} if other nodes have room"
         )
         yield f"delete keys, raise --memory-limit, or {moves}"
 

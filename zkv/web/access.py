@@ -36,9 +36,9 @@ def with_access_control(app: App, token: str, *, any_name: bool) -> App:
         if is_embedded or request.headers.get("origin", f"//{host}").partition("//")[2] != host:
             return "cross-site requests are not allowed"
         if not (any_name or is_loopback(join_endpoint(urlsplit(f"//{host}").hostname or "", 0))):
-            return "this page is only served on localhost: see `zkv-web --help` for remote access"
+            return "this page is only served on localhost: see `zkv web --help` for remote access"
         if token and request.scope["path"] != METRICS_PATH and not is_token(request.cookies.get(cookie, "")):
-            return "a token is required: open the URL with ?token=… that zkv-web or `zkv-launch status` prints"
+            return "a token is required: open the URL with ?token=… that `zkv web` or `zkv launch status` prints"
         return ""
 
     async def guard(scope: Any, receive: Any, send: Any) -> None:

@@ -66,7 +66,7 @@ class Page:
     def _show(self) -> None:
         # This warning is replaced every second, and the style sheet reveals it only after a delay. So it appears
         # exactly when updates stop.
-        self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">Stale data: zkv-web is not responding</p>'
+        self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">Stale data: zkv web is not responding</p>'
         previous, view = self._view, self._observer.view
         if view is previous:
             return

@@ -80,7 +80,7 @@ def test_bench_exits_3_if_manager_is_unreachable() -> None:
     assert done.returncode == 3
     assert done.stderr.count("\n") == 1
     assert "tcp://127.0.0.1:1" in done.stderr
-    assert "zkv-launch start" in done.stderr
+    assert "zkv start" in done.stderr
 
 
 def stress(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -63,7 +63,7 @@ class Launched:
         self.output = ""
         for line in self.process.stdout:
             self.output += line
-            if line.startswith("  zkv-launch stop"):  # the last of the example commands, printed when ready
+            if line.startswith("  zkv stop"):  # the last of the example commands, printed when ready
                 break
         else:
             self.end()
@@ -333,7 +333,7 @@ def test_second_start_in_same_run_directory_is_refused(launch: Launch, detach: l
     done = run("launch", "start", *SMALL, *detach, "--run-dir", str(cluster.run_dir))
     assert done.returncode == 2
     assert str(cluster.process.pid) in done.stderr
-    assert f"zkv-launch stop --run-dir {cluster.run_dir}" in done.stderr
+    assert f"zkv stop --run-dir {cluster.run_dir}" in done.stderr
     check_wording(done.stderr)
     assert cluster.pids() == pids
 

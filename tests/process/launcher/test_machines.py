@@ -56,7 +56,7 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
     launcher = trial.run_dir.read()["supervisor"]["pid"]
     os.kill(launcher, signal.SIGKILL)
     assert gone(launcher)
-    assert "zkv-launch start --detach --on ssh:" in site.run("zkv-launch stop", 3)
+    assert "zkv start --detach --on ssh:" in site.run("zkv-launch stop", 3)
     assert "--on ssh:" in site.run("zkv-launch start --detach", 2)
     check_wording(site.run("zkv-launch start --detach --on ssh:hosts --rep 2", 2))
     site.run("zkv-client put key2 value2 --timeout 30; zkv-launch start --on ssh:hosts --detach")

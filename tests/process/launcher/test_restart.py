@@ -165,7 +165,7 @@ def test_start_without_usable_data_is_refused_and_changes_nothing(tmp_path):
     (node / "damaged1").mkdir()
     for segment in segments:
         segment.rename(node / "damaged1" / segment.name)
-    assert f"zkv-admin recover {data}" in refusal(data)
+    assert f"zkv admin recover {data}" in refusal(data)
     shutil.rmtree(node)
     assert "--fresh" in refusal(data)
     with LocalCluster(1, shards=4, data_dir=data, fresh=True):
@@ -178,7 +178,7 @@ def test_start_with_all_wals_damaged_is_refused_and_changes_nothing(tmp_path):
     for segment in (data / "server1").glob("0*"):
         segment.write_bytes(b"x" * segment.stat().st_size)
     before = files_in(data)
-    with pytest.raises(LaunchError, match="zkv-admin recover"):
+    with pytest.raises(LaunchError, match="zkv admin recover"):
         LocalCluster(data_dir=data, run_dir=tmp_path / "run")
     assert files_in(data) == before
 
@@ -188,7 +188,7 @@ def test_start_after_wal_was_set_aside_and_replaced_by_an_empty_one_is_refused(t
     stored_cluster(tmp_path / "old")
     LocalCluster(1, shards=4, data_dir=data).close()
     shutil.copytree(tmp_path / "old/server1", data / "server1/damaged1")
-    with pytest.raises(LaunchError, match="zkv-admin recover"):
+    with pytest.raises(LaunchError, match="zkv admin recover"):
         LocalCluster(data_dir=data, run_dir=tmp_path / "run")
 
 

@@ -222,7 +222,7 @@ def test_file_argument_with_a_tilde_is_in_the_home_directory(tmp_path):
     assert len(read_secrets(str(tmp_path / "s"))) == 1
 
 
-@pytest.mark.parametrize(("name", "instead"), [("set", "zkv-client put"), ("EXPIRE", "zkv-client touch")])
+@pytest.mark.parametrize(("name", "instead"), [("set", "zkv put"), ("EXPIRE", "zkv touch")])
 def test_client_with_a_redis_command_suggests_equivalent(name, instead):
     result = CliRunner().invoke(command("client"), [name, "k", "1"])
     assert result.exit_code == 2

@@ -247,8 +247,8 @@ def test_flags_override_environment() -> None:
     ("error", "status", "detail"),
     [
         (UsageError("bad key"), 2, "bad key"),
-        (unreachable("tcp://x:1", NOT_LISTENING), 3, "zkv-launch start"),
-        (ShardUnavailable("shard 7 is lost"), 3, "zkv-admin status"),
+        (unreachable("tcp://x:1", NOT_LISTENING), 3, "zkv start"),
+        (ShardUnavailable("shard 7 is lost"), 3, "zkv status"),
         (TimedOut("too late"), 4, "too late"),
         (TimedOut("too late", outcome_unknown=False), 4, "too late"),
         (WrongType("no number"), 6, "no number"),

@@ -218,7 +218,7 @@ def test_run_directory_admits_one_launcher(tmp_path: Path) -> None:
     first, second = RunDir(tmp_path / "run"), RunDir(tmp_path / "run")
     first.acquire()
     first.write({"supervisor": {"pid": 4711}})
-    with pytest.raises(LaunchError, match=r"/run .*4711.*zkv-launch stop") as refused:
+    with pytest.raises(LaunchError, match=r"/run .*4711.*zkv stop") as refused:
         second.acquire()
     assert refused.value.exit_status == 2
     first.release()

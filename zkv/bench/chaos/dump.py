@@ -123,14 +123,14 @@ class Dumper(Worker):
         if by_command:
             done = self._run_dump(file)
             if (took_s := (self.recorder.now_ms() - began_ms) / 1000) > COMMAND_S:
-                text = f"zkv-admin dump took {took_s:.0f} s: {done.stdout or done.stderr}"
+                text = f"zkv admin dump took {took_s:.0f} s: {done.stdout or done.stderr}"
                 self.recorder.note("noted", text=text, at_ms=began_ms)
                 self.report.counts["slow dumps"] += 1
             if done.returncode:
-                self.report.errors[f"zkv-admin dump: exit status {done.returncode}"] += 1
-                self.recorder.note("noted", text=f"zkv-admin dump: {done.stderr}", at_ms=began_ms)
+                self.report.errors[f"zkv admin dump: exit status {done.returncode}"] += 1
+                self.recorder.note("noted", text=f"zkv admin dump: {done.stderr}", at_ms=began_ms)
                 if "Traceback" in done.stderr or file.exists():
-                    self.recorder.violation("unexpected-error", f"zkv-admin dump: {done.stderr}")
+                    self.recorder.violation("unexpected-error", f"zkv admin dump: {done.stderr}")
                 return False
         else:
             try:
@@ -184,7 +184,7 @@ class Dumper(Worker):
             self._load_in_part(file)
             done = self._run_load(file)
             if done.returncode:
-                self.recorder.violation("unexpected-error", f"zkv-admin load: {done.stderr}")
+                self.recorder.violation("unexpected-error", f"zkv admin load: {done.stderr}")
                 return
         else:
             with file.open("rb") as stream:

@@ -41,7 +41,7 @@ def verify(path: Path, json_: bool) -> None:
     result = _check_directory(path) if path.is_dir() else _check_dump(path)
     lines = _describe(result)
     if result["faults"] and result["kind"] != "dump":
-        lines.append(as_typed("To recover the readable data: zkv-admin recover ") + shlex.quote(str(path)))
+        lines.append(as_typed("To recover the readable data: zkv admin recover ") + shlex.quote(str(path)))
     echo(as_json(result) if json_ else "\n".join(lines))
     if result["faults"]:
         raise click.exceptions.Exit(EXIT_FAULTS)
@@ -78,7 +78,7 @@ def recover(path: Path, json_: bool) -> None:
     from zkv.runtime.wal.verify import node_directories
 
     if not path.is_dir():
-        raise UsageError(f"{path} is not a directory: to restore a dump, use `zkv-admin load`")
+        raise UsageError(f"{path} is not a directory: to restore a dump, use `zkv admin load`")
     directories = node_directories(path)
     for directory in directories:  # refuse before anything is changed
         read_format(directory)

@@ -48,7 +48,7 @@ class DrillProgress:
         if self.struck is not False:
             text = f"the fault {'was' if self.struck else 'may have been'} applied to {self.name}, and the drill "
             text += {True: "has", False: "has not", None: "may not have"}[self.restored] + " restored the node"
-            text += ": check `zkv-admin status`"
+            text += ": check `zkv status`"
         unknown = None in (self.struck, self.restored)
         return Report(text, {"outcome_unknown": unknown, "struck": self.struck, "restored": self.restored})
 

@@ -251,7 +251,7 @@ def _wait_for_cluster_time(manager: str, timeout_s: float, contents: Contents) -
     deadline_ms = now_ms() + 1000 * timeout_s
     while not (cluster_ms := _cluster_ms(manager, timeout_s)) and (contents.expiring or contents.has_collections):
         if now_ms() >= deadline_ms:
-            why = "check `zkv-admin status`"
+            why = "check `zkv status`"
             raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
         time.sleep(TIME_POLL_S)
     return cluster_ms

@@ -50,8 +50,8 @@ def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bo
     def report() -> Report:
         text, fields = describe_tally(tally, "drain", "started")
         if tally.counts.done:
-            text = f"the drain of {name} has started: follow it with `zkv-admin status --watch`"
-            text += f", or cancel it with `zkv-admin join {name}`"
+            text = f"the drain of {name} has started: follow it with `zkv status --watch`"
+            text += f", or cancel it with `zkv admin join {name}`"
         return Report(text, fields)
 
     with report_on_failure(report, json=json_, about=[{"name": name}]), open_admin_link(manager, timeout) as link:
@@ -118,7 +118,7 @@ def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, ma
             if time.monotonic() >= deadline_s:
                 raise Unavailable(
                     f"{name} is still needed by {counted(shard_count, 'shard')} after {max_wait_s:g} s. The drain "
-                    f"continues: repeat this command, or cancel the drain with `zkv-admin join {name}`"
+                    f"continues: repeat this command, or cancel the drain with `zkv admin join {name}`"
                 )
     print_result(as_json({"name": name, "can_stop": True}) if json_ else f"{name} can be stopped")
 

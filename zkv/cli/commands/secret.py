@@ -59,7 +59,7 @@ def client(file: str, read_only: bool) -> None:
 
     source = find_secret("") or find_secret(resolve_manager(None))
     if not source:
-        raise UsageError(f"no cluster secret found: run zkv-admin secret client {file} --secret CLUSTER_SECRET")
+        raise UsageError(f"no cluster secret found: run zkv admin secret client {file} --secret CLUSTER_SECRET")
     role = READER if read_only else CLIENT
     if os.path.exists(file) and (existing := read_secrets(file)[0].role) != role:
         advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing]
@@ -79,7 +79,7 @@ def add(file: str) -> None:
     existing = read_secrets(file, of_member=True)
     if len(existing) > 1:
         step = "switch" if existing[0].number < existing[1].number else "retire"
-        raise UsageError(f"{file} already has two secrets: continue with `zkv-admin secret {step} {file}`")
+        raise UsageError(f"{file} already has two secrets: continue with `zkv admin secret {step} {file}`")
     write_secrets(file, [*existing, Secret.new(existing[0].number + 1)], replace=True)
     print_result(f"{file} now has a second secret. Copy it to all machines, and create new files for the clients.")
     _print_next_step(file, "switch")
@@ -105,7 +105,7 @@ def retire(file: str) -> None:
 
     used, other = _read_two_secrets(file)
     if used.number < other.number:
-        raise UsageError(f"the old secret is still in use: run `zkv-admin secret switch {file}` first")
+        raise UsageError(f"the old secret is still in use: run `zkv admin secret switch {file}` first")
     write_secrets(file, [used], replace=True)
     print_result(f"{file} now has only the new secret. Copy it to all machines, and create new files for the clients.")
 
@@ -115,7 +115,7 @@ def _read_two_secrets(file: str) -> tuple[Secret, ...]:
 
     existing = read_secrets(file, of_member=True)
     if len(existing) < 2:
-        raise UsageError(f"{file} has only one secret: run `zkv-admin secret add {file}` first")
+        raise UsageError(f"{file} has only one secret: run `zkv admin secret add {file}` first")
     return existing
 
 
@@ -123,4 +123,4 @@ def _print_next_step(file: str, step: str) -> None:
     from zkv.runtime.transport.secret import MEMBER, Keyring
 
     expected = f"secret {Keyring(file, MEMBER).fingerprint():08x} on all nodes"
-    echo(as_typed(f'When `zkv-admin status` shows "{expected}", run: zkv-admin secret {step} ') + file)
+    echo(as_typed(f'When `zkv status` shows "{expected}", run: zkv admin secret {step} ') + file)

@@ -389,7 +389,7 @@ def _resolve_remote(
     return remote, size if fresh or previous_cluster(kept) is None else None, fresh
 
 
-_MISSING_DATA: Final = "Some shards are not served because their data is missing. `zkv-admin status` says what to do."
+_MISSING_DATA: Final = "Some shards are not served because their data is missing. `zkv status` says what to do."
 
 
 def _names_other_cluster(named: str | None, manager: str) -> bool:
@@ -422,8 +422,8 @@ def _print_ready(
         process_table(status, with_state=False),
         "",
         *exports,
-        as_typed("  zkv-client put key1 value1\n  zkv-client get key1\n  zkv-admin status"),
-        as_typed("  zkv-launch stop") + ("" if detached else "   (or Ctrl-C here)"),
+        as_typed("  zkv put key1 value1\n  zkv get key1\n  zkv status"),
+        as_typed("  zkv stop") + ("" if detached else "   (or Ctrl-C here)"),
         "",
         f"Logs are in {directory}."
         + _describe_data_dir(spec, has_old_data=has_old_data and "lacks_data" not in status),
@@ -435,14 +435,14 @@ def _print_ready(
             else "in memory only, and loses it when it stops"
         )
         lines[-1] = f"Logs are in {directory}.\nEach node stores its data {kept}."
-        env = as_typed("zkv-launch env")
+        env = as_typed("zkv launch env")
         lines += [f"Clients on other machines need the secret file and these variables (see `{env}`):", ""]
         lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
     elif spec.secure:
         lines.append(
             f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
         )
-        lines.append(as_typed("To give other users access: zkv-admin secret client FILE"))
+        lines.append(as_typed("To give other users access: zkv admin secret client FILE"))
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:

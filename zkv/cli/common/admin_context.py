@@ -78,6 +78,6 @@ def open_admin_link(manager: str | None, timeout_s: float) -> AdminLink:
 def reporting_change(number: int, noun: str, verb: str, json_: bool) -> Iterator[None]:
     """Wrap a single request that changes `number` things, and report its outcome if it fails or is interrupted."""
     tally = Tally(number)
-    report = partial(describe_tally, tally, noun, verb, "check the outcome with `zkv-admin events`")
+    report = partial(describe_tally, tally, noun, verb, "check the outcome with `zkv admin events`")
     with report_on_failure(report, json=json_), tally.atomically(number):
         yield

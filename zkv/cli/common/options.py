@@ -168,7 +168,7 @@ def to_failure(error: Exception) -> Failure:
     if isinstance(error, ManagerUnreachable):
         text, advice, rest = str(error).partition(": start a cluster")
         if advice:  # replace the library's advice with one that names the flag
-            text += ": start a cluster with `zkv-launch start`, or name the manager of another with "
+            text += ": start a cluster with `zkv start`, or name the manager of another with "
             text += "--manager or ZKV_MANAGER" + RESTART_ADVICE * rest.endswith(RESTART_ADVICE)
         return Failure(text, EXIT_UNAVAILABLE)
     if isinstance(error, AccessDenied):
@@ -178,7 +178,7 @@ def to_failure(error: Exception) -> Failure:
     if isinstance(error, UsageError):
         return Failure(_use_flag_names(str(error)), EXIT_USAGE)
     if isinstance(error, Unavailable):
-        return Failure(f"{error}: check `zkv-admin status`", EXIT_UNAVAILABLE)
+        return Failure(f"{error}: check `zkv status`", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
         return Failure(str(error), EXIT_TIMED_OUT)
     if isinstance(error, LockLost):

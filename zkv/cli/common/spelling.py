@@ -1,7 +1,8 @@
 """Spell the commands in help texts and hints in the form that the user typed.
 
-The source names the `zkv-*` programs. Under `zkv`, `zkv-admin dump` is shown as `zkv admin dump`, and `zkv-client get`
-as `zkv get`. Under `python -m zkv` the scripts may not be on the PATH, so the hints start with those words instead.
+Errors and hints name commands as the manual does: `zkv admin dump`. Help texts name the `zkv-*` programs, and so do the
+messages of older managers; under `zkv`, `zkv-admin dump` is shown as `zkv admin dump`, and `zkv-client get` as
+`zkv get`. Under `python -m zkv` the scripts may not be on the PATH, so all commands start with those words instead.
 """
 
 from __future__ import annotations
@@ -17,12 +18,22 @@ SHORTCUTS: Final = {"start": "launch", "stop": "launch", "status": "admin"}
 """The commands that `zkv` has at the top level besides those of `zkv-client`, and their programs."""
 
 _COMMAND: Final = r"(?<![\w/.-])zkv-(admin|bench|client|launch|manager|node|web)(?![\w:@/'-]|\.\w)( [a-z-]+)?"
+_HINT: Final = r"(?m)(?:(?<=`)|(?<=^  ))zkv(?= )|(?<![\w/.-])(?<!-m )zkv(?= (?:admin|launch|start|status|stop)\b)"
+"""`zkv` as the first word of a command, and not as the name of the product."""
 
 
 def as_typed(text: str) -> str:
     """Respell all commands in `text`, which must not contain stored keys or values."""
+    return _respell_programs(re.sub(_HINT, lambda found: _typed_program() or found[0], text))
+
+
+def _typed_program() -> str | None:
     ctx = click.get_current_context(silent=True)
-    program = ctx and ctx.meta.get(PROGRAM)
+    return ctx.meta.get(PROGRAM) if ctx else None
+
+
+def _respell_programs(text: str) -> str:
+    program = _typed_program()
     if not program:
         return text
 
@@ -36,14 +47,14 @@ def as_typed(text: str) -> str:
 
 def hints_as_typed(message: str) -> str:
     """Respell only the commands in backquotes, because the rest of an error message may quote the user's text."""
-    return re.sub(r"`zkv-[a-z]+ [^`]*`", lambda found: as_typed(found[0]), message)
+    return re.sub(r"`zkv(-[a-z]+)? [^`]*`", lambda found: as_typed(found[0]), message)
 
 
 def examples_as_typed(text: str) -> str:
     """Respell the commands in a help text, and keep the comments to the right of its examples aligned."""
     lines = text.split("\n")
     rows = {n: found for n, line in enumerate(lines) if (found := re.fullmatch(r"(.*zkv-.*?\S)( {2,})(\S.*)", line))}
-    shift = max([0, *(len(as_typed(row[1])) + 2 - row.start(3) for row in rows.values())])
+    shift = max([0, *(len(_respell_programs(row[1])) + 2 - row.start(3) for row in rows.values())])
     for n, row in rows.items():
-        lines[n] = as_typed(row[1]).ljust(row.start(3) + shift) + row[3]
-    return as_typed("\n".join(lines))
+        lines[n] = _respell_programs(row[1]).ljust(row.start(3) + shift) + row[3]
+    return _respell_programs("\n".join(lines))

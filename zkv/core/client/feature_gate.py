@@ -46,6 +46,6 @@ class FeatureGate:
             return None
         text = (
             f"this operation needs the feature {feature!r}, which the cluster has not enabled: upgrade all of its "
-            "processes (`zkv-admin status` shows their versions)"
+            "processes (`zkv status` shows their versions)"
         )
         return Failure(UNSUPPORTED, text, unknown=False)

@@ -29,7 +29,7 @@ PEER_REPLIES: Final = frozenset((wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, 
 PEER_KINDS: Final = PEER_REQUESTS | PEER_REPLIES
 
 ONLY_DATA: Final = "a client secret only gives access to data: use the cluster's member secret"
-ONLY_READS: Final = "this secret is read-only: create one that can write with `zkv-admin secret client FILE`"
+ONLY_READS: Final = "this secret is read-only: create one that can write with `zkv admin secret client FILE`"
 NOISE: Final = "noise"
 """The kind under which data that is not a zkv frame is counted."""
 PROTOCOL_KIND: Final = "protocol "

@@ -146,7 +146,7 @@ def call(
     if run_dir.is_copy:  # a copy made with hard links even shares the socket of its original
         raise NotRunning(
             f"no cluster is running in {run_dir}, which is a copy of another run directory: "
-            "start one from it with `zkv-launch start --restore`"
+            "start one from it with `zkv start --restore`"
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout_s)
@@ -160,12 +160,12 @@ def call(
                     lines.read()  # returns when the launcher exits, which closes the connection
         except (FileNotFoundError, NotADirectoryError, ConnectionError):
             if (on := run_dir.read().get("on") or "").startswith("ssh:"):
-                advice = f"reattach with `zkv-launch start --detach --on {on}`"
+                advice = f"reattach with `zkv start --detach --on {on}`"
                 raise NotRunning(
                     f"the launcher in {run_dir} has exited, but its cluster is running: {advice}"
                 ) from None
             raise NotRunning(
-                f"no cluster is running in {run_dir}: start one with `zkv-launch start`, or select another directory "
+                f"no cluster is running in {run_dir}: start one with `zkv start`, or select another directory "
                 "with --run-dir"
             ) from None
         except TimeoutError:

@@ -39,7 +39,7 @@ def has_node_data(data_dir: Path) -> bool:
 def recovery_advice(data_dir: object) -> str:
     """Return the advice for a data directory that no node can use."""
     return (
-        f"run `zkv-admin recover {shlex.quote(str(data_dir))}` to recover what is readable, or use --fresh to delete it"
+        f"run `zkv admin recover {shlex.quote(str(data_dir))}` to recover what is readable, or use --fresh to delete it"
     )
 
 
@@ -59,7 +59,7 @@ def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     if copies:
         why = (
             f"{data_dir} is a copy of another cluster's data: to start a cluster from it, repeat this command as "
-            "`zkv-launch start --restore` (in Python: LocalCluster(restore=True))"
+            "`zkv start --restore` (in Python: LocalCluster(restore=True))"
         )
     elif problems:
         why = f"no node can use its data in {data_dir} ({problems[0]}): {recovery_advice(data_dir)}"

@@ -254,7 +254,7 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
     raise LaunchError(
         (
             f"{data_dir} holds the data of a cluster with {what}: omit these options to resume it. "
-            "(`zkv-admin dump` and `load` move the data to a cluster with other settings; --fresh deletes it.)"
+            "(`zkv admin dump` and `load` move the data to a cluster with other settings; --fresh deletes it.)"
         ),
         exit_status=2,
     )

@@ -88,7 +88,7 @@ class RunDir:
             raise LaunchError(
                 (
                     f"a cluster is already running in {self}{f' (launcher pid {pid})' if pid else ''}: stop it with "
-                    f"`zkv-launch stop{where}`, or start a second one with --run-dir OTHER --port 0"
+                    f"`zkv stop{where}`, or start a second one with --run-dir OTHER --port 0"
                 ),
                 exit_status=2,
             ) from None

@@ -105,7 +105,7 @@ class RemoteSupervisor(Supervisor):
         if not self.spec.restore:
             raise LaunchError(
                 f"{self.run_dir} is a copy of {original}, and refers to the same data on the same machines: if it "
-                "replaces the original, repeat this command as `zkv-launch start --restore`; --fresh starts a "
+                "replaces the original, repeat this command as `zkv start --restore`; --fresh starts a "
                 "separate, empty cluster",
                 exit_status=2,
             )

@@ -313,7 +313,7 @@ class AdminLink:
             if requested and (requested[0], len(requested)) in resets:
                 return {"reset": requested}
             if resets:
-                text = "the manager's reply was lost, but some shards have been reset: see `zkv-admin events`"
+                text = "the manager's reply was lost, but some shards have been reset: see `zkv admin events`"
                 raise Unavailable(text, outcome_unknown=True)
             return None
 

@@ -221,7 +221,7 @@ def _bind_router(listeners: Listeners, socket: zmq.Socket[bytes], endpoint: str,
         if error.errno == zmq.EADDRINUSE:
             raise SettingError(
                 f"port {port} is in use, possibly by the manager of another cluster: choose another port (--bind, or "
-                "--port for zkv-launch; 0 picks a free one), or stop that process (`zkv-launch stop` stops a cluster)"
+                "--port for zkv start; 0 picks a free one), or stop that process (`zkv stop` stops a cluster)"
             ) from error
         raise SettingError(f"cannot listen on {endpoint}: {sockets.explain_bind_error(endpoint, error)}") from error
 

@@ -44,7 +44,7 @@ def replay_wal(wal: WalWriter, new_core: Callable[[], Node], links: Links, termi
         logger.error(
             (
                 "%s. The WAL was moved to %s, and %s. If no other node has that data, stop the node and run "
-                "`zkv-admin recover %s`"
+                "`zkv admin recover %s`"
             ),
             *(error, aside, WITHOUT_DATA, wal.path),
         )
@@ -56,7 +56,7 @@ def replay_wal(wal: WalWriter, new_core: Callable[[], Node], links: Links, termi
         logger.warning(
             (
                 "%s is a copy of another node's directory, so %s. If the original is permanently lost, "
-                "stop this node and run `zkv-admin recover %s`"
+                "stop this node and run `zkv admin recover %s`"
             ),
             *(wal.path, WITHOUT_DATA, wal.path),
         )

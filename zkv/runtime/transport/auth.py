@@ -100,7 +100,7 @@ class Listeners:
         if self._secret is None and not self._insecure and not is_loopback(endpoint):
             raise SettingError(
                 f"refusing to listen on {endpoint} without a secret, because any peer could read and delete all data: "
-                "give all processes --secret FILE (create it with `zkv-admin secret new FILE`), or pass --insecure "
+                "give all processes --secret FILE (create it with `zkv admin secret new FILE`), or pass --insecure "
                 "if you trust the network"
             )
 

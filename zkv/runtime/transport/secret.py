@@ -118,7 +118,7 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
     if len(found) not in (1, 2) or any(
         (secret.role, len(secret.content)) != (found[0].role, _SIZES.get(secret.role)) for secret in found
     ):
-        raise SettingError(f"{path} is not a valid zkv secret file: see `zkv-admin secret --help`")
+        raise SettingError(f"{path} is not a valid zkv secret file: see `zkv admin secret --help`")
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
         raise SettingError(f"other users can read or change the secret {path}: run chmod 600 {path}")
     if of_member and found[0].role != MEMBER:

@@ -226,11 +226,11 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
     for boot in boots:
         member = roster.members.get(boot)
         if member is None:
-            raise CommandRefused(f"no member has boot id {boot:016x}; `zkv-admin status --json` lists the boot ids")
+            raise CommandRefused(f"no member has boot id {boot:016x}; `zkv status --json` lists the boot ids")
         if member.state != DEAD and not roster.is_silent(boot):
             raise CommandRefused(
-                f"{label(member)} is still responding: stop its process first (zkv-launch kill {member.name}) and "
-                "repeat this command, or move its data away with zkv-admin drain"
+                f"{label(member)} is still responding: stop its process first (zkv launch kill {member.name}) and "
+                "repeat this command, or move its data away with zkv admin drain"
             )
     for boot in boots:
         roster.mark_dead(boot, "an operator declared it dead")

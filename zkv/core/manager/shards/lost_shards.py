@@ -128,7 +128,7 @@ def remedy(names: Iterable[str]) -> str:
     """Return advice on silent nodes whose data is needed, worded as the end of a sentence."""
     known = sorted(set(names))
     them, have = ("it", "it is") if len(known) == 1 else ("them", "they are")
-    return f"bring {them} back or, if {have} permanently gone, run zkv-admin declare-dead {join_names(known, ' ')}"
+    return f"bring {them} back or, if {have} permanently gone, run zkv admin declare-dead {join_names(known, ' ')}"
 
 
 def possible_survivors(

@@ -148,7 +148,7 @@ class MapRecovery:
             return f"the manager has started and is waiting for {silent} before it changes the map ({heard})"
         return (
             f"the manager's map MAY BE STALE: only {heard} since it started. Nodes keep serving, but the map cannot "
-            f"change without a response from {silent}. If a node is permanently gone, run zkv-admin declare-dead NAME"
+            f"change without a response from {silent}. If a node is permanently gone, run zkv admin declare-dead NAME"
         )
 
 

@@ -111,7 +111,7 @@ def test_shard_of_a_silent_node_is_never_reset() -> None:
     harness.heartbeating.discard("A")
     harness.run(20_000)
     assert harness.map()[0] == "epoch 1 on A"
-    assert "zkv-admin declare-dead A" in harness.refusal("reset")
+    assert "zkv admin declare-dead A" in harness.refusal("reset")
     harness.heartbeating.add("A")
     harness.run_until_stable()
     assert harness.map()[0] == "epoch 1 on A"

@@ -88,7 +88,7 @@ def test_restarted_manager_remembers_which_nodes_own_their_ports() -> None:
 
 def test_declare_dead_accepts_only_silent_members_and_is_idempotent() -> None:
     harness = ManagerHarness("ABC", shards=3, replicas=1, working=True)
-    assert "zkv-launch kill A" in harness.refusal("declare-dead", boots=[boot_of("A")])
+    assert "zkv launch kill A" in harness.refusal("declare-dead", boots=[boot_of("A")])
     assert f"{7:016x}" in harness.refusal("declare-dead", boots=[7])
     harness.heartbeating.discard("A")
     harness.run(1000)
@@ -141,7 +141,7 @@ def test_stuck_recovery_finishes_when_silent_members_are_declared_dead() -> None
     harness.heartbeating -= set("BCDE")
     harness.start_manager(2)
     harness.run(10_000)
-    assert "zkv-admin declare-dead NAME" in harness.manager.status()["recovery"]
+    assert "zkv admin declare-dead NAME" in harness.manager.status()["recovery"]
     harness.admin("declare-dead", boots=[boot_of(name) for name in "BCDE"])
     harness.run_until_stable()
     assert harness.manager.status()["recovery"] is None
