@@ -32,7 +32,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import packed
 from zkv.core.protocol.steps import Op, RangeRead, Read, TransactionStep, range_digest
 from zkv.core.shardmap import ShardMap, shard_of
-from zkv.sim.processes import ClientProcess, Process
+from zkv.sim.processes import ClientProcess, SimulatedProcess
 
 # A client core holds a packer, which cannot be copied but has no state between calls.
 copyreg.pickle(msgpack.Packer, lambda _: (msgpack.Packer, ()))
@@ -187,14 +187,14 @@ class FuzzedCluster(ManagedCluster):
         """The traceback of each exception, by the place where it was raised."""
         super().__init__(seed)
 
-    def step_process(self, process: Process) -> None:
+    def step_process(self, process: SimulatedProcess) -> None:
         if process.inbox:
             self.mutants.seen = [*self.mutants.seen[-300:], *(frame for _, frame in process.inbox)]
             if self.mutants.rng.random() < self.probability:
                 self._fuzz_copy(process)
         super().step_process(process)
 
-    def _fuzz_copy(self, process: Process) -> None:
+    def _fuzz_copy(self, process: SimulatedProcess) -> None:
         try:
             core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
         except TypeError:

@@ -19,7 +19,7 @@ from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
-from zkv.sim.processes import Process
+from zkv.sim.processes import SimulatedProcess
 
 CORES: Final = {"node": "NodeProcess", "manager": "ManagerProcess", "client": "ClientProcess"}
 NAMES: Final = ("decoders", *CORES)
@@ -63,10 +63,12 @@ class _Recorded(FuzzedCluster):
 
     def __init__(self) -> None:
         self.snapshots: dict[str, dict[int, list[Snapshot]]] = defaultdict(lambda: defaultdict(list))
-        self._earlier: dict[Process, dict[int, deque[Any]]] = defaultdict(lambda: defaultdict(lambda: deque(maxlen=3)))
+        self._earlier: dict[SimulatedProcess, dict[int, deque[Any]]] = defaultdict(
+            lambda: defaultdict(lambda: deque(maxlen=3))
+        )
         super().__init__(1, 1.0)
 
-    def _fuzz_copy(self, process: Process) -> None:
+    def _fuzz_copy(self, process: SimulatedProcess) -> None:
         inbox, earlier = [received for received in process.inbox if len(received[1]) <= LONGEST], self._earlier[process]
         for source, frame in inbox:
             earlier[frame[wire.KIND_OFFSET]].append((source, frame))

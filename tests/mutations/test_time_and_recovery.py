@@ -8,7 +8,7 @@ from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from tests.unit.core.manager.shards.test_disk_rejoin import rejoin
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.election import Election, Read, StoreReply
+from zkv.core.manager.state.election import Election, StoreRead, StoreReply
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.node.node import Node
@@ -18,7 +18,7 @@ from zkv.core.protocol.addresses import ClientRoute
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, shard_of
 from zkv.dump.barrier import Cut
-from zkv.dump.format import Entries, Head, Writer
+from zkv.dump.format import DumpWriter, Entries, Head
 from zkv.dump.load_batches import Batches, prepare_put, verify
 from zkv.dump.snapshots import SnapshotWriter
 
@@ -41,7 +41,7 @@ def load(dump, now_ms):
 def dump_of(*attempts):
     """Return a dump of one shard. Each attempt maps its keys to their expiries, and all values are "v"."""
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(DUMP_HEAD)
     for attempt, expiries in enumerate(attempts, 1):
         versions, values = wire.pack_u64([1] * len(expiries)), ["v"] * len(expiries)
@@ -168,7 +168,7 @@ class StateStore:
         self.pages = {}
 
     def execute(self, request):
-        if isinstance(request, Read):
+        if isinstance(request, StoreRead):
             return StoreReply(self.version, dict(self.pages))
         if request.version != self.version:
             return StoreReply()

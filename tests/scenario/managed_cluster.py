@@ -15,7 +15,7 @@ from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 
 
 class ManagedCluster(SimCluster):
@@ -52,7 +52,7 @@ class ManagedCluster(SimCluster):
         if then is not None:
             then()
 
-    def step_process(self, process: Process) -> None:
+    def step_process(self, process: SimulatedProcess) -> None:
         process.step()
         if isinstance(process, NodeProcess) and self.looks_at_nodes:
             check_node(process.core)

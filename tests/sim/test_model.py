@@ -11,7 +11,7 @@ from zkv.client.plans import Pause
 from zkv.core.node.serving import ranges
 from zkv.errors import WrongType
 from zkv.sim.transactions.collection_actions import Name
-from zkv.sim.transactions.functions import Refusal
+from zkv.sim.transactions.functions import GaveUp
 from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
 from zkv.sim.transactions.model_calls import DEQUE, HASH, QUEUE, SORTED_SET
 from zkv.sim.transactions.workload import TransactionWorkload
@@ -151,7 +151,7 @@ def test_range_of_several_pages_lists_values_and_collections(script, monkeypatch
 def test_function_that_raises_has_not_sent_the_completion_of_a_lost_job(script):
     def function(tx):
         yield from script.collections._call(tx, call(QUEUE, "done", [(b"job", 1)], True))
-        raise Refusal
+        raise GaveUp
 
     script.run(script.workload.actions.transact(script.client, function, 1.0))
     script.check()

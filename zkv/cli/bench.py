@@ -18,7 +18,7 @@ import click
 from zkv import __version__
 from zkv.cli.commands.chaos import campaign
 from zkv.cli.common.client_context import ClientContext, common_options, read_option
-from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, CommandGroup, Failure, to_failure
+from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, CommandFailure, CommandGroup, to_failure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
 from zkv.errors import AccessDenied, TooLarge, WrongType, ZkvError
@@ -205,7 +205,9 @@ def main(
     if not tally.operations:
         names = {name for errors in tally.errors.values() for name in errors}
         timed_out = bool(names) and all(name.startswith("TimedOut") for name in names)
-        raise Failure("no operation succeeded: check `zkv status`", EXIT_TIMED_OUT if timed_out else EXIT_UNAVAILABLE)
+        raise CommandFailure(
+            "no operation succeeded: check `zkv status`", EXIT_TIMED_OUT if timed_out else EXIT_UNAVAILABLE
+        )
 
 
 main.params += common_options()

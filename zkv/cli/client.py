@@ -22,7 +22,7 @@ from zkv.cli.common.client_context import (
     tuple_option,
     with_string_numbers,
 )
-from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, CommandGroup, Failure
+from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, CommandFailure, CommandGroup
 from zkv.cli.common.output import echo
 from zkv.errors import TooLarge, UsageError, ZkvError
 from zkv.text.render import as_json
@@ -153,7 +153,7 @@ def lock(
             caveat = (
                 f"; the lock may have been acquired, and will expire in {ttl_s:g} s" if error.outcome_unknown else ""
             )
-            raise Failure(f"{error}: the command was not run{caveat}", EXIT_NOT_LOCKED) from None
+            raise CommandFailure(f"{error}: the command was not run{caveat}", EXIT_NOT_LOCKED) from None
         except KeyboardInterrupt as error:
             if context.json:
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
@@ -163,7 +163,7 @@ def lock(
 
         try:
             outcome = run_locked(kv, held, command, context.environment())
-        except Failure as error:
+        except CommandFailure as error:
             if context.json:
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": False, "ran": False}))
             raise

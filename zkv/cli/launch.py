@@ -22,8 +22,8 @@ from zkv.cli.common.launcher_context import (
 )
 from zkv.cli.common.options import (
     EXIT_INTERRUPTED,
+    CommandFailure,
     CommandGroup,
-    Failure,
     Size,
     confirm_or_exit,
     describe_key_count,
@@ -106,7 +106,7 @@ def env(run_dir: Path | None) -> None:
     """Print the clients' environment variables as shell commands."""
     found = call_launcher(run_dir, do="status")["status"]
     if not found["manager"]["endpoint"]:
-        raise Failure("the cluster is still waiting for its machines", 3)
+        raise CommandFailure("the cluster is still waiting for its machines", 3)
     echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or launcher_secret(run_dir))))
 
 
@@ -166,7 +166,7 @@ def add(
             echo(as_typed("requesting machines; the request continues after Ctrl-C, and `zkv launch status` shows it"))
     try:
         nodes = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)["nodes"]
-    except Failure as error:
+    except CommandFailure as error:
         if json_ and isinstance(error.__cause__, LaunchError) and error.__cause__.nodes:
             _print_nodes(error.__cause__.nodes)
         raise
@@ -179,8 +179,8 @@ def add(
             health = _wait_for_rebalance(run_dir, names, quiet=json_)
             if not json_:
                 echo(f"The rebalance has finished; the cluster is {health}.")
-    except (ZkvError, Failure) as error:
-        raise Failure(
+    except (ZkvError, CommandFailure) as error:
+        raise CommandFailure(
             f"added {', '.join(names)}, but could not wait for the rebalancing ({error}): do not repeat the command, "
             "and check `zkv status`",
             3,
@@ -266,13 +266,13 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     if not_saved := outcome.get("not_saved"):
         reasons = "; ".join(not_saved.values())
         check = f"zkv admin verify {shlex.quote(str(data_dir))}"
-        raise Failure(f"{where} {state}, but data may be lost ({reasons}): check it with `{check}`", 3)
+        raise CommandFailure(f"{where} {state}, but data may be lost ({reasons}): check it with `{check}`", 3)
     if data_dir is None or (phase == "starting" and not on):
         echo(f"{where} {state}")
     elif on or has_node_data(Path(data_dir)):
         echo(f"{where} {state}; `{start}` restarts it with its data")
     else:
-        raise Failure(f"{where} {state}, but no data is left in {data_dir}: restore a backup, or use --fresh", 3)
+        raise CommandFailure(f"{where} {state}, but no data is left in {data_dir}: restore a backup, or use --fresh", 3)
 
 
 @main.command()
@@ -333,10 +333,10 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
         confirm_or_exit(f"Kill {counted(len(nodes), 'node')} of the cluster in {directory}? {lost}", yes=yes)
     try:
         reply = call_launcher(run_dir, do="kill", names=list(dict.fromkeys(names)), signal=signal_name, after_s=after_s)
-    except Failure as error:
+    except CommandFailure as error:
         if not isinstance(error.__cause__, NoAnswer):
             raise
-        raise Failure(
+        raise CommandFailure(
             f"{error}; some of {', '.join(names)} may have been signalled: check `zkv launch status`", 3
         ) from None
     for name, pid in reply["pids"].items():

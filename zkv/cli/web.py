@@ -93,7 +93,7 @@ def main(
     from zkv.client import Client
     from zkv.monitor.observer import Observer
     from zkv.runtime.client.admin_link import AdminLink
-    from zkv.web.faults import FaultInjector
+    from zkv.web.faults import FaultActions
     from zkv.web.keys import without_decoding
     from zkv.web.server import serve
 
@@ -102,7 +102,7 @@ def main(
         Client(manager, timeout_s, secret=secret) as kv,
         without_decoding(Client(manager, timeout_s, secret=secret, namespace=location.namespace)) as browser,
     ):
-        injector = FaultInjector(run_dir, kv, secret, observer) if allow_faults else None
+        injector = FaultActions(run_dir, kv, secret, observer) if allow_faults else None
         serve(
             listener,
             observer,

@@ -31,7 +31,19 @@ from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
 
-__all__ = ["BLOCK_BYTES", "FORMAT", "BadDump", "Block", "End", "Entries", "Foot", "Head", "Members", "Reader", "Writer"]
+__all__ = [
+    "BLOCK_BYTES",
+    "FORMAT",
+    "BadDump",
+    "Block",
+    "End",
+    "Entries",
+    "Foot",
+    "Head",
+    "Members",
+    "Reader",
+    "DumpWriter",
+]
 
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
 """Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
@@ -147,7 +159,7 @@ class Block(NamedTuple):
     content: Content
 
 
-class Source(Protocol):
+class ByteSource(Protocol):
     """A source of bytes. `read` returns fewer bytes than requested only at the end of the input."""
 
     def read(self, size: int, /) -> bytes: ...
@@ -162,7 +174,7 @@ class Sink(Protocol):
 # --- writing ------------------------------------------------------------------------------------------------------
 
 
-class Writer:
+class DumpWriter:
     """Writes one dump. Call `head`, then `entries` and `end` for each shard, which may be interleaved, then `foot`."""
 
     def __init__(self, sink: Sink, *, has_tuples: bool = False) -> None:
@@ -289,7 +301,7 @@ class Reader:
     Raises BadDump. `offset` is the number of bytes that have been read and verified.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: ByteSource) -> None:
         self._source = source
         self.offset = 0
         start = source.read(START.size)
@@ -319,7 +331,7 @@ class Reader:
                 tracker.check(content)
             except BadDump:
                 raise
-            except wire.UNPARSABLE as error:  # the checksum is valid, but a Writer did not produce this block
+            except wire.UNPARSABLE as error:  # the checksum is valid, but no DumpWriter produced this block
                 raise BadDump(f"the block at byte {offset} is invalid: {error}", offset) from None
             yield Block(offset, content)
         if self._source.read(1):

@@ -15,7 +15,7 @@ from msgpack import ExtType
 from zkv.core.keys import any_special, is_tuple, partitions_starting_with
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import Header, header_of
-from zkv.dump.format import End, Entries, Foot, Head, Members, Reader, Source, has_headers
+from zkv.dump.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
@@ -25,7 +25,7 @@ OnProgress = Callable[[int, int], object]
 """A progress callback, called with (done, total)."""
 
 
-class Contents(NamedTuple):
+class DumpSummary(NamedTuple):
     """The summary of a verified dump."""
 
     head: Head
@@ -65,7 +65,7 @@ def ignore_progress(done: int, total: int) -> None:
     """Show no progress."""
 
 
-def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress) -> Contents:
+def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progress) -> DumpSummary:
     """Read a dump to its end and return its summary. Raises BadDump.
 
     `size` is the total size in bytes, which is passed to `show`.
@@ -93,10 +93,10 @@ def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress)
     assert head is not None
     show(reader.offset, size or reader.offset)
     total = sum(count for shard, (attempt, count) in expiring.items() if attempts[shard] == attempt)
-    return Contents(head, attempts, keys, total, reader.offset, has_tuples, has_collections)
+    return DumpSummary(head, attempts, keys, total, reader.offset, has_tuples, has_collections)
 
 
-class Batch(NamedTuple):
+class LoadBatch(NamedTuple):
     """The entries for one call, as columns."""
 
     keys: list[str | bytes]
@@ -123,8 +123,8 @@ class Batches:
 
     def __init__(
         self,
-        source: Source,
-        contents: Contents,
+        source: ByteSource,
+        contents: DumpSummary,
         prefix: str | bytes = "",
         *,
         max_keys: int = BATCH_KEYS,
@@ -144,8 +144,8 @@ class Batches:
         self.left_out = 0
         """Number of valid entries so far whose keys do not start with the prefix."""
 
-    def __iter__(self) -> Iterator[Batch]:
-        batch, size = Batch([], [], []), 0
+    def __iter__(self) -> Iterator[LoadBatch]:
+        batch, size = LoadBatch([], [], []), 0
         last = 0
         for offset, content in Reader(self._source):
             # The size of a block is known only when the next one begins.
@@ -153,7 +153,7 @@ class Batches:
             if len(batch.keys) >= self._max_keys or size >= self._max_bytes:
                 if batch.keys:
                     yield batch
-                batch, size = Batch([], [], []), 0
+                batch, size = LoadBatch([], [], []), 0
             if isinstance(content, Entries) and self._is_final_attempt(content):
                 self._add(batch, content)
             elif isinstance(content, Members) and self._collections and self._is_final_attempt(content):
@@ -165,7 +165,7 @@ class Batches:
         """Return whether the entries belong to their shard's final attempt."""
         return self._attempts.get(entries.shard) == entries.attempt
 
-    def _add(self, batch: Batch, entries: Entries) -> None:
+    def _add(self, batch: LoadBatch, entries: Entries) -> None:
         keys, values, expiries = entries.keys, entries.values, wire.unpack_u64(entries.expiries)
         if self._prefix:
             indexes = [index for index, key in enumerate(keys) if self._has_prefix(key)]
@@ -205,7 +205,7 @@ class Put(NamedTuple):
     """Number of entries that were dropped because they have expired."""
 
 
-def prepare_put(batch: Batch, now_ms: int) -> Put:
+def prepare_put(batch: LoadBatch, now_ms: int) -> Put:
     """Return the call that loads `batch` at cluster time `now_ms`."""
     keys, values, expiries = batch
     expired = count_expired(expiries, now_ms)

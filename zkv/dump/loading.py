@@ -20,12 +20,12 @@ from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
-from zkv.dump.format import Source
+from zkv.dump.format import ByteSource
 from zkv.dump.load_batches import (
     BATCH_KEYS,
-    Batch,
     Batches,
-    Contents,
+    DumpSummary,
+    LoadBatch,
     Loaded,
     OffsetClock,
     OnProgress,
@@ -38,7 +38,7 @@ from zkv.dump.load_batches import (
 from zkv.dump.rebuilding import Copy, Rebuilder, require_collections
 from zkv.dump.scratch import temporary_database
 from zkv.dump.sorting import SortedCollections
-from zkv.dump.tally import Counts, Tally, main_error
+from zkv.dump.tally import WriteCounts, WriteTally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock
 from zkv.values.codes import short
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from zkv.core.client.calls import Call
     from zkv.core.settings import ClusterSettings
 
-__all__ = ["BATCH_KEYS", "ClusterTime", "Contents", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
+__all__ = ["BATCH_KEYS", "ClusterTime", "DumpSummary", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
 
 CONCURRENT_CALLS: Final = 3
 
@@ -56,7 +56,7 @@ CONCURRENT_CALLS: Final = 3
 class Spool:
     """A context manager that copies what is read from a pipe to a temporary file, so that it can be read again."""
 
-    def __init__(self, pipe: Source) -> None:
+    def __init__(self, pipe: ByteSource) -> None:
         self._pipe = pipe
         self.file: IO[bytes] = tempfile.TemporaryFile(prefix="zkv-load-")  # noqa: SIM115 - closed in __exit__
 
@@ -79,7 +79,7 @@ class Spool:
 
 
 def count(
-    source: Source, contents: Contents, *, prefix: str | bytes = "", show: OnProgress = ignore_progress
+    source: ByteSource, contents: DumpSummary, *, prefix: str | bytes = "", show: OnProgress = ignore_progress
 ) -> Loaded:
     """Count what `load` would do with a verified dump, without contacting a cluster.
 
@@ -96,8 +96,8 @@ def count(
 
 
 def check_limits(
-    source: Source,
-    contents: Contents,
+    source: ByteSource,
+    contents: DumpSummary,
     settings: ClusterSettings,
     now_ms: int,
     *,
@@ -149,15 +149,15 @@ class ClusterTime(OffsetClock):
 
 def load(
     kv: Client,
-    source: Source,
-    contents: Contents,
+    source: ByteSource,
+    contents: DumpSummary,
     now_ms: Callable[[], int],
     *,
     if_absent: bool = False,
     prefix: str | bytes = "",
     timeout_s: Duration | None = None,
     show: OnProgress = ignore_progress,
-    tally: Tally | None = None,
+    tally: WriteTally | None = None,
 ) -> Loaded:
     """Write the entries of a verified dump. `source` must be rewound; it is read to its end and is not closed.
 
@@ -180,7 +180,7 @@ def load(
             if_absent=if_absent,
             timeout_s=timeout_s,
             show=lambda done: show(done + batches.left_out, contents.keys),
-            tally=tally or Tally(),
+            tally=tally or WriteTally(),
             collections=collections,
         )
     return loaded._replace(left_out=batches.left_out)
@@ -188,13 +188,13 @@ def load(
 
 def write_batches(
     kv: Client,
-    batches: Iterable[Batch],
+    batches: Iterable[LoadBatch],
     now_ms: Callable[[], int],
     *,
     if_absent: bool,
     timeout_s: Duration | None = None,
     show: Callable[[int], object],
-    tally: Tally,
+    tally: WriteTally,
     collections: Iterable[Copy] = (),
 ) -> Loaded:
     """Write batches of stored keys concurrently, and then `collections`, as described for `load`.
@@ -211,7 +211,7 @@ def write_batches(
         while len(pending) > max_pending:
             size, future = pending.popleft()
             loaded, unknown, error = future.result()
-            tally.end(size, Counts(loaded.keys, unknown, loaded.expired + loaded.kept))
+            tally.end(size, WriteCounts(loaded.keys, unknown, loaded.expired + loaded.kept))
             errors.extend([error] if error else [])
             total = Loaded(*map(sum, zip(total, loaded, strict=True)))
             show(sum(total))
@@ -263,7 +263,7 @@ class _BatchWriter:
         self._op = op
         self._timeout_s = timeout_s
 
-    def __call__(self, batch: Batch) -> _Outcome:
+    def __call__(self, batch: LoadBatch) -> _Outcome:
         put = prepare_put(batch, self._now_ms())
         outcome = _Outcome(Loaded(0, 0, 0, 0))
         if put.keys:

@@ -20,7 +20,7 @@ from zkv.core.durations import Duration
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import Loaded, stored_size
-from zkv.dump.tally import Counts, Tally
+from zkv.dump.tally import WriteCounts, WriteTally
 from zkv.errors import WrongType, ZkvError
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Rebuilder:
     """Writes collections. The arguments are those of `zkv.dump.loading.load`."""
 
     def __init__(
-        self, kv: Client, now_ms: Callable[[], int], tally: Tally, *, if_absent: bool, timeout_s: Duration | None
+        self, kv: Client, now_ms: Callable[[], int], tally: WriteTally, *, if_absent: bool, timeout_s: Duration | None
     ) -> None:
         self._kv, self._now_ms, self._tally = kv, now_ms, tally
         self._if_absent, self._timeout_s = if_absent, timeout_s
@@ -86,7 +86,7 @@ class Rebuilder:
         items = size = 0
         for copy in copies:
             if 0 < copy.expires_ms <= self._now_ms():
-                self._tally.end(0, Counts(skipped=1))
+                self._tally.end(0, WriteCounts(skipped=1))
                 yield Loaded(0, 1, 0, 0)
                 continue
             if not self._is_supported:
@@ -108,7 +108,7 @@ class Rebuilder:
             found = self._send(operations.EXISTS, group)
             group = [collection for collection, reply in zip(group, found, strict=True) if not reply.value]
         kept -= len(group)
-        self._tally.end(0, Counts(skipped=kept))
+        self._tally.end(0, WriteCounts(skipped=kept))
         self._tally.begin(len(group))
         if not self._if_absent:
             self._send(operations.DELETE, group)
@@ -118,7 +118,7 @@ class Rebuilder:
             with suppress(ZkvError):
                 self._send(operations.DELETE, group, timeout_s=CLEANUP_TIMEOUT_S)
             raise
-        self._tally.end(len(group), Counts(len(group)))
+        self._tally.end(len(group), WriteCounts(len(group)))
         return Loaded(len(group), 0, kept, 0)
 
     def _add_items(self, group: list[_Begun]) -> None:

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.dump.barrier import Cut
-from zkv.dump.format import Entries, Head, Sink, Writer
+from zkv.dump.format import DumpWriter, Entries, Head, Sink
 from zkv.errors import ProtocolError, Unavailable
 
 CONCURRENT_SHARDS: Final = 16
@@ -103,7 +103,7 @@ class SnapshotWriter:
         self._marks, self._cuts = cut.marks, 1
         self.has_lost_cut = False
         """Whether a snapshot has had another mark than the cut. `restart_all` must then precede the next request."""
-        self._writer = Writer(sink, has_tuples=cut.has_tuples)
+        self._writer = DumpWriter(sink, has_tuples=cut.has_tuples)
         self._writer.head(head)
 
     @property

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from zkv.errors import ZkvError
 
 
-class Counts(NamedTuple):
+class WriteCounts(NamedTuple):
     """The numbers of writes by outcome."""
 
     done: int = 0
@@ -19,7 +19,7 @@ class Counts(NamedTuple):
     """Not needed, for example because the key had expired."""
 
 
-class Tally:
+class WriteTally:
     """The outcomes of a command's writes so far. Not thread-safe.
 
     Invariant: a write counts as unknown from before it is sent until its outcome is known. `counts` is replaced in one
@@ -29,7 +29,7 @@ class Tally:
     def __init__(self, total: int | None = None) -> None:
         self.total = total
         """The number of writes that the command intends to make; None if that is not known."""
-        self.counts = Counts()
+        self.counts = WriteCounts()
 
     @property
     def not_done(self) -> int | None:
@@ -40,15 +40,15 @@ class Tally:
         """Count writes that are about to be sent."""
         self.counts = self.counts._replace(unknown=self.counts.unknown + number)
 
-    def end(self, number: int, outcome: Counts) -> None:
+    def end(self, number: int, outcome: WriteCounts) -> None:
         """Record the outcome of `number` writes counted by `begin`. Those that `outcome` omits were not applied."""
         done, unknown, skipped = self.counts
-        self.counts = Counts(done + outcome.done, unknown - number + outcome.unknown, skipped + outcome.skipped)
+        self.counts = WriteCounts(done + outcome.done, unknown - number + outcome.unknown, skipped + outcome.skipped)
 
     def end_each(self, results: Sequence[Any]) -> None:
         """Record the results of a call with `return_exceptions`."""
         errors = [result for result in results if isinstance(result, ZkvError)]
-        self.end(len(results), Counts(len(results) - len(errors), sum(error.outcome_unknown for error in errors)))
+        self.end(len(results), WriteCounts(len(results) - len(errors), sum(error.outcome_unknown for error in errors)))
 
     @contextmanager
     def sending(self, number: int) -> Iterator[None]:
@@ -58,7 +58,7 @@ class Tally:
             yield
         except ZkvError as error:
             if not error.outcome_unknown:
-                self.end(number, Counts())
+                self.end(number, WriteCounts())
             raise
 
     @contextmanager
@@ -66,7 +66,7 @@ class Tally:
         """Like `sending`, for a single request: if the block raises no error, all `number` writes count as done."""
         with self.sending(number):
             yield
-        self.end(number, Counts(number))
+        self.end(number, WriteCounts(number))
 
 
 def main_error(results: Sequence[Any]) -> ZkvError | None:

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from zkv.errors import LaunchError
-from zkv.launcher.control.manager_link import ManagerLink
+from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.spec import Autoscale
 
-__all__ = ["Autoscaler", "Change", "AutoscaleLoop"]
+__all__ = ["Autoscaler", "ScalingDecision", "AutoscaleLoop"]
 
 _MAX_POLL_S: Final = 2.0
 _MIN_POLL_S: Final = 0.1
@@ -24,7 +24,7 @@ _POLLS_PER_HOLD: Final = 4
 """Number of polls during the hold time, unless the interval would be outside the two limits above."""
 
 
-class Change(NamedTuple):
+class ScalingDecision(NamedTuple):
     """A decision to add or drain a node."""
 
     drain: str | None
@@ -44,7 +44,7 @@ class Autoscaler:
         self._last_reply_s = float("-inf")
         self._cooldown_until_s = float("-inf")
 
-    def decide(self, reply: Mapping[str, Any], now_s: float) -> Change | None:
+    def decide(self, reply: Mapping[str, Any], now_s: float) -> ScalingDecision | None:
         """Process the manager's reply to "advise", and return the change to make now, if any."""
         bounds, nodes = self._bounds, int(reply["figures"].get("nodes", 0))
         advice, why = str(reply["advice"]), str(reply["reason"])
@@ -62,7 +62,7 @@ class Autoscaler:
         self._cooldown_until_s = now_s + bounds.cooldown_s
         self._advice = "none"
         lasted = f"{why}, for {now_s - self._since_s:.3g} s"
-        return Change(str(reply["node"]) if advice == "drain" else None, lasted)
+        return ScalingDecision(str(reply["node"]) if advice == "drain" else None, lasted)
 
 
 class AutoscaleLoop:
@@ -72,7 +72,7 @@ class AutoscaleLoop:
         self,
         bounds: Autoscale,
         nodes: Nodes,
-        manager_link: ManagerLink,
+        manager_link: ManagerRequests,
         *,
         call_later: Callable[[float, Callable[[], None]], None],
         announce: Callable[[str], None],
@@ -97,7 +97,7 @@ class AutoscaleLoop:
             self._apply(change)
         self.schedule_poll()
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: ScalingDecision) -> None:
         name = change.drain
         if name is None:
             try:

@@ -23,7 +23,7 @@ from zkv.errors import LaunchError, SettingError
 from zkv.launcher.autoscale import AutoscaleLoop
 from zkv.launcher.control.channel import ControlReply, ControlServer
 from zkv.launcher.control.handlers import SIGNALS, handle
-from zkv.launcher.control.manager_link import ManagerLink
+from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.dashboard import Dashboard
 from zkv.launcher.files.data_check import recovery_advice
 from zkv.launcher.files.dir_lock import DirectoryLock
@@ -153,7 +153,7 @@ class Supervisor(ABC):
             self._loop.close()
             raise
         control: ControlServer | None = None
-        manager_link: ManagerLink | None = None
+        manager_link: ManagerRequests | None = None
         cleanup = ExitStack()
         self._files = FileWriter(self._log.write)
         try:
@@ -171,7 +171,7 @@ class Supervisor(ABC):
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
             self._start_processes(previous)
             self._write_cluster_file()
-            self.manager_link = manager_link = ManagerLink(
+            self.manager_link = manager_link = ManagerRequests(
                 secret=self.spec.secret_file, post=self._loop.post, on_error=self._log.write
             )
             self._poll_readiness()

@@ -28,7 +28,7 @@ SAMPLES: Final = 180
 ALL: Final = "all"
 
 
-class Source(Protocol):
+class StatusSource(Protocol):
     """The methods of `zkv.runtime.client.admin_link.AdminLink` that the observer uses."""
 
     def status(self) -> dict[str, Any]: ...
@@ -78,7 +78,7 @@ class View:
 class Observer:
     """Polls the cluster behind `source`, and publishes the result as `view`."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: StatusSource) -> None:
         self._source = source
         self.view = View()
         self._summarizer = Summarizer()

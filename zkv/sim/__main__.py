@@ -212,7 +212,7 @@ SEED_LIMIT_S: Final = 120
 """Processor time limit of a seed. A seed that exceeds it is reported as a livelock."""
 
 
-class Outcome(NamedTuple):
+class SeedOutcome(NamedTuple):
     """The result of one seed."""
 
     seed: int
@@ -228,7 +228,7 @@ class Outcome(NamedTuple):
     """The kind of the failure, which is a key of `zkv.checkers.violations.KINDS`; None if the seed passed."""
 
 
-def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> Outcome:
+def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> SeedOutcome:
     """Run one seed, with the named mutation if one is given.
 
     `variant` is a key of `VARIANTS`. By default it is the variant that the mutation requires, if any.
@@ -244,13 +244,15 @@ def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> Outco
             raise RuntimeError(f"the mutation {mutation} is broken: seed {seed} raised an unexpected error") from error
         frames = "".join(traceback.format_tb(error.__traceback__)[-3:])
         kind = kind_of(error)
-        return Outcome(seed, Counter(), 0, 0.0, options, f"{type(error).__name__} ({kind}): {error}\n{frames}", kind)
+        return SeedOutcome(
+            seed, Counter(), 0, 0.0, options, f"{type(error).__name__} ({kind}): {error}\n{frames}", kind
+        )
     finally:
         gc.enable()
-    return Outcome(seed, sim.counters, sim.history.count(), sim.clock.now_ms, options, None)
+    return SeedOutcome(seed, sim.counters, sim.history.count(), sim.clock.now_ms, options, None)
 
 
-def _run_with_time_limit(seed: int, mutation: str | None, variant: str) -> Outcome:
+def _run_with_time_limit(seed: int, mutation: str | None, variant: str) -> SeedOutcome:
     def too_long(number: int, frame: Any) -> None:
         raise Violation("livelock", f"the seed did not finish within {SEED_LIMIT_S} s of processor time")
 
@@ -269,7 +271,7 @@ def variant_of(seed: int, mix: Mapping[str, int]) -> str:
 
 def run_seeds(
     numbers: Iterable[int], jobs: int, mutation: str | None = None, over: Callable[[], bool] = bool, /, **mix: int
-) -> Iterator[Outcome]:
+) -> Iterator[SeedOutcome]:
     """Run seeds in `jobs` processes, and yield their outcomes in the order of the seeds.
 
     Once `over()` is true, unfinished seeds are abandoned. See `variant_of` for `mix`.
@@ -278,7 +280,7 @@ def run_seeds(
     if jobs == 1:
         yield from (_run_with_time_limit(*arguments) for arguments in takewhile(lambda _: not over(), each))
         return
-    waiting: deque[Future[Outcome]] = deque()
+    waiting: deque[Future[SeedOutcome]] = deque()
     pool = ProcessPoolExecutor(jobs, initializer=_init_worker)
     try:
         while not over():
@@ -307,7 +309,7 @@ def missing_counters(counters: Counter[str], kinds: Sequence[str] = REQUIRED_COU
     return [kind for kind in kinds if not counters[kind]]
 
 
-def summary(outcomes: Iterable[Outcome]) -> dict[str, Any]:
+def summary(outcomes: Iterable[SeedOutcome]) -> dict[str, Any]:
     """Consume the outcomes and return the summary as a dict for JSON."""
     began_s = time.monotonic()
     counters: Counter[str] = Counter()
@@ -396,7 +398,7 @@ def main(
         def over() -> bool:
             return stopped() or time.monotonic() >= until_s
 
-        def outcomes() -> Iterator[Outcome]:
+        def outcomes() -> Iterator[SeedOutcome]:
             for outcome in run_seeds(limited, jobs, plant, over, **mix):
                 met[outcome.seed] = [kind for kind, number in outcome.counters.items() if number]
                 yield outcome
@@ -480,7 +482,7 @@ def _search_mutations(
     _check_mutations(names, "--plants")
     survivors = 0
 
-    def run(seed: int, plant: str) -> Outcome:
+    def run(seed: int, plant: str) -> SeedOutcome:
         return _run_with_time_limit(seed, plant, variant_of(seed, mix))
 
     for catch in search_mutations(names, first_seed, seeds, run):

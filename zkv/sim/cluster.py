@@ -36,7 +36,7 @@ from zkv.sim.checks.write_ledger import WriteLedger
 from zkv.sim.direct import DirectNetwork
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process, SimDisk
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimDisk, SimulatedProcess
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
@@ -47,7 +47,7 @@ RIVAL_PID: Final = "rival"
 OUTBOX_FRAMES: Final = 256
 """How many frames a link queues while it is not connected."""
 
-Interceptor = Callable[[int | str, Process | None, Process, Any], bool]
+Interceptor = Callable[[int | str, SimulatedProcess | None, SimulatedProcess, Any], bool]
 """A hook that fault injection uses to wait for an event.
 
 It is called with (frame kind, sender, receiver, message) before a frame is delivered, and returns True to drop the
@@ -92,7 +92,7 @@ class SimCluster:
         self.manager_state: StoredState | None = None
         self.state_history: list[StoredState] = []
         """Every manager state that was ever durable, oldest first."""
-        self.processes: dict[str, Process] = {}
+        self.processes: dict[str, SimulatedProcess] = {}
         self.nodes: dict[str, NodeProcess] = {}
         """Node name -> its most recently started process."""
         self.by_boot: dict[int, NodeProcess] = {}
@@ -302,7 +302,7 @@ class SimCluster:
         assert isinstance(address, int)
         self._send_to_peer(process, address, frame)
 
-    def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
+    def _send_to_peer(self, process: SimulatedProcess, address: int, frame: bytes) -> None:
         peer = self.by_boot.get(address)
         if peer is not None and self.direct.is_enabled:
             if frame[wire.KIND_OFFSET] == wire.REQUEST:
@@ -315,7 +315,7 @@ class SimCluster:
         if target is not None:
             self.network.send(process.pid, target, (process.pid.encode(), frame))
 
-    def _manager_of(self, process: Process, frame: bytes) -> str:
+    def _manager_of(self, process: SimulatedProcess, frame: bytes) -> str:
         return RIVAL_PID if process.pid == self.misled else MANAGER_PID
 
     def broadcast(self, frame: bytes) -> None:
@@ -409,7 +409,7 @@ class SimCluster:
 
     # --- Steps and checks ---------------------------------------------------------------------------------------------
 
-    def step_process(self, process: Process) -> None:
+    def step_process(self, process: SimulatedProcess) -> None:
         """Run one step of a process, then run the checks."""
         if self.interceptor is not None and isinstance(process, NodeProcess):
             before = process.core.state.counters.copy()

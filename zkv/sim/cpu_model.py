@@ -14,7 +14,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.sim.network import Network, Pid, VirtualClock
-from zkv.sim.processes import NodeProcess, Process
+from zkv.sim.processes import NodeProcess, SimulatedProcess
 
 STEP_MS: Final = 0.1
 """Duration of a step without frames."""
@@ -63,7 +63,7 @@ class CpuScheduler:
         count: int,
         clock: VirtualClock,
         network: BufferedNetwork,
-        step: Callable[[Process], None],
+        step: Callable[[SimulatedProcess], None],
         slowness: float,
     ) -> None:
         self._free = count
@@ -72,16 +72,16 @@ class CpuScheduler:
         self._step = step
         self._slowness = slowness
         """Factor by which a node is slower than a real one, so that fewer operations produce the same load."""
-        self._queue: list[Process] = []
-        self._used_ms: dict[Process, float] = defaultdict(float)
+        self._queue: list[SimulatedProcess] = []
+        self._used_ms: dict[SimulatedProcess, float] = defaultdict(float)
         """Processor time used by each process, which determines the next one to run."""
         self._least_ms = 0.0
-        self._busy: dict[Process, bool] = {}
+        self._busy: dict[SimulatedProcess, bool] = {}
         """Each process that is running or queued -> whether it needs another step afterwards."""
         self.longest_ms: dict[str, float] = {}
         """Process -> duration of its longest step."""
 
-    def request_step(self, process: Process) -> None:
+    def request_step(self, process: SimulatedProcess) -> None:
         """Queue a process for a step."""
         if process in self._busy:
             self._busy[process] = process not in self._queue
@@ -102,7 +102,7 @@ class CpuScheduler:
             else:
                 del self._busy[process]
 
-    def _run(self, process: Process) -> None:
+    def _run(self, process: SimulatedProcess) -> None:
         network = self._network
         took_ms = STEP_MS + FRAME_MS * len(process.inbox)
         core = process.core if isinstance(process, NodeProcess) else None

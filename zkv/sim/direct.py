@@ -19,7 +19,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer, DirectRoute
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.sim.network import Network, Pid, VirtualClock
-from zkv.sim.processes import NodeProcess, Process
+from zkv.sim.processes import NodeProcess, SimulatedProcess
 
 CONNECT_MS: Final = (1.0, 60.0)
 """Range of the time from a small frame on the DEALER until the direct connection is ready."""
@@ -54,10 +54,10 @@ class Surroundings(Protocol):
     counters: Counter[str]
 
 
-class Connection:
+class SimulatedConnection:
     """One direct connection, from the client or node that opened it to a node."""
 
-    def __init__(self, opener: Process, node: NodeProcess, number: int) -> None:
+    def __init__(self, opener: SimulatedProcess, node: NodeProcess, number: int) -> None:
         self.opener, self.node = opener, node
         self.route = DirectRoute(f"{opener.pid}|{number}".encode())
         self.is_ready = False
@@ -65,7 +65,7 @@ class Connection:
         self.is_broken = False
         self.owes_reply = False
         self.stalled_until_ms = 0.0
-        self.in_flight: dict[Process, deque[tuple[float, bytes]]] = {opener: deque(), node: deque()}
+        self.in_flight: dict[SimulatedProcess, deque[tuple[float, bytes]]] = {opener: deque(), node: deque()}
         """Receiver -> (earliest arrival, frame) of the frames on their way to it."""
 
 
@@ -77,8 +77,8 @@ class DirectNetwork:
         self._sim, self._deliver = sim, deliver
         self._rng = random.Random(sim.seed ^ 0xD12EC7)
         self._numbers = count()
-        self._by_route: dict[bytes, Connection] = {}
-        self.connections: dict[tuple[Pid, Pid], Connection] = {}
+        self._by_route: dict[bytes, SimulatedConnection] = {}
+        self.connections: dict[tuple[Pid, Pid], SimulatedConnection] = {}
         """(opener, node) -> the connection that is ready or being opened."""
         self.is_enabled = False
         self.latency_ms = (0.02, 0.3)
@@ -98,7 +98,7 @@ class DirectNetwork:
         self.fault_rate = rng.choice((0.0, 0.01, 0.05))
         self.closes_stalled = rng.random() < 0.5
 
-    def send(self, opener: Process, node: NodeProcess, address: int, frame: bytes) -> bool:
+    def send(self, opener: SimulatedProcess, node: NodeProcess, address: int, frame: bytes) -> bool:
         """Send a frame directly if its address asks for that and the connection is ready. Return whether it was."""
         if not self.is_enabled or frame[wire.KIND_OFFSET] not in (wire.REQUEST, wire.BATCH):
             return False
@@ -130,8 +130,8 @@ class DirectNetwork:
         if (connection := self.connections.get((opener, node))) is not None:
             self._break(connection)
 
-    def _open(self, opener: Process, node: NodeProcess) -> None:
-        connection = Connection(opener, node, next(self._numbers))
+    def _open(self, opener: SimulatedProcess, node: NodeProcess) -> None:
+        connection = SimulatedConnection(opener, node, next(self._numbers))
         self.connections[opener.pid, node.pid] = self._by_route[connection.route] = connection
 
         def finish() -> None:
@@ -143,16 +143,16 @@ class DirectNetwork:
 
         self._sim.clock.after(self._rng.uniform(*CONNECT_MS), finish)
 
-    def _break(self, connection: Connection) -> None:
+    def _break(self, connection: SimulatedConnection) -> None:
         if not connection.is_broken:
             connection.is_broken = True
             self._sim.counters["direct connections broken"] += 1
             self._close_soon(connection)
 
-    def _close_soon(self, connection: Connection) -> None:
+    def _close_soon(self, connection: SimulatedConnection) -> None:
         self._sim.clock.after(self._rng.uniform(*NOTICE_MS), lambda: self._close(connection))
 
-    def _close(self, connection: Connection) -> None:
+    def _close(self, connection: SimulatedConnection) -> None:
         """Close the opener's end, and tell its core."""
         ends = connection.opener.pid, connection.node.pid
         if self.connections.get(ends) is connection:
@@ -161,10 +161,10 @@ class DirectNetwork:
             connection.is_ready = False
             connection.opener.on_direct_changed(connection.node.boot, False)
 
-    def _is_partitioned(self, sender: Process, receiver: Process) -> bool:
+    def _is_partitioned(self, sender: SimulatedProcess, receiver: SimulatedProcess) -> bool:
         return (sender.pid, receiver.pid) in self._sim.network.partitioned
 
-    def _transmit(self, connection: Connection, receiver: Process, frame: bytes) -> None:
+    def _transmit(self, connection: SimulatedConnection, receiver: SimulatedProcess, frame: bytes) -> None:
         if len(frame) > DIRECT_BYTES:
             raise Violation("malformed-frame", f"a direct frame for {receiver.pid} has {len(frame)} bytes")
         rng, now_ms = self._rng, self._sim.clock.now_ms
@@ -181,7 +181,7 @@ class DirectNetwork:
         if len(frames) == 1:
             self._advance(connection, sender, receiver)
 
-    def _advance(self, connection: Connection, sender: Process, receiver: Process) -> None:
+    def _advance(self, connection: SimulatedConnection, sender: SimulatedProcess, receiver: SimulatedProcess) -> None:
         """Deliver the frames of one direction that are due, and schedule the next attempt if any are left."""
         clock, frames = self._sim.clock, connection.in_flight[receiver]
         is_reply = receiver is connection.opener

@@ -68,10 +68,10 @@ class Environment(Protocol):
     network: Network
     counters: Counter[str]
 
-    def step_process(self, process: Process) -> None: ...
+    def step_process(self, process: SimulatedProcess) -> None: ...
 
 
-class Process:
+class SimulatedProcess:
     """Base class of all simulated processes."""
 
     def __init__(self, sim: Environment, pid: str) -> None:
@@ -195,7 +195,7 @@ class NodeEnvironment(Environment, Protocol):
     def node_exited(self, process: NodeProcess) -> None: ...
 
 
-class NodeProcess(Process):
+class NodeProcess(SimulatedProcess):
     """A storage node."""
 
     sim: NodeEnvironment
@@ -405,7 +405,7 @@ class ManagerEnvironment(Environment, Protocol):
     def crash_manager(self) -> None: ...
 
 
-class ManagerProcess(Process):
+class ManagerProcess(SimulatedProcess):
     """A manager, which keeps its state in the cluster's `manager_state`."""
 
     sim: ManagerEnvironment
@@ -493,7 +493,7 @@ class ClientEnvironment(Environment, Protocol):
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None: ...
 
 
-class ClientProcess(Process):
+class ClientProcess(SimulatedProcess):
     """A client, to which the workload submits calls."""
 
     sim: ClientEnvironment
@@ -591,4 +591,4 @@ class ClientProcess(Process):
             self.wake_at(self.core.next_wake_ms)
 
 
-__all__ = ["MANAGER_PID", "PUBLISH", "ClientProcess", "ManagerProcess", "NodeProcess", "Process", "op_counter"]
+__all__ = ["MANAGER_PID", "PUBLISH", "ClientProcess", "ManagerProcess", "NodeProcess", "SimulatedProcess", "op_counter"]

@@ -33,7 +33,7 @@ from zkv.sim.faults.overrides import (
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher
-from zkv.sim.workload import READS, WRITES, Workload
+from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
 """Time limit for the manager to create the first shard map."""
@@ -117,7 +117,7 @@ class SimRun:
         self.values = self.reads = self.scans = 0
         self.in_fault_phase = True
         """Whether faults may be injected and new calls may start."""
-        self.workload = Workload(
+        self.workload = SimulatedWorkload(
             keys=[f"key{number}" for number in range(keys)],
             counter_keys=[f"{COUNTER}{number}" for number in range(counters)],
             log_keys=[f"{LOG}{number}" for number in range(counters)],

@@ -42,7 +42,7 @@ SCAN: Final = 10
 
 
 @dataclass
-class Workload:
+class SimulatedWorkload:
     """The keys that the clients of a run use, and the mix of their calls."""
 
     keys: list[str]

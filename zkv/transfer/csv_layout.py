@@ -26,7 +26,7 @@ _COLUMN_WORD: Final = re.compile(
 )
 
 
-class Row(NamedTuple):
+class CsvRow(NamedTuple):
     """The cells of a row, and the line at which it starts."""
 
     line: int
@@ -38,7 +38,7 @@ class Row(NamedTuple):
         return [cell for cell in self.cells if cell.strip()]
 
 
-def parse_rows(lines: Iterable[tuple[int, str]], delimiter: str, *, skip_spaces: bool = False) -> Iterator[Row]:
+def parse_rows(lines: Iterable[tuple[int, str]], delimiter: str, *, skip_spaces: bool = False) -> Iterator[CsvRow]:
     """Yield all rows, including empty ones. Raises BadInput."""
     start = length = 0
 
@@ -53,16 +53,16 @@ def parse_rows(lines: Iterable[tuple[int, str]], delimiter: str, *, skip_spaces:
     csv.field_size_limit(MAX_VALUE_BYTES)
     try:
         for cells in csv.reader(texts(), delimiter=delimiter, strict=True, skipinitialspace=skip_spaces):
-            yield Row(start, cells)
+            yield CsvRow(start, cells)
             start = length = 0
     except csv.Error as error:
         advice = "check that each quoted cell is closed and that quotes inside it are doubled, or pass --delimiter"
         raise BadInput(f"the row is not valid CSV ({error}): {advice}", start) from None
 
 
-def sample_rows(sample: list[tuple[int, str]], delimiter: str, *, skip_spaces: bool = False) -> list[Row]:
+def sample_rows(sample: list[tuple[int, str]], delimiter: str, *, skip_spaces: bool = False) -> list[CsvRow]:
     """Return the rows that are not empty, up to the first error. The sample may end within a row."""
-    rows: list[Row] = []
+    rows: list[CsvRow] = []
     with suppress(BadInput):
         for row in parse_rows(sample, delimiter, skip_spaces=skip_spaces):
             rows += [row] if row.filled else []
@@ -91,7 +91,7 @@ def normalized(name: str) -> str:
     return " ".join(name.split()).casefold()
 
 
-def find_header(rows: list[Row], options: ReadOptions) -> tuple[list[Row], Row | None]:
+def find_header(rows: list[CsvRow], options: ReadOptions) -> tuple[list[CsvRow], CsvRow | None]:
     """Return the title rows and the header of a file that starts with `rows`. Raises BadInput.
 
     A title has text only in its first cell. A row with a key and an empty value looks the same, so such a row is
@@ -129,7 +129,7 @@ def find_header(rows: list[Row], options: ReadOptions) -> tuple[list[Row], Row |
     )
 
 
-def _is_comment(row: Row) -> bool:
+def _is_comment(row: CsvRow) -> bool:
     return row.cells[0].startswith("# ")
 
 
@@ -138,7 +138,7 @@ def _column_names(options: ReadOptions) -> set[str]:
     return {normalized(column) for column in columns if column and not column.isdecimal()}
 
 
-def _is_header(row: Row, options: ReadOptions) -> bool:
+def _is_header(row: CsvRow, options: ReadOptions) -> bool:
     """Return whether a row has the names that the options select, or else usual column names in its first two cells."""
     if names := _column_names(options):
         return names <= set(map(normalized, row.cells))
@@ -151,7 +151,7 @@ def _is_column_name(cell: str) -> bool:
     return len(words) <= 3 and all(map(str.isalpha, words[:-1])) and bool(_COLUMN_WORD.fullmatch(words[-1].lower()))
 
 
-def _is_data(first: Row, others: list[Row]) -> bool:
+def _is_data(first: CsvRow, others: list[CsvRow]) -> bool:
     """Return whether the first row has a key like "user:1" or a numeric value, as the next row does."""
     rows = [first, *others[:1]]
     if _is_column_name(first.cells[0]) or any(len(row.cells) != len(first.cells) for row in rows):

@@ -10,7 +10,7 @@ from typing import Final
 from zkv.errors import UsageError
 from zkv.text.render import counted
 from zkv.text.tuple_keys import parse_tuple
-from zkv.transfer.csv_layout import Row, find_delimiter, find_header, normalized, parse_rows, sample_rows
+from zkv.transfer.csv_layout import CsvRow, find_delimiter, find_header, normalized, parse_rows, sample_rows
 from zkv.transfer.records import BadInput, ReadOptions, Record, ttl_to_ms
 from zkv.transfer.text_input import TextInput
 from zkv.values import TYPED
@@ -74,7 +74,7 @@ def _sample(text: TextInput) -> list[tuple[int, str]]:
 class _Columns:
     """The columns of a file, as given by its header or its first row, and their roles."""
 
-    def __init__(self, first: Row, options: ReadOptions, notes: list[str], *, is_header: bool = True) -> None:
+    def __init__(self, first: CsvRow, options: ReadOptions, notes: list[str], *, is_header: bool = True) -> None:
         self._line, self._of_tuples = first.line, options.tuple_keys
         self._names = [cell.strip() for cell in first.cells] if is_header else [""] * len(first.cells)
         while is_header and not self._names[-1]:
@@ -92,7 +92,7 @@ class _Columns:
             listed = ", ".join(map(self._describe, unused[:10])) + ", …" * (len(unused) > 10)
             notes.append(f"not imported: {listed}; --as-dict stores all columns")
 
-    def record(self, row: Row) -> Record:
+    def record(self, row: CsvRow) -> Record:
         """Return the record of a row. Raises UsageError."""
         cells, width = row.cells, len(self._names)
         if len(cells) < width or any(map(str.strip, cells[width:])):

@@ -17,7 +17,7 @@ from zkv.errors import UsageError
 from zkv.text.tuple_keys import key_to_json, parse_tuple, tuple_from_json
 from zkv.transfer.json_items import item_from_json, item_to_json
 from zkv.transfer.json_types import from_json, to_json
-from zkv.transfer.records import BadInput, Part, ReadOptions, Record, ttl_to_ms
+from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, ttl_to_ms
 from zkv.values.codes import short
 from zkv.values.keys import utf8_length
 
@@ -31,7 +31,7 @@ _MILLISECOND: Final = timedelta(milliseconds=1)
 def format_line(record: Record) -> bytes:
     """Return the line of a record in UTF-8. Control characters are escaped, so it is safe to print."""
     key_type, key = (None, key_to_json(record.key)) if isinstance(record.key, tuple) else to_json(record.key)
-    if isinstance(record.value, Part):
+    if isinstance(record.value, CollectionPart):
         value_type, content = None, _part_to_json(record.value)
     else:
         value_type, value = to_json(record.value)
@@ -49,14 +49,14 @@ def format_line(record: Record) -> bytes:
     return text.encode() + b"\n"
 
 
-def _part_to_json(part: Part) -> dict[str, Any]:
+def _part_to_json(part: CollectionPart) -> dict[str, Any]:
     fields: dict[str, Any] = {"collection": KIND_NAMES[part.kind]}
     if part.has_more or part.number > 1:
         fields |= {"part": part.number, "more": part.has_more}
     return fields | {"items": [item_to_json(part.kind, item) for item in part.items]}
 
 
-def _part_from_json(fields: dict[str, Any]) -> Part:
+def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
     if unknown := [name for name in fields if name not in COLLECTION_FIELDS]:
         known = ", ".join(COLLECTION_FIELDS)
         raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {known}: remove it")
@@ -68,7 +68,7 @@ def _part_from_json(fields: dict[str, Any]) -> Part:
         raise UsageError(f"items is {short(items)}: give an array with at least one item, or remove the line")
     if type(number) is not int or number < 1 or type(has_more) is not bool:
         raise UsageError(f"part is {short(number)} and more is {short(has_more)}: give a number from 1 and a boolean")
-    return Part(_KINDS[name], [item_from_json(_KINDS[name], item) for item in items], number, has_more)
+    return CollectionPart(_KINDS[name], [item_from_json(_KINDS[name], item) for item in items], number, has_more)
 
 
 def read_jsonl(lines: Iterable[tuple[int, str]], options: ReadOptions) -> Iterator[Record]:
@@ -175,7 +175,7 @@ def _record(fields: dict[str, Any], line: int) -> Record:
     )
 
 
-def _check_queue(key: Any, part: Part) -> None:
+def _check_queue(key: Any, part: CollectionPart) -> None:
     """Raise UsageError if workers would not receive all of these jobs."""
     if (its_key := QueueKeys(queue_name(str(key))).collection) != key:
         raise UsageError(f"no queue is stored under {short(key)}: write the queue's key, such as {short(its_key)}")

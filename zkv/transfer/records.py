@@ -13,7 +13,7 @@ from zkv.values import Wire
 from zkv.values.codes import short
 
 
-class Part(NamedTuple):
+class CollectionPart(NamedTuple):
     """Some items of a collection. Its parts are consecutive records, which differ only in their value."""
 
     kind: int
@@ -26,7 +26,7 @@ class Record(NamedTuple):
     """A key with its value, or with a part of its collection. At most one of `expires_ms` and `ttl_ms` is set."""
 
     key: Key
-    value: Wire | Part
+    value: Wire | CollectionPart
     namespace: str | None = None
     expires_ms: int = 0
     """The expiry in cluster time, in milliseconds since the Unix epoch."""
@@ -42,13 +42,13 @@ def in_parts(record: Record, kind: int, pages: Iterable[list[Item]]) -> Iterator
     page, number = next(filled, None), 1
     while page:
         following = next(filled, None)
-        yield record._replace(value=Part(kind, page, number, has_more=following is not None))
+        yield record._replace(value=CollectionPart(kind, page, number, has_more=following is not None))
         page, number = following, number + 1
 
 
 def starts_key(record: Record) -> bool:
     """Return whether a record is a value or the first part of a collection."""
-    return not isinstance(record.value, Part) or record.value.number == 1
+    return not isinstance(record.value, CollectionPart) or record.value.number == 1
 
 
 class ReadOptions(NamedTuple):

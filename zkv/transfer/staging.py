@@ -17,14 +17,14 @@ from zkv.client.namespaces import stored_key, user_key
 from zkv.core.namespaces import is_reserved, split
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
-from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, Batch, stored_size
+from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
 from zkv.dump.rebuilding import Copy
 from zkv.errors import UsageError
-from zkv.transfer.records import BadInput, Part, Record
+from zkv.transfer.records import BadInput, CollectionPart, Record
 from zkv.values.codes import short
 
 
-class Staging:
+class ImportStaging:
     """The checked records of one import, in the order of the source.
 
     `settings` has the cluster's size limits; without it, the highest possible limits apply. `duplicates` says what to
@@ -55,7 +55,7 @@ class Staging:
         self._check(record, key)
         self._check_order(record)
         packed = wire.pack(key)
-        if not isinstance(value, Part):
+        if not isinstance(value, CollectionPart):
             self._add_key(record, (packed, wire.pack(value), record.expires_ms, record.ttl_ms, 0, record.line))
             return
         if value.number == 1:
@@ -80,7 +80,7 @@ class Staging:
             self._db.execute("DELETE FROM parts WHERE key = ?", row[:1])
         elif self._duplicates == "refuse":
             earlier = self._db.execute("SELECT * FROM records WHERE key = ?", row[:1]).fetchone()
-            is_collection = isinstance(record.value, Part)
+            is_collection = isinstance(record.value, CollectionPart)
             if is_collection or earlier[:-1] != row[:-1]:
                 what = "already appears" if is_collection else "has another value or TTL"
                 cause = f"the key {short(record.key)} {what} in line {earlier[-1]}"
@@ -89,9 +89,9 @@ class Staging:
 
     def _check_order(self, record: Record | None) -> None:
         """Raise BadInput if a part of a collection is missing before `record`, which is None at the end."""
-        before, part = self._unfinished, record.value if record and isinstance(record.value, Part) else None
+        before, part = self._unfinished, record.value if record and isinstance(record.value, CollectionPart) else None
         advice = "keep the lines of a collection complete, together and in order"
-        if before and isinstance(before.value, Part):
+        if before and isinstance(before.value, CollectionPart):
             expected = before.key, before.namespace, before.value.kind, before.value.number + 1
             if not (record and part and (record.key, record.namespace, part.kind, part.number) == expected):
                 cause = f"part {expected[-1]} of the collection {short(before.key)} does not follow this line"
@@ -122,17 +122,17 @@ class Staging:
             stored, value = msgpack.unpackb(key), b"" if kind else msgpack.unpackb(value)
             yield Record(user_key(stored), value, split(stored)[0], expires_ms, ttl_ms, line), key, kind
 
-    def _parts(self, key: bytes, kind: int) -> Iterator[Part]:
+    def _parts(self, key: bytes, kind: int) -> Iterator[CollectionPart]:
         rows = self._db.execute("SELECT number, has_more, items FROM parts WHERE key = ? ORDER BY number", (key,))
         for number, has_more, items in rows:
-            yield Part(kind, list(map(tuple, msgpack.unpackb(items))), number, bool(has_more))
+            yield CollectionPart(kind, list(map(tuple, msgpack.unpackb(items))), number, bool(has_more))
 
     def _expiry(self, record: Record) -> int:
         return self._now_ms() + record.ttl_ms if record.ttl_ms else record.expires_ms
 
-    def batches(self) -> Iterator[Batch]:
+    def batches(self) -> Iterator[LoadBatch]:
         """Yield the values in batches for writing. A TTL starts when its batch is made."""
-        batch, size = Batch([], [], []), 0
+        batch, size = LoadBatch([], [], []), 0
         for record, _, _ in self._select("NOT kind"):
             batch.keys.append(_stored_key(record))
             batch.values.append(record.value)
@@ -140,7 +140,7 @@ class Staging:
             size += len(batch.keys[-1]) + stored_size(record.value)
             if len(batch.keys) >= BATCH_KEYS or size >= BATCH_BYTES:
                 yield batch
-                batch, size = Batch([], [], []), 0
+                batch, size = LoadBatch([], [], []), 0
         if batch.keys:
             yield batch
 
@@ -152,7 +152,7 @@ class Staging:
         if record.expires_ms and record.expires_ms > self._now_ms() + 1000 * TTL_LIMIT_S:
             raise BadInput(f"the key {short(record.key)} expires in over 100 years: remove its expiry", record.line)
         sizes = [("the key", "key", stored_size(key))]
-        if isinstance(record.value, Part):
+        if isinstance(record.value, CollectionPart):
             sizes.append(("the name of an item", "key", max(len(item[0]) for item in record.value.items)))
             sizes.append(("an item", "value", max(stored_size(item[1]) for item in record.value.items)))
         else:

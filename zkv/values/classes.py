@@ -24,7 +24,7 @@ _SCRIPTS: Final = frozenset((SCRIPT, "__mp_main__"))
 """multiprocessing uses the second name in its child processes."""
 
 
-class Record(NamedTuple):
+class RecordLayout(NamedTuple):
     """Describes how to encode the instances of one named tuple or dataclass."""
 
     head: str
@@ -33,8 +33,8 @@ class Record(NamedTuple):
     """Returns the values of an instance's fields, in order."""
 
 
-def record_of(kind: type) -> Record | None:
-    """Return the `Record` of a named tuple or dataclass.
+def record_of(kind: type) -> RecordLayout | None:
+    """Return the `RecordLayout` of a named tuple or dataclass.
 
     Return None for other classes and for those a reader cannot find.
     """
@@ -43,7 +43,7 @@ def record_of(kind: type) -> Record | None:
         return None
     head = " ".join((_name_of(kind), *fields))
     if issubclass(kind, tuple):
-        return Record(head, tuple)
+        return RecordLayout(head, tuple)
 
     def values(value: Any) -> Sequence[Any]:
         try:
@@ -51,7 +51,7 @@ def record_of(kind: type) -> Record | None:
         except AttributeError as error:
             raise UsageError(f"cannot store a {_display_name(_name_of(kind))} with a missing field: {error}") from None
 
-    return Record(head, values)
+    return RecordLayout(head, values)
 
 
 def record_from(head: str, values: Sequence[Any]) -> Any:

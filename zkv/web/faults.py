@@ -34,7 +34,7 @@ KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE = ACTIONS = (
 )
 
 
-class FaultInjector:
+class FaultActions:
     """Performs the actions, one at a time, for all visitors. Its methods block, and raise ZkvError."""
 
     def __init__(self, run_dir: RunDir, kv: Client, secret: str, observer: Observer) -> None:
@@ -103,7 +103,7 @@ class FaultInjector:
 class FaultsSection:
     """The fault injection section of one visitor's page."""
 
-    def __init__(self, injector: FaultInjector) -> None:
+    def __init__(self, injector: FaultActions) -> None:
         self._injector = injector
         with section("Fault injection", "footer") as heading, heading:
             self._node = choice("Target", [])

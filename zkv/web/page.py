@@ -19,7 +19,7 @@ from zkv.monitor.observer import ALL, Observer, View
 from zkv.text.cluster import remarks
 from zkv.text.render import counted
 from zkv.web import charts
-from zkv.web.faults import FaultInjector, FaultsSection
+from zkv.web.faults import FaultActions, FaultsSection
 from zkv.web.keys import KeysSection
 from zkv.web.widgets import choice, html, section, set_choices
 
@@ -31,10 +31,10 @@ _ROLES: Final = (
 _MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "backfill", "join": "join"}
 
 
-class Page:
+class DashboardPage:
     """Builds the page for one visitor, and refreshes it from the observer's view."""
 
-    def __init__(self, observer: Observer, kv: Client, injector: FaultInjector | None, *, allow_changes: bool) -> None:
+    def __init__(self, observer: Observer, kv: Client, injector: FaultActions | None, *, allow_changes: bool) -> None:
         self._observer = observer
         self._view = View()
         self._health = ""

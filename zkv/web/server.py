@@ -16,9 +16,9 @@ from prometheus_client import generate_latest
 from zkv.client import Client
 from zkv.monitor.observer import Observer
 from zkv.web.access import METRICS_PATH, with_access_control
-from zkv.web.faults import FaultInjector
+from zkv.web.faults import FaultActions
 from zkv.web.metrics import Metrics
-from zkv.web.page import Page
+from zkv.web.page import DashboardPage
 
 _ICON: Final = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 8 8">'
@@ -30,7 +30,7 @@ def serve(
     listener: socket.socket,
     observer: Observer,
     kv: Client,
-    injector: FaultInjector | None = None,
+    injector: FaultActions | None = None,
     *,
     token: str = "",
     any_name: bool = False,
@@ -45,7 +45,7 @@ def serve(
 
     @ui.page("/")
     def page() -> None:
-        Page(observer, kv, injector, allow_changes=allow_changes)
+        DashboardPage(observer, kv, injector, allow_changes=allow_changes)
 
     ui.run_with(
         app,

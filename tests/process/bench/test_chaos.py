@@ -22,7 +22,7 @@ from zkv.bench.chaos import check
 from zkv.bench.chaos import recorder as records
 from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
-from zkv.bench.chaos.processes import Job, WorkerPool
+from zkv.bench.chaos.processes import WorkerJob, WorkerPool
 from zkv.checkers.violations import Violation
 from zkv.core.shardmap import shard_of
 
@@ -83,7 +83,7 @@ def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
 
 def test_ctrl_c_does_not_end_a_worker_that_is_starting(local_cluster: Any, tmp_path: Path) -> None:
     with WorkerPool() as pool:
-        pool.start(BulkLoader, Job("bulk", local_cluster(1, 1).manager, tmp_path, 0, 0, 1.0, {}))
+        pool.start(BulkLoader, WorkerJob("bulk", local_cluster(1, 1).manager, tmp_path, 0, 0, 1.0, {}))
         pool.send_signal("bulk", signal.SIGINT)
         assert [report.failure for report in pool.stop(["bulk"])] == [""]
 
@@ -159,7 +159,7 @@ class Records:
 
     def row(self, kind: str, key: str, start_ms: float, value: Any, version: int, **more: Any) -> Any:
         usual: dict[str, Any] = {"existed": True, "stale": False, "saw": [], "result": None, "ttl_ms": 0.0}
-        return records.Row("c", kind, key, start_ms, value, start_ms + 5, "ok", version, **(usual | more))
+        return records.OperationRow("c", kind, key, start_ms, value, start_ms + 5, "ok", version, **(usual | more))
 
     def lock(self, token: int, asked_ms: float, got_ms: float) -> dict[str, Any]:
         times = {"asked_ms": asked_ms, "got_ms": got_ms, "held_ms": got_ms + 30}

@@ -14,7 +14,7 @@ from tests.support.wording import check_wording
 from zkv import Client, ManagerUnreachable, Unavailable
 from zkv.core.protocol import wire
 from zkv.dump import loading
-from zkv.dump.format import Entries, Head, Writer
+from zkv.dump.format import DumpWriter, Entries, Head
 from zkv.runtime.client import admin_link
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import poll_until_drained, poll_until_settled
@@ -38,7 +38,7 @@ def counts(line):
 def dump_in_blocks(path, value):
     """Write KEYS in blocks of 20, so that a load can make many batches."""
     with path.open("wb") as file:
-        writer = Writer(file)
+        writer = DumpWriter(file)
         writer.head(Head(1, 1, 0, "a test"))
         for at in range(0, len(KEYS), 20):
             writer.entries(Entries(0, 1, KEYS[at : at + 20], wire.pack_u64([1] * 20), [value] * 20, bytes(160)))

@@ -38,7 +38,7 @@ from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 from zkv.dump import dumping, loading
 from zkv.dump.dumping import Dumped, dump
-from zkv.dump.format import Entries, Head, Reader, Writer
+from zkv.dump.format import DumpWriter, Entries, Head, Reader
 from zkv.dump.loading import ClusterTime, load, verify
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.values import TYPED
@@ -132,7 +132,7 @@ def entries_of(dump: bytes) -> dict[str | bytes, Any]:
 def write_dump(path: Path, *, keys: list[Any], values: list[Any] | None = None, expires: int = 0) -> Path:
     """Write a dump file with these entries, without a cluster."""
     with path.open("wb") as file:
-        writer = Writer(file)
+        writer = DumpWriter(file)
         writer.head(Head(1, 1, 0, "a test"))
         versions = wire.pack_u64([1] * len(keys))
         writer.entries(Entries(0, 1, keys, versions, values or keys, wire.pack_u64([expires] * len(keys))))
@@ -309,7 +309,7 @@ def test_load_completes_when_node_dies(tmp_path: Path, monkeypatch: pytest.Monke
     keys = [f"key {number}" for number in range(3000)]
     file = tmp_path / "file"
     with file.open("wb") as out:
-        writer = Writer(out)
+        writer = DumpWriter(out)
         writer.head(Head(1, 1, 0, "a test"))
         for start in range(0, 3000, 100):
             some = keys[start : start + 100]

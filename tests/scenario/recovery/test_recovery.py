@@ -16,7 +16,7 @@ from zkv.core.manager.state.map_recovery import NEWER_MAP_SILENCE_MS, NEWER_MAP_
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, DOWN, TIMELINE_GAP, UP, Member, Shard, ShardMap
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, Process
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, SimulatedProcess
 
 KEYS = {f"key{number}": number for number in range(40)}
 
@@ -410,7 +410,7 @@ class _StrayClient(ClientProcess):
 
 
 class _Towns(ManagedCluster):
-    def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
+    def _send_to_peer(self, process: SimulatedProcess, address: int, frame: bytes) -> None:
         if address == MANAGER and isinstance(process, _StrayClient):
             self.network.send(process.pid, "stray", (process.pid.encode(), frame))
         else:

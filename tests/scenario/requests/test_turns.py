@@ -17,7 +17,7 @@ from zkv.core.node.serving import fair_queue
 from zkv.core.protocol import wire
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.cpu_model import BufferedNetwork, CpuScheduler, TimedNode
-from zkv.sim.processes import ClientProcess, Process
+from zkv.sim.processes import ClientProcess, SimulatedProcess
 
 SLOWNESS = 64
 """Factor by which operations are slowed and batches are shrunk. This gives the same load with less to simulate."""
@@ -34,7 +34,7 @@ class BusyTown(ManagedCluster):
         self.network = BufferedNetwork(self.clock, self.rng, self._deliver)
         self.processors = CpuScheduler(2, self.clock, self.network, super().step_process, SLOWNESS)
 
-    def step_process(self, process: Process) -> None:
+    def step_process(self, process: SimulatedProcess) -> None:
         if self.processors is None or isinstance(process, ClientProcess):
             super().step_process(process)
         else:

@@ -34,12 +34,12 @@ from zkv.dump.format import (
     START,
     UPGRADE,
     BadDump,
+    DumpWriter,
     End,
     Entries,
     Foot,
     Head,
     Reader,
-    Writer,
     _checksum,
 )
 from zkv.dump.loading import count, verify
@@ -79,7 +79,7 @@ def entries(shard: int, attempt: int, keys: list[Any], values: list[Any] | None 
 def small_dump() -> bytes:
     """Return a dump with every kind of block, small enough to damage exhaustively."""
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(SMALL_HEAD)
     writer.entries(entries(1, 1, ["gone", b"void"]))
     writer.entries(entries(0, 1, ["a", b"a"], [1, ExtType(1, b"\xc0")], expires=2_000_000_000_000))
@@ -132,7 +132,7 @@ def test_reader_returns_blocks_as_written() -> None:
 def test_bytes_match_documented_example() -> None:
     """The format is stable: any change needs a new format version."""
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(Head(7, 1, 0, "zkv"))
     writer.entries(Entries(0, 1, ["a"], wire.pack_u64([5]), [1], wire.pack_u64([0])))
     writer.end(0, 1, 5)
@@ -163,7 +163,7 @@ def test_arbitrary_keys_and_values_round_trip(values: list[Any], data: st.DataOb
     u64s = st.lists(st.integers(0, 2**64 - 1), min_size=number, max_size=number)
     written = Entries(0, 3, keys, wire.pack_u64(data.draw(u64s)), values, wire.pack_u64(data.draw(u64s)))
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(Head(1, 1, 0, ""))
     writer.entries(written)
     writer.end(0, 3, 9)
@@ -176,7 +176,7 @@ def test_arbitrary_keys_and_values_round_trip(values: list[Any], data: st.DataOb
 
 def test_values_that_compare_equal_keep_their_types() -> None:
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(Head(1, 1, 0, ""))
     writer.entries(entries(0, 1, [str(index) for index in range(len(OF_ALL_TYPES))], OF_ALL_TYPES))
     writer.end(0, 1, 1)
@@ -187,7 +187,7 @@ def test_values_that_compare_equal_keep_their_types() -> None:
 
 def test_dump_without_entries_is_valid() -> None:
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(SMALL_HEAD)
     for shard in (1, 0):
         writer.end(shard, 1, 0)
@@ -198,7 +198,7 @@ def test_dump_without_entries_is_valid() -> None:
 
 def test_large_page_is_split_into_blocks() -> None:
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(Head(1, 1, 0, ""))
     keys = [f"key {number}" for number in range(9)]
     values = [bytes(300_000)] * 8 + [bytes(16 * 2**20)]
@@ -250,7 +250,7 @@ def test_missing_repeated_swapped_or_foreign_block_is_rejected() -> None:
     for index in range(len(blocks) - 1):
         read_error(start + b"".join([*blocks[:index], blocks[index + 1], blocks[index], *blocks[index + 2 :]]))
     sink = io.BytesIO()
-    Writer(sink).head(SMALL_HEAD._replace(cluster=6))
+    DumpWriter(sink).head(SMALL_HEAD._replace(cluster=6))
     read_error(sink.getvalue() + b"".join(blocks[1:]))
 
 
@@ -281,7 +281,7 @@ def test_newer_format_is_not_reported_as_damage() -> None:
 
 def dump_of(keys: list[Any], *, has_tuples: bool = False) -> bytes:
     sink = io.BytesIO()
-    writer = Writer(sink, has_tuples=has_tuples)
+    writer = DumpWriter(sink, has_tuples=has_tuples)
     writer.head(Head(1, 1, 0, ""))
     for key in keys:
         writer.entries(entries(0, 1, [key]))
@@ -394,7 +394,7 @@ def test_entries_of_voided_attempts_are_not_counted() -> None:
 
 def test_empty_attempt_voids_earlier_attempts() -> None:
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(Head(1, 1, 0, ""))
     writer.entries(entries(0, 1, ["a"], expires=5))
     writer.end(0, 2, 8)
@@ -406,7 +406,7 @@ def test_empty_attempt_voids_earlier_attempts() -> None:
 
 def test_expired_entries_are_counted_separately() -> None:
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     writer.head(Head(1, 1, 0, ""))
     writer.entries(entries(0, 1, ["a", "b"], expires=5))
     writer.entries(entries(0, 1, ["c"]))

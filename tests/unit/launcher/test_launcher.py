@@ -18,7 +18,7 @@ from tests.support.wording import check_wording, raises
 from zkv.core.placement.layout import parse
 from zkv.core.settings import ClusterSettings
 from zkv.errors import LaunchError, NoAnswer, NotRunning, SettingError
-from zkv.launcher.autoscale import Autoscaler, Change
+from zkv.launcher.autoscale import Autoscaler, ScalingDecision
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply, ControlServer, call
 from zkv.launcher.files.rundir import RunDir
@@ -170,7 +170,7 @@ class AutoscalerDriver:
         self.autoscaler = Autoscaler(Autoscale(2, 4, hold_s=8.0, cooldown_s=30.0))
         self.now_s = 1000.0
 
-    def changes(self, what: str, nodes: int, duration_s: float) -> list[tuple[float, Change]]:
+    def changes(self, what: str, nodes: int, duration_s: float) -> list[tuple[float, ScalingDecision]]:
         """Give the same advice for `duration_s`, and return each change with its time from the start."""
         assert self.autoscaler.interval_s == 2.0
         found = []

@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zkv.bench.chaos.recorder import EventRow, Row, read_records
+from zkv.bench.chaos.recorder import EventRow, OperationRow, read_records
 from zkv.checkers.linearizability import (
     CLOCK_SKEW_MS,
     EVICTED,
@@ -176,17 +176,17 @@ class GroupChecker:
         self.notes = notes
         self.found = GroupResult()
         self.until_ms = notes.closing.get(name, NEVER)
-        self.rows: dict[str, list[Row]] = defaultdict(list)
+        self.rows: dict[str, list[OperationRow]] = defaultdict(list)
         self.events: dict[str, list[EventRow]] = defaultdict(list)
         """Name of a watch stretch -> its events."""
-        self.writers: dict[tuple[str, int], Row] = {}
+        self.writers: dict[tuple[str, int], OperationRow] = {}
         """(key, version) -> the write."""
         for record in read_records(site.directory / name):
             if len(record) == len(EventRow._fields):
                 event = EventRow(*record)
                 self.events[event.stretch].append(event)
             else:
-                row = Row(*record)
+                row = OperationRow(*record)
                 if row.start_ms > self.until_ms or (row.kind == "get" and (row.end_ms or 0) > self.until_ms):
                     continue
                 self.rows[row.key].append(row)
@@ -229,7 +229,7 @@ class GroupChecker:
 
     # --- Building the history -----------------------------------------------------------------------------------------
 
-    def _operations(self, rows: list[Row]) -> list[Operation]:
+    def _operations(self, rows: list[OperationRow]) -> list[Operation]:
         operations = []
         for row in rows:
             value, outcome = row.value, row.outcome

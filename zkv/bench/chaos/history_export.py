@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from zkv.bench.chaos.check import ClusterRecords, GroupChecker, groups_of, read_global_records
-from zkv.bench.chaos.recorder import Row
+from zkv.bench.chaos.recorder import OperationRow
 from zkv.checkers.linearizability import OK
 
 UNMET: Final = "unmet"
@@ -30,7 +30,7 @@ def write_history(site: ClusterRecords, write: Callable[[bytes], object], show: 
     return count
 
 
-def _lines(rows: list[Row]) -> Iterator[dict[str, Any]]:
+def _lines(rows: list[OperationRow]) -> Iterator[dict[str, Any]]:
     for row in sorted(rows, key=lambda row: row.start_ms):
         yield {
             "client": row.client,

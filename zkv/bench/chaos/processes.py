@@ -36,7 +36,7 @@ READY: Final = "ready"
 
 
 @dataclass(frozen=True)
-class Job:
+class WorkerJob:
     """The parameters of a worker."""
 
     name: str
@@ -62,7 +62,7 @@ class Job:
 
 
 @dataclass
-class Report:
+class WorkerReport:
     """What a worker reports when it exits."""
 
     name: str
@@ -83,11 +83,11 @@ class Report:
 class Worker:
     """Base class of the workers. The threads of a process share one worker, with its recorder and its report."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: WorkerJob) -> None:
         self.job = job
         self.rng = random.Random(f"{job.seed} {job.name}")
         self.recorder = Recorder(job.directory, job.name, job.began_ns)
-        self.report = Report(job.name)
+        self.report = WorkerReport(job.name)
         self.stopped = threading.Event()
         self._lock = threading.Lock()
         self._values = 0
@@ -166,7 +166,7 @@ class WorkerPool:
         self._workers: dict[str, tuple[Any, Connection]] = {}
         self._ready: set[str] = set()
 
-    def start(self, kind: type[Worker], job: Job) -> None:
+    def start(self, kind: type[Worker], job: WorkerJob) -> None:
         """Start a worker in a new process."""
         context = multiprocessing.get_context("spawn")
         ours, theirs = context.Pipe()
@@ -218,7 +218,7 @@ class WorkerPool:
             if (self.is_ready(name) and end.poll(0)) or not process.is_alive()
         ]
 
-    def stop(self, names: list[str], message: Any = None) -> list[Report]:
+    def stop(self, names: list[str], message: Any = None) -> list[WorkerReport]:
         """Tell workers to stop, and return their reports."""
         for name in names:
             try:
@@ -227,19 +227,19 @@ class WorkerPool:
                 pass  # the process has already exited
         return [self._report_of(name) for name in names]
 
-    def _report_of(self, name: str) -> Report:
+    def _report_of(self, name: str) -> WorkerReport:
         self.is_ready(name, EXIT_TIMEOUT_S)  # a worker that has just been started sends `READY` first
         process, end = self._workers.pop(name)
         try:
             if end.poll(EXIT_TIMEOUT_S):
-                report: Report = end.recv()
+                report: WorkerReport = end.recv()
                 process.join(EXIT_TIMEOUT_S)
                 return report
             failure = f"it did not exit within {EXIT_TIMEOUT_S:g} s"
         except EOFError:
             failure = "it exited without a report"
         process.kill()
-        return Report(name, failure=failure)
+        return WorkerReport(name, failure=failure)
 
     def __enter__(self) -> Self:
         return self
@@ -254,7 +254,7 @@ class WorkerPool:
             end.close()
 
 
-def _main(end: Connection, kind: type[Worker], job: Job) -> None:
+def _main(end: Connection, kind: type[Worker], job: WorkerJob) -> None:
     """Run a worker. This is the entry point of its process."""
     os.setpgrp()  # only the parent receives Ctrl-C; it then stops this worker, which stops its subprocesses
     worker = kind(job)

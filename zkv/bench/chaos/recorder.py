@@ -66,7 +66,7 @@ last_results: ContextVar[CallResults] = ContextVar("last_answers")
 """The results of the last call in this thread or task."""
 
 
-class Row(NamedTuple):
+class OperationRow(NamedTuple):
     """The record of one operation."""
 
     client: str
@@ -202,9 +202,9 @@ class Recorder:
     def read(self, key: str, start_ms: float, end_ms: float, version: int, value: Any) -> None:
         """Record an entry of a scan or a dump as a read."""
         seen = history_value(key, value)
-        self.row(Row(self.client, "get", key, start_ms, seen, end_ms, OK, version, True, False, [], None, 0.0))
+        self.row(OperationRow(self.client, "get", key, start_ms, seen, end_ms, OK, version, True, False, [], None, 0.0))
 
-    def row(self, row: Row) -> None:
+    def row(self, row: OperationRow) -> None:
         """Record a row, unless its key is in no group or its group is being deleted."""
         group = group_of(row.key)
         if group and group not in self.closed_groups:
@@ -256,7 +256,7 @@ class Recorder:
                 if versions[place] < before or (versions[place] == before and writes):
                     self.violation("out-of-order", f"the operations of one call took effect out of order: {row}")
 
-    def _row(self, op: int, key: str, start_ms: float, value: Any) -> Row:
+    def _row(self, op: int, key: str, start_ms: float, value: Any) -> OperationRow:
         """Return the row of an operation whose outcome is not known yet."""
         kind = operations.TABLE[op].effect
         word: Any = None
@@ -266,9 +266,9 @@ class Recorder:
             word = value.strip()
         elif kind == "incr":
             word = value
-        return Row(self.client, kind, key, start_ms, word, None, UNKNOWN, None, True, False, [], None, 0.0)
+        return OperationRow(self.client, kind, key, start_ms, word, None, UNKNOWN, None, True, False, [], None, 0.0)
 
-    def _with_reply(self, row: Row, op: int, operand: int, status: int, value: Any) -> Row:
+    def _with_reply(self, row: OperationRow, op: int, operand: int, status: int, value: Any) -> OperationRow:
         """Return the row, completed with the status and the value of its reply."""
         row = row._replace(outcome=OK, stale=op == operations.GET_STALE)
         if status == wire.NO_ROOM:

@@ -38,7 +38,7 @@ from zkv.bench.chaos.history_export import write_history
 from zkv.bench.chaos.load import AsyncLoader, Loader, ThreadsLoader
 from zkv.bench.chaos.nemesis import Nemesis
 from zkv.bench.chaos.outages import Fault, outages
-from zkv.bench.chaos.processes import TIMEOUT_S, Job, Report, WorkerPool
+from zkv.bench.chaos.processes import TIMEOUT_S, WorkerJob, WorkerPool, WorkerReport
 from zkv.bench.chaos.recorder import Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
 from zkv.bench.chaos.watch import WatchWorker
@@ -48,7 +48,7 @@ from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 
 GENERATION_S: Final = (3.5, 10.0)
-"""Lower and upper bound of `Job.generation_s`."""
+"""Lower and upper bound of `WorkerJob.generation_s`."""
 TICK_S: Final = 0.05
 STEPS: Final = 60
 """The maximum number of progress updates."""
@@ -91,10 +91,10 @@ class ChaosTest:
         self.run_violations: list[Violation] = []
         """Violations that are not in the records."""
         self.slots: dict[int, float] = {}
-        """The merged `Report.slots` of the main cluster's workers."""
+        """The merged `WorkerReport.slots` of the main cluster's workers."""
         self.longest = (0.0, "")
         self.waits: list[tuple[float, str]] = []
-        """The merged `Report.waits` of the main cluster's workers."""
+        """The merged `WorkerReport.waits` of the main cluster's workers."""
 
     def run(self, show: Any, ended: Callable[[], bool] = bool) -> None:
         """Run the workers and the faults for the given time, or until `ended()` is true.
@@ -172,8 +172,8 @@ class ChaosTest:
     ) -> tuple[list[str], dict[str, str]]:
         clusters = {"main": _id_of(main), "cache": _id_of(cache)}
 
-        def job(name: str, site: str, share: float = 0.0) -> Job:
-            return Job(
+        def job(name: str, site: str, share: float = 0.0) -> WorkerJob:
+            return WorkerJob(
                 name,
                 cache.manager if site == "cache" else main.manager,
                 self.sites[site].directory,
@@ -188,7 +188,7 @@ class ChaosTest:
                 large=site == "cache",
             )
 
-        busy: list[tuple[type[Any], Job]] = [
+        busy: list[tuple[type[Any], WorkerJob]] = [
             (Loader, job("one", "main", 0.2)),
             (Loader, job("two", "main", 0.2)),
             (ThreadsLoader, job("threads", "main", 0.25)),
@@ -241,7 +241,7 @@ class ChaosTest:
         finally:
             recorder.close()
 
-    def _merge_report(self, report: Report) -> None:
+    def _merge_report(self, report: WorkerReport) -> None:
         self.counts.update(report.counts)
         self.errors.update(report.errors)
         if "cache" not in report.name:

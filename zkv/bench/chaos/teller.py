@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.bench.chaos.crews.member import CrewMember, Refused
+from zkv.bench.chaos.crews.member import CrewMember, Declined
 from zkv.checkers.serializability import OK
 from zkv.client import Client
 
@@ -80,7 +80,7 @@ class Teller(CrewMember):
                 else:
                     tx.put(target, tx.get(target, 0) + amount)
             if balance < 0:
-                raise Refused  # only now, so that there are writes to discard
+                raise Declined  # only now, so that there are writes to discard
             tx.put(source, balance)
 
         self._record(TRANSFER, lambda: self.transact(kv, move))

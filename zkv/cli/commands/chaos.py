@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure, FiniteRange, UserPath
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure, FiniteRange, UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import stop_on_signal
 from zkv.text.render import as_json
@@ -73,7 +73,7 @@ def campaign(minutes: float, seed: int | None, per_s: float, history: Path | Non
     figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))
     if not figures["violations"] and "history_error" in figures:
-        raise Failure(f"{history} could not be written: {figures['history_error']}", EXIT_UNAVAILABLE)
+        raise CommandFailure(f"{history} could not be written: {figures['history_error']}", EXIT_UNAVAILABLE)
     raise click.exceptions.Exit(1 if figures["violations"] else 0)
 
 

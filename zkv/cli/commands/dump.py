@@ -30,7 +30,7 @@ from zkv.cli.common.options import (
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, print_result, report_on_failure
 from zkv.cli.common.signals import exit_on_signal
-from zkv.dump.tally import Tally
+from zkv.dump.tally import WriteTally
 from zkv.errors import Unavailable, UsageError
 from zkv.runtime.clock import now_ms
 from zkv.text.render import as_json, byte_count, counted
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from zkv.dump.atomic_file import AtomicFile
     from zkv.dump.dumping import Dumped
     from zkv.dump.format import Sink
-    from zkv.dump.loading import Contents, Loaded
+    from zkv.dump.loading import DumpSummary, Loaded
 
 STDIO: Final = "-"
 """The FILE argument that means standard output or standard input."""
@@ -185,7 +185,7 @@ def load(
     from zkv.dump.loading import Spool, check_limits, count, verify
 
     started_s = time.monotonic()
-    tally = Tally()
+    tally = WriteTally()
     report = partial(describe_tally, tally, "key", "loaded", "repeat the command to load the rest")
     start = checked_prefix(decode_tuple(prefix)) if of_tuples else decode_argument(prefix)
     if not of_tuples:
@@ -236,7 +236,7 @@ TIME_POLL_S: Final = 0.1
 """Interval at which a newly started manager is polled for the cluster time."""
 
 
-def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **options: Any) -> Loaded:
+def _load(source: Any, contents: DumpSummary, manager: str, timeout_s: float, **options: Any) -> Loaded:
     from zkv.client import Client
     from zkv.dump.loading import ClusterTime
     from zkv.dump.loading import load as load_from
@@ -246,7 +246,7 @@ def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **opt
         return load_from(kv, source, contents, clock.now_ms, **options)
 
 
-def _wait_for_cluster_time(manager: str, timeout_s: float, contents: Contents) -> int:
+def _wait_for_cluster_time(manager: str, timeout_s: float, contents: DumpSummary) -> int:
     """Return the cluster time. If the dump has TTLs or collections (for delays), wait until the manager knows it."""
     deadline_ms = now_ms() + 1000 * timeout_s
     while not (cluster_ms := _cluster_ms(manager, timeout_s)) and (contents.expiring or contents.has_collections):
@@ -278,7 +278,7 @@ def _open_dump(file: str) -> Any:
         raise UsageError(f"{file} cannot be read: {error.strerror}") from None
 
 
-def _dump_fields(contents: Contents) -> dict[str, Any]:
+def _dump_fields(contents: DumpSummary) -> dict[str, Any]:
     head = contents.head
     return {
         "keys": contents.keys,
@@ -290,7 +290,7 @@ def _dump_fields(contents: Contents) -> dict[str, Any]:
     }
 
 
-def _format_load_result(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: float) -> str:
+def _format_load_result(file: str, contents: DumpSummary, done: Loaded, dry_run: bool, seconds: float) -> str:
     """Format the summary of a load or a dry run as text."""
     skipped = [
         f"{number} {what}"

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from zkv.cli.common.options import Failure
+from zkv.cli.common.options import CommandFailure
 from zkv.cli.common.output import echo
 from zkv.client.options import TIMEOUT_LIMIT_S
 from zkv.errors import LockLost, ZkvError
@@ -36,7 +36,7 @@ _FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP)
 _HANDLED: Final = (*_FORWARDED, signal.SIGINT)
 
 
-class Outcome(NamedTuple):
+class LockedRun(NamedTuple):
     """The result of running a command under a lock."""
 
     status: int
@@ -49,7 +49,7 @@ class Outcome(NamedTuple):
     """Whether the cluster confirmed the release. If not, the lock was lost or remains until it expires."""
 
 
-def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapping[str, str]) -> Outcome:
+def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapping[str, str]) -> LockedRun:
     """Run `command` with `environment` added, renewing the held `lock` meanwhile, and then release the lock."""
     token = lock.token
     assert token is not None
@@ -59,7 +59,7 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapp
         except OSError as error:
             _release(lock)
             status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
-            raise Failure(f"{command[0]} cannot be run: {error.strerror}", status) from None
+            raise CommandFailure(f"{command[0]} cannot be run: {error.strerror}", status) from None
         signals.forward_to(child)
         renewer = _LockRenewer(kv, lock, child)
         renewer.start()
@@ -69,7 +69,7 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapp
         released, lost_on_release = _release(lock) if lock.token is not None else (False, "")
     if lost_on_release and not renewer.lost:
         echo(lost_on_release, err=True)
-    return Outcome(status if status >= 0 else 128 - status, token, renewer.lost or lost_on_release, released)
+    return LockedRun(status if status >= 0 else 128 - status, token, renewer.lost or lost_on_release, released)
 
 
 def _release(lock: Lock) -> tuple[bool, str]:

@@ -13,7 +13,7 @@ from zkv.cli.common.admin_context import admin_options, open_admin_link, reporti
 from zkv.cli.common.options import Command, confirm_or_exit, resolve_manager, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import Report, describe_tally, print_result, report_on_failure
-from zkv.dump.tally import Tally
+from zkv.dump.tally import WriteTally
 from zkv.errors import Unavailable, UsageError
 from zkv.text.render import as_json, byte_count, counted
 
@@ -45,7 +45,7 @@ Examples:
 def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bool, wait: bool) -> None:
     """Move all data off the node NAME and remove it."""
     manager = resolve_manager(manager)
-    tally = Tally(1)
+    tally = WriteTally(1)
 
     def report() -> Report:
         text, fields = describe_tally(tally, "drain", "started")

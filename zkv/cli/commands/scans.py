@@ -29,7 +29,7 @@ from zkv.text.tuple_keys import key_to_json
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from zkv.client import Client, Entry, Event
-    from zkv.dump.tally import Tally
+    from zkv.dump.tally import WriteTally
 
 RANGE_PAGE_ENTRIES: Final = 1000
 _NUMBER: Final = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
@@ -253,9 +253,9 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
     start = _parse_prefix(context, prefix, of_bytes)
     prefixes: list[Key] = [start] if prefix or of_bytes or context.of_tuples else ["", b"", ()]
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
-    from zkv.dump.tally import Tally
+    from zkv.dump.tally import WriteTally
 
-    tally = Tally()
+    tally = WriteTally()
     report = partial(describe_tally, tally, "key", "deleted", "repeat the command to delete the rest")
     with report_on_failure(report, json=context.json, about=[{"prefix": key_to_json(start)}]), context.open() as kv:
         where = f"from the cluster at {context.manager}"
@@ -272,11 +272,11 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
         context.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
 
 
-def _delete_all(kv: Client, prefix: Key, tally: Tally, show: Callable[[int], None]) -> None:
+def _delete_all(kv: Client, prefix: Key, tally: WriteTally, show: Callable[[int], None]) -> None:
     """Delete the keys with a prefix. Unlike `Client.flush`, also count the keys of a page that partly fails."""
     from zkv.client.arguments import checked_prefix
     from zkv.client.scan import Scan
-    from zkv.dump.tally import Counts, main_error
+    from zkv.dump.tally import WriteCounts, main_error
 
     cursor = Scan(wire.SCAN_KEYS, checked_prefix(prefix))
     while not cursor.done:
@@ -285,7 +285,7 @@ def _delete_all(kv: Client, prefix: Key, tally: Tally, show: Callable[[int], Non
                 results: list[Any] = kv.mdelete(found, return_exceptions=True)
             # Keys that another client has deleted meanwhile are not counted.
             ours = [result for result in results if isinstance(result, ZkvError) or result.existed]
-            tally.end(len(found) - len(ours), Counts())
+            tally.end(len(found) - len(ours), WriteCounts())
             tally.end_each(ours)
             if error := main_error(ours):
                 raise error

@@ -13,7 +13,7 @@ import click
 
 from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
 from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
-from zkv.cli.common.options import Command, Failure, UserPath, select_settings, setting_options, was_given
+from zkv.cli.common.options import Command, CommandFailure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core.locations import parse_location
@@ -265,7 +265,7 @@ def start(
     remote = None
     running_on = resolve_run_dir(run_dir).read().get("on") or ""
     if running_on.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
-        raise Failure(
+        raise CommandFailure(
             f"the cluster in {resolve_run_dir(run_dir)} still runs --on {running_on}: use another --run-dir", 2
         )
     if on := settings["on"]:
@@ -344,7 +344,7 @@ def start(
 
             create_supervisor(spec, on_ready=ready, say=echo).run()
     except LaunchError as error:
-        raise Failure(str(error), error.exit_status) from None
+        raise CommandFailure(str(error), error.exit_status) from None
 
 
 def _note_data_dir(spec: ClusterSpec, *, was_chosen: bool) -> list[str]:

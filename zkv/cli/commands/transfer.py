@@ -137,11 +137,11 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.loading import ClusterTime, write_batches
     from zkv.dump.scratch import temporary_database
-    from zkv.dump.tally import Tally
+    from zkv.dump.tally import WriteTally
     from zkv.transfer.records import ReadOptions
-    from zkv.transfer.staging import Staging
+    from zkv.transfer.staging import ImportStaging
 
-    context, tally = ClientContext(ctx, options), Tally()
+    context, tally = ClientContext(ctx, options), WriteTally()
     reading = ReadOptions(*(options[name] for name in ReadOptions._fields))
     is_url = bool(re.match(r"\w+://", source))
     _check_options(reading, is_url, options)
@@ -161,7 +161,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         now_ms = ClusterTime(cluster_ms).now_ms
         records = redis.records(now_ms, notes) if is_url else _read_file(stack, source, reading, notes)
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
-        staging = Staging(stack.enter_context(temporary_database()), settings, now_ms, duplicates)
+        staging = ImportStaging(stack.enter_context(temporary_database()), settings, now_ms, duplicates)
         adjust = _adjuster(context.named_namespace if dry_run else context.location.namespace, options)
         with counter("{:,} entries checked") as show:
             for number, record in enumerate(records, 1):

@@ -9,7 +9,7 @@ import click
 
 from zkv import __version__
 from zkv.cli.common.launcher_context import call_launcher, launcher_secret, resolve_run_dir, run_dir_option
-from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
 from zkv.errors import ZkvError
@@ -64,7 +64,9 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
             with exit_on_signal(lambda: report("interrupted")):
                 status = rolling.run(force=force)
         except (ZkvError, OSError) as error:
-            raise Failure(f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)) from None
+            raise CommandFailure(
+                f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)
+            ) from None
     if json_:
         echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
     else:

@@ -12,7 +12,7 @@ import click
 from zkv.cli.common.options import MANAGER_HELP, SECRET_OPTION, resolve_manager
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
 from zkv.core.locations import parse_location
-from zkv.dump.tally import Tally
+from zkv.dump.tally import WriteTally
 from zkv.errors import SettingError
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def open_admin_link(manager: str | None, timeout_s: float) -> AdminLink:
 @contextmanager
 def reporting_change(number: int, noun: str, verb: str, json_: bool) -> Iterator[None]:
     """Wrap a single request that changes `number` things, and report its outcome if it fails or is interrupted."""
-    tally = Tally(number)
+    tally = WriteTally(number)
     report = partial(describe_tally, tally, noun, verb, "check the outcome with `zkv admin events`")
     with report_on_failure(report, json=json_), tally.atomically(number):
         yield

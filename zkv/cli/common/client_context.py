@@ -39,7 +39,7 @@ TYPES: Final = ("str", "bytes", "int", "float", "json")
 NEGATIVE: Final = re.compile(r"-(\d+\.?\d*|\.\d+)(e[+-]?\d+)?", re.ASCII | re.IGNORECASE)
 
 
-class Operation(Command):
+class ClientCommand(Command):
     """A command that parses an argument such as -5 as a number rather than as an option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -55,7 +55,7 @@ def operation(examples: str) -> Callable[[Callable[..., Any]], click.Command]:
     """Return a decorator that defines a `zkv-client` command with the common options and `examples` in its help."""
 
     def decorate(function: Callable[..., Any]) -> click.Command:
-        command = click.command(cls=Operation, epilog=f"Examples:\n\n{examples}")(click.pass_context(function))
+        command = click.command(cls=ClientCommand, epilog=f"Examples:\n\n{examples}")(click.pass_context(function))
         command.params += common_options()
         return command
 
@@ -351,9 +351,9 @@ class ClientContext:
         "stored".
         """
         from zkv.cli.common.partial_work import describe_tally, report_on_failure
-        from zkv.dump.tally import Tally, main_error
+        from zkv.dump.tally import WriteTally, main_error
 
-        tally = Tally(len(keys))
+        tally = WriteTally(len(keys))
         report = partial(describe_tally, tally, "key", verb)
         with (
             report_on_failure(report, json=self.json, about=[{"key": key_to_json(key)} for key in keys]),

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from zkv.cli.common.options import Failure, UserPath
+from zkv.cli.common.options import CommandFailure, UserPath
 from zkv.core.settings import SECRET_ENV
 from zkv.errors import LaunchError
 from zkv.launcher.files.rundir import RunDir
@@ -31,12 +31,12 @@ def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def resolve_run_dir(run_dir: Path | None) -> RunDir:
-    """Return the run directory that a command applies to. Raises Failure if a newer release uses it."""
+    """Return the run directory that a command applies to. Raises CommandFailure if a newer release uses it."""
     directory = RunDir(run_dir or Path(default_run_dir()))
     try:
         directory.read()
     except LaunchError as error:
-        raise Failure(str(error), error.exit_status) from None
+        raise CommandFailure(str(error), error.exit_status) from None
     return directory
 
 
@@ -48,13 +48,13 @@ def launcher_secret(run_dir: Path | None) -> str:
 def call_launcher(
     run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any
 ) -> dict[str, Any]:
-    """Send a request to the launcher and return its reply. Raises Failure."""
+    """Send a request to the launcher and return its reply. Raises CommandFailure."""
     from zkv.launcher.control.channel import call
 
     try:
         return call(resolve_run_dir(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)
     except LaunchError as error:
-        raise Failure(str(error), error.exit_status) from error
+        raise CommandFailure(str(error), error.exit_status) from error
 
 
 def export_lines(manager: str, secret: str) -> list[str]:

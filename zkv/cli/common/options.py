@@ -70,7 +70,7 @@ __all__ = [
     "SECRET_OPTION",
     "Command",
     "CommandGroup",
-    "Failure",
+    "CommandFailure",
     "Size",
     "UserPath",
     "confirm_or_exit",
@@ -109,7 +109,7 @@ _PATH_SETTINGS: Final = ("data_dir", "secret", "shard_map", "state", "state_dir"
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class Failure(click.ClickException):
+class CommandFailure(click.ClickException):
     """An error that is printed as one line on stderr and sets the exit status."""
 
     def __init__(self, message: str, status: int) -> None:
@@ -153,41 +153,41 @@ def _one_line_errors() -> Iterator[None]:
         raise single_write_failure(error) from None
 
 
-def single_write_failure(error: Exception) -> Failure:
+def single_write_failure(error: Exception) -> CommandFailure:
     """Convert the error of a command that makes at most one write, and state whether the write was applied."""
     cause = to_failure(error)
     if isinstance(error, ZkvError) and error.outcome_unknown:
-        return Failure(f"{cause.message}: the write may or may not have been applied", cause.status)
+        return CommandFailure(f"{cause.message}: the write may or may not have been applied", cause.status)
     if isinstance(error, WrongType | TooLarge):
-        return Failure(f"{cause.message}; nothing was changed", cause.status)
+        return CommandFailure(f"{cause.message}; nothing was changed", cause.status)
     return cause
 
 
-def to_failure(error: Exception) -> Failure:
+def to_failure(error: Exception) -> CommandFailure:
     """Convert an error to a message and an exit status, without stating what was changed."""
     if isinstance(error, ManagerUnreachable):
         text, advice, rest = str(error).partition(": start a cluster")
         if advice:  # replace the library's advice with one that names the flag
             text += ": start a cluster with `zkv start`, or name the manager of another with "
             text += "--manager or ZKV_MANAGER" + RESTART_ADVICE * rest.endswith(RESTART_ADVICE)
-        return Failure(text, EXIT_UNAVAILABLE)
+        return CommandFailure(text, EXIT_UNAVAILABLE)
     if isinstance(error, AccessDenied):
-        return Failure(str(error), EXIT_DENIED)
+        return CommandFailure(str(error), EXIT_DENIED)
     if isinstance(error, WrongType | TooLarge):  # before UsageError, the base class of TooLarge
-        return Failure(str(error), EXIT_VALUE)
+        return CommandFailure(str(error), EXIT_VALUE)
     if isinstance(error, UsageError):
-        return Failure(_use_flag_names(str(error)), EXIT_USAGE)
+        return CommandFailure(_use_flag_names(str(error)), EXIT_USAGE)
     if isinstance(error, Unavailable):
-        return Failure(f"{error}: check `zkv status`", EXIT_UNAVAILABLE)
+        return CommandFailure(f"{error}: check `zkv status`", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
-        return Failure(str(error), EXIT_TIMED_OUT)
+        return CommandFailure(str(error), EXIT_TIMED_OUT)
     if isinstance(error, LockLost):
-        return Failure(str(error), EXIT_LOCK_LOST)
+        return CommandFailure(str(error), EXIT_LOCK_LOST)
     if isinstance(error, ZkvError):
-        return Failure(str(error), EXIT_UNAVAILABLE)
+        return CommandFailure(str(error), EXIT_UNAVAILABLE)
     if isinstance(error, OSError):
-        return Failure(str(error), EXIT_UNAVAILABLE)
-    return Failure(
+        return CommandFailure(str(error), EXIT_UNAVAILABLE)
+    return CommandFailure(
         f"internal error: {type(error).__name__}: {error} (please report this bug; ZKV_DEBUG=1 shows the traceback)",
         EXIT_INTERNAL,
     )
@@ -249,7 +249,7 @@ def resolve_manager(named: str | None, *, changes_keys: bool = False) -> str:
     if location.namespace is not None:
         problem = f"this command applies to the whole cluster, not only to the namespace {location.namespace!r}"
         if changes_keys or (named and named != os.environ.get("ZKV_MANAGER")):
-            raise Failure(f"{problem}: pass --manager {location.managers}", EXIT_USAGE)
+            raise CommandFailure(f"{problem}: pass --manager {location.managers}", EXIT_USAGE)
         echo(f"Warning: {problem} of ZKV_MANAGER", err=True)
     return location.managers
 

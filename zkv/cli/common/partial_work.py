@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from zkv.cli.common.options import Failure, to_failure
+from zkv.cli.common.options import CommandFailure, to_failure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
-from zkv.dump.tally import Tally
+from zkv.dump.tally import WriteTally
 from zkv.text.render import as_json, counted
 
 
@@ -24,7 +24,7 @@ class Report(NamedTuple):
     """The same information as JSON fields, including `outcome_unknown`."""
 
 
-def describe_tally(tally: Tally, noun: str, verb: str, advice: str = "") -> Report:
+def describe_tally(tally: WriteTally, noun: str, verb: str, advice: str = "") -> Report:
     """Describe a tally, as in "3 keys stored, 0 unknown, 1 not stored". Append `advice` if the work is incomplete."""
     done, unknown, skipped = tally.counts
     fields = {"outcome_unknown": bool(unknown), "done": done, "not_done": tally.not_done, "unknown": unknown}
@@ -73,7 +73,7 @@ def report_on_failure(
             if os.environ.get("ZKV_DEBUG"):
                 raise
             cause = error if isinstance(error, click.ClickException) else to_failure(error)
-            raise Failure(f"{cause.message}; {report().text}", cause.exit_code) from None
+            raise CommandFailure(f"{cause.message}; {report().text}", cause.exit_code) from None
 
 
 def print_result(text: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final
 
 from zkv.client.plans import Blocking
-from zkv.client.recipes.blocks import Block
+from zkv.client.recipes.blocks import WithBlock
 from zkv.client.recipes.forks import this_process
 from zkv.errors import ClosedError, ZkvError
 
@@ -17,7 +17,9 @@ _TASKS: Final[set[Any]] = set()
 """Strong references to the running tasks. The event loop keeps only weak ones."""
 
 
-def repeat(client: Any, every_s: float, plan: Callable[[], Any], block: Block | None = None) -> Callable[[], object]:
+def repeat(
+    client: Any, every_s: float, plan: Callable[[], Any], block: WithBlock | None = None
+) -> Callable[[], object]:
     """Run `plan()` every `every_s` seconds until its result is false or the client is closed. Return a stop function.
 
     The repetition also ends with `block`, in case an exception keeps the caller from stopping it.

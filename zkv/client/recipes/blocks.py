@@ -36,11 +36,11 @@ class _TrackedExit:
 
 
 def tracked_exit(function: F) -> F:
-    """Decorate the `__exit__` of a context manager whose `__enter__` creates a `Block`."""
+    """Decorate the `__exit__` of a context manager whose `__enter__` creates a `WithBlock`."""
     return cast(F, _TrackedExit(function))
 
 
-class Block:
+class WithBlock:
     """One use of a context manager.
 
     Without a `with` statement, as with `ExitStack` or `async with`, it is running until `has_ended` is set.

@@ -18,7 +18,7 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from zkv.client.plans import Awaiting, Protected, Step
 from zkv.client.recipes.background import repeat
-from zkv.client.recipes.blocks import Block
+from zkv.client.recipes.blocks import WithBlock
 from zkv.client.recipes.cache_keys import cache_name, digest_of_arguments, digest_of_value
 from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.raw_ops import checked_ms, raise_errors, raw_plan
@@ -58,7 +58,7 @@ class _CachedCall:
         self._token = ""
         """The token of this call's claim, or "" if it has none."""
         self._stop_renewing: Callable[[], object] = bool
-        self.block = Block(self)
+        self.block = WithBlock(self)
         """If the function forks and returns twice, only the block's process stores the result and ends the claim."""
 
     def _request_steps(

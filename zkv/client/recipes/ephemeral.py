@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 from zkv.client.arguments import checked_key, checked_ttl_ms
 from zkv.client.plans import Protected, Step
 from zkv.client.recipes.background import repeat
-from zkv.client.recipes.blocks import Block, tracked_exit
+from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.results import Key
@@ -35,7 +35,7 @@ class _EphemeralOperations:
         self.key = key
         self._client, self._key, self._value = client, checked_key(key), client._codec.encode(value)
         self._ttl_ms = checked_ttl_ms(ttl_s, required=True)
-        self._block: Block | None = None
+        self._block: WithBlock | None = None
         """The current or last block."""
         self._stop_renewing: Callable[[], object] = lambda: None
 
@@ -50,12 +50,12 @@ class _EphemeralOperations:
     def _is_in_use(self) -> bool:
         return self._block is not None and self._block.is_running
 
-    def _new_block(self) -> Block:
+    def _new_block(self) -> WithBlock:
         if self._is_in_use():
             raise UsageError(f"{self} is already in use: call ephemeral() again for another block")
-        return Block(self)
+        return WithBlock(self)
 
-    def _enter_steps(self, block: Block) -> Generator[Step, Any, None]:
+    def _enter_steps(self, block: WithBlock) -> Generator[Step, Any, None]:
         yield from self._send(operations.RENEW)  # fails on a cluster that cannot renew, before anything is written
         yield from self._send(operations.PUT)
         self._block = block
@@ -68,13 +68,13 @@ class _EphemeralOperations:
                 yield from self._delete_steps()
         return True
 
-    def _exit_steps(self, block: Block) -> Generator[Step, Any, None]:
+    def _exit_steps(self, block: WithBlock) -> Generator[Step, Any, None]:
         if block.process == this_process():
             self._stop_renewing()
             with suppress(TimedOut, Unavailable):  # the key then expires
                 yield from self._delete_steps()
 
-    def _cleanup_steps(self, block: Block) -> Generator[Step, Any, None]:
+    def _cleanup_steps(self, block: WithBlock) -> Generator[Step, Any, None]:
         """Delete the key after an interrupt, which a cluster that does not answer must not delay for long."""
         if block.process == this_process():
             with suppress(ZkvError):  # the key then expires

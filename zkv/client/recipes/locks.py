@@ -47,7 +47,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
-from zkv.client.recipes.blocks import Block, tracked_exit
+from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import PerProcess
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp, StampReading
@@ -88,7 +88,7 @@ class _LockState:
 
         Others that share the object wait.
         """
-        self.block: Block | None = None
+        self.block: WithBlock | None = None
         """The `with` block until whose end `local_owner` stays set, even if the lock is released or lost earlier."""
         self.guard = threading.Lock()
         """Makes `_claim_locally` atomic. It is never held while waiting."""
@@ -467,7 +467,7 @@ class Lock(LockOperations, Blocking):
         self._client._run(steps)
 
     def __enter__(self) -> Self:
-        state, block = self._state, Block(self)
+        state, block = self._state, WithBlock(self)
         self.acquire()
         state.block = block  # nothing is called from here on, so no signal handler can run
         return self
@@ -536,7 +536,7 @@ class AsyncLock(LockOperations, Awaiting):
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        self._state.block = Block(self)
+        self._state.block = WithBlock(self)
         return self
 
     async def __aexit__(

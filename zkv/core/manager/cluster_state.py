@@ -14,7 +14,7 @@ from zkv.core.manager.effects import StoredState, count_resets
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.membership.memory_reports import MemoryReports
-from zkv.core.manager.membership.roster import Liveness, Roster
+from zkv.core.manager.membership.roster import LivenessVerdict, Roster
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.lost_shards import LostShards
 from zkv.core.manager.shards.memory_pressure import MemoryPressure
@@ -56,7 +56,7 @@ class ClusterState:
         """The time of the current step."""
         self.clock = ClusterClock(settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=clock_id)
         self.roster = Roster(settings, self.map, log, now_ms, connected=connected)
-        self.liveness = Liveness(set(), set())
+        self.liveness = LivenessVerdict(set(), set())
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)
         self.idle_mode = IdleMode(settings, now_ms)

@@ -1,7 +1,7 @@
 """The effects that the manager asks its runtime to perform, and the state that the runtime stores for it.
 
-Order matters: a `Persist` or an `Event` is durable before any later effect leaves the process (SAFETY 1). If the
-process crashes between two effects, no peer has learned anything that the next manager does not know.
+Order matters: a `Persist` or an `OperatorEvent` is durable before any later effect leaves the process (SAFETY 1). If
+the process crashes between two effects, no peer has learned anything that the next manager does not know.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 
 
-class Event(NamedTuple):
+class OperatorEvent(NamedTuple):
     """An event for operators. It becomes a line in the text log and a row in the durable event log."""
 
     kind: str
@@ -41,7 +41,7 @@ class StoredState:
     """The text of the placement file that was last accepted; empty if placement is automatic."""
     resets: int = 0
     """Number of lost shards that were re-created empty since the cluster formed."""
-    events: tuple[Event, ...] = ()
+    events: tuple[OperatorEvent, ...] = ()
     """The most recent events, oldest first."""
     backfilled: Mapping[int, frozenset[int]] = field(default_factory=dict)
     """For each shard, the boot ids of the learners whose copy was completed in its current epoch (SAFETY 22)."""
@@ -136,4 +136,4 @@ class Probe(NamedTuple):
     stack: int
 
 
-Effect = Send | Publish | Persist | Probe | Event
+Effect = Send | Publish | Persist | Probe | OperatorEvent

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from zkv.core.manager.effects import Event
+from zkv.core.manager.effects import OperatorEvent
 
 KINDS: Final = frozenset(
     (
@@ -60,22 +60,22 @@ def join_names(names: Sequence[str], separator: str = ", ") -> str:
 class EventLog:
     """The recent events, in order. The manager sets `wall_ms` at the start of each step."""
 
-    def __init__(self, stored: Iterable[Event]) -> None:
+    def __init__(self, stored: Iterable[OperatorEvent]) -> None:
         self.wall_ms = 0
-        self._kept: deque[Event] = deque(stored, maxlen=EVENTS_KEPT)
+        self._kept: deque[OperatorEvent] = deque(stored, maxlen=EVENTS_KEPT)
         self.last = self._kept[-1].number if self._kept else 0
         """Number of the newest event."""
-        self._pending: list[Event] = []
+        self._pending: list[OperatorEvent] = []
 
     def add(self, kind: str, text: str, **data: Any) -> None:
         """Append an event."""
         assert kind in KINDS, kind
         self.last += 1
-        event = Event(kind, text, data, self.last, self.wall_ms)
+        event = OperatorEvent(kind, text, data, self.last, self.wall_ms)
         self._kept.append(event)
         self._pending.append(event)
 
-    def take(self) -> list[Event]:
+    def take(self) -> list[OperatorEvent]:
         """Return the events added since the last call, for the runtime to store."""
         pending, self._pending = self._pending, []
         return pending

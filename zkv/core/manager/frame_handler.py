@@ -13,7 +13,7 @@ from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import Send
 from zkv.core.manager.idle_mode import PASSIVE_KINDS
-from zkv.core.manager.membership.admission import Refusal, admit
+from zkv.core.manager.membership.admission import FrameRefused, admit
 from zkv.core.manager.membership.disk_reports import DiskReports
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
 from zkv.core.manager.outbox import Outbox
@@ -88,7 +88,7 @@ class FrameHandler:
                 self._adoption.receive_foreign(state, route, header, frame)
             elif self._adoption.check_version(state, route, header):
                 self._dispatch(state, route, header, frame)
-        except Refusal as refusal:
+        except FrameRefused as refusal:
             assert header is not None
             self._outbox.refuse(route, header, refusal.code, refusal.text)
         except wire.UNPARSABLE as error:

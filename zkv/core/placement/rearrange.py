@@ -44,7 +44,7 @@ from zkv.core.placement.copies import NO_NODE, Copies
 from zkv.core.placement.initial import Candidate, balance_primaries, check_nodes, natural_order
 from zkv.core.shardmap import is_large
 
-__all__ = ["Arrangement", "Bound", "rearrange_in_slices", "rearrange"]
+__all__ = ["Arrangement", "ImbalanceBound", "rearrange_in_slices", "rearrange"]
 
 SLICE_WORK: Final = 60_000
 """Amount of `Copies.work` between two pauses of `rearrange_in_slices`."""
@@ -62,7 +62,7 @@ _CHEAPEST: Final = (True, False)
 _SHORTEST: Final = (False,)
 
 
-class Bound(NamedTuple):
+class ImbalanceBound(NamedTuple):
     """The largest difference, over all nodes, between what a node gets and its ideal, in shards."""
 
     copies: float = 0.0
@@ -76,7 +76,7 @@ class Arrangement(NamedTuple):
 
     sets: list[tuple[int, ...]]
     """By shard, the boot ids of its replicas: the primary, then the other current replicas, then new ones."""
-    bound: Bound
+    bound: ImbalanceBound
     is_final: bool = True
     """If false, every shard has all its copies, but the nodes are not balanced yet."""
 
@@ -108,7 +108,7 @@ def rearrange_in_slices(
         raise ValueError(f"cannot place shards with {replicas} replicas and scatter width {scatter_width}")
     check_nodes(nodes)
     if not nodes:
-        yield Arrangement([()] * len(current), Bound())
+        yield Arrangement([()] * len(current), ImbalanceBound())
         return
     nodes = sorted(nodes, key=lambda node: natural_order(node.name))
     copies = Copies(nodes, current, min(replicas, len(nodes)), scatter_width)
@@ -126,11 +126,12 @@ def rearrange_in_slices(
                 yield
 
     yield from pauses(_trim(copies), _place_missing(copies))
-    repaired = Arrangement(sets(), Bound(), is_final=False)
+    repaired = Arrangement(sets(), ImbalanceBound(), is_final=False)
     for number, _ in enumerate(pauses(_balance_copies(copies), _choose_primaries(copies))):
         yield None if number else repaired
     yield Arrangement(
-        sets(), Bound(copies.max_deviation(), max(abs(copies.primary_deficit(node)) for node in range(len(nodes))))
+        sets(),
+        ImbalanceBound(copies.max_deviation(), max(abs(copies.primary_deficit(node)) for node in range(len(nodes)))),
     )
 
 

@@ -1,7 +1,7 @@
 """Generate the functions that encode and decode message records, from the fields of named tuples.
 
-The annotation of a field carries a `Codec`, which says how the field is encoded and how it is validated on arrival. All
-columns of a record must have the same length.
+The annotation of a field carries a `FieldCodec`, which says how the field is encoded and how it is validated on
+arrival. All columns of a record must have the same length.
 
 The two functions of a record are compiled once from source text, as `namedtuple` does. A loop over the fields would add
 2 µs to each message.
@@ -16,7 +16,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 
 
-class Codec(NamedTuple):
+class FieldCodec(NamedTuple):
     """The encoding and validation of one field."""
 
     pack: Callable[[Any], Any] | None = None
@@ -29,33 +29,33 @@ class Codec(NamedTuple):
     """Whether the field has one item for each row, and must therefore be as long as the other columns."""
 
 
-def number_up_to(maximum: int) -> Codec:
+def number_up_to(maximum: int) -> FieldCodec:
     """Return the codec of an integer from 0 to `maximum`."""
-    return Codec(test=f"type({{0}}) is int and 0 <= {{0}} <= {maximum}")
+    return FieldCodec(test=f"type({{0}}) is int and 0 <= {{0}} <= {maximum}")
 
 
 Number = Annotated[int, number_up_to(2**64 - 1)]
-Real = Annotated[float, Codec(read=wire.real)]
-Text = Annotated[str, Codec(test="type({0}) is str")]
-Flag = Annotated[bool, Codec(test="type({0}) is bool")]
-Octets = Annotated[bytes, Codec(test="type({0}) is bytes")]
-Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(element) for element in _as_list(item)])]
+Real = Annotated[float, FieldCodec(read=wire.real)]
+Text = Annotated[str, FieldCodec(test="type({0}) is str")]
+Flag = Annotated[bool, FieldCodec(test="type({0}) is bool")]
+Octets = Annotated[bytes, FieldCodec(test="type({0}) is bytes")]
+Numbers = Annotated[Sequence[int], FieldCodec(list, lambda item: [wire.number(element) for element in _as_list(item)])]
 """An array of numbers."""
-Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(element) for element in _as_list(item)])]
-Table = Annotated[dict[str, Any], Codec(test="type({0}) is dict")]
+Texts = Annotated[Sequence[str], FieldCodec(list, lambda item: [wire.text(element) for element in _as_list(item)])]
+Table = Annotated[dict[str, Any], FieldCodec(test="type({0}) is dict")]
 """A map with string keys, whose values the receiver must validate."""
 Counts = Annotated[
     dict[str, int],
-    Codec(
+    FieldCodec(
         test="type({0}) is dict and all(type(k) is str and type(n) is int and 0 <= n < 2**50 for k, n in {0}.items())"
     ),
 ]
-U8s = Annotated[bytes, Codec(bytes, test="type({0}) is bytes", is_column=True)]
-U16s = Annotated[Sequence[int], Codec(wire.pack_u16, wire.unpack_u16, is_column=True)]
-U64s = Annotated[Sequence[int], Codec(wire.pack_u64, wire.unpack_u64, is_column=True)]
-Items = Annotated[Sequence[Any], Codec(test="type({0}) is list", is_column=True)]
+U8s = Annotated[bytes, FieldCodec(bytes, test="type({0}) is bytes", is_column=True)]
+U16s = Annotated[Sequence[int], FieldCodec(wire.pack_u16, wire.unpack_u16, is_column=True)]
+U64s = Annotated[Sequence[int], FieldCodec(wire.pack_u64, wire.unpack_u64, is_column=True)]
+Items = Annotated[Sequence[Any], FieldCodec(test="type({0}) is list", is_column=True)]
 """A column of arbitrary objects."""
-Keys = Annotated[Sequence[Any], Codec(test="type({0}) is list and are_keys(map(type, {0}))", is_column=True)]
+Keys = Annotated[Sequence[Any], FieldCodec(test="type({0}) is list and are_keys(map(type, {0}))", is_column=True)]
 
 
 class RecordCodec(NamedTuple):
@@ -104,14 +104,14 @@ def as_array(record: type[tuple[Any, ...]], own_length: Collection[str] = ()) ->
     return RecordCodec(scope["fields_of"], scope["record_of"])
 
 
-_IDENTITY: Final = Codec()
+_IDENTITY: Final = FieldCodec()
 
 
-def _codec_of(hint: Any) -> tuple[Codec, bool]:
+def _codec_of(hint: Any) -> tuple[FieldCodec, bool]:
     """Return the codec of a field, and whether the field may be nil."""
     for annotated in (hint, *get_args(hint)):
         for annotation in getattr(annotated, "__metadata__", ()):
-            if isinstance(annotation, Codec):
+            if isinstance(annotation, FieldCodec):
                 return annotation, type(None) in get_args(hint)
     return _IDENTITY, False
 
@@ -129,10 +129,10 @@ def _as_list(item: object) -> list[Any]:
 # --- other encodings --------------------------------------------------------------------------------------------------
 
 
-def array_of(record: type[tuple[Any, ...]]) -> Codec:
+def array_of(record: type[tuple[Any, ...]]) -> FieldCodec:
     """Return the codec of a field that is an array of `record`."""
     fields_of, record_of = as_array(record)
-    return Codec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _as_list(item))))
+    return FieldCodec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _as_list(item))))
 
 
 def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
@@ -151,9 +151,9 @@ def open_ended(record: type[tuple[Any, ...]], appended: int = 0) -> RecordCodec:
     return RecordCodec(fields_of, lambda body: record_of((_as_list(body) + [None] * appended)[:length]))
 
 
-def nested(record: type[tuple[Any, ...]]) -> Codec:
+def nested(record: type[tuple[Any, ...]]) -> FieldCodec:
     """Return the codec of a field that is an `open_ended` record."""
-    return Codec(*open_ended(record))
+    return FieldCodec(*open_ended(record))
 
 
 def as_nil(record: type[tuple[Any, ...]]) -> RecordCodec:

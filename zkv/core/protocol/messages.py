@@ -17,8 +17,8 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 from zkv.core.keys import TRANSACTION_ID_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import (
-    Codec,
     Counts,
+    FieldCodec,
     Flag,
     Items,
     Keys,
@@ -100,9 +100,9 @@ MAX_COUNT: Final = 2**50
 _Count = Annotated[int, number_up_to(MAX_COUNT)]
 _Id = Annotated[int, number_up_to(2**63 - 1)]
 """An identifier. It has 63 bits because some stores hold it as a signed integer."""
-_ShortText = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
+_ShortText = Annotated[str, FieldCodec(test="type({0}) is str and len({0}) <= 64")]
 """A short string that the manager keeps for each member."""
-_TransactionId = Annotated[bytes, Codec(test=f"type({{0}}) is bytes and len({{0}}) <= {TRANSACTION_ID_BYTES}")]
+_TransactionId = Annotated[bytes, FieldCodec(test=f"type({{0}}) is bytes and len({{0}}) <= {TRANSACTION_ID_BYTES}")]
 
 
 # --- any link ---------------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class Rest(NamedTuple):
     """The manager's heartbeat in idle mode."""
 
     manager_boot: Number
-    duration_ms: Annotated[float, Codec(read=partial(wire.real, maximum=MAX_COUNT))]
+    duration_ms: Annotated[float, FieldCodec(read=partial(wire.real, maximum=MAX_COUNT))]
 
 
 @_body(wire.LEADER_PULL, as_nil)
@@ -250,7 +250,7 @@ class Request(NamedTuple):
     attempt: _Id
     batch: _Id
     watermark: _Id
-    deadline_ms: Annotated[float, Codec(test="type({0}) in (int, float) and {0} == {0}")]
+    deadline_ms: Annotated[float, FieldCodec(test="type({0}) in (int, float) and {0} == {0}")]
     """The deadline, on the clock of the receiving node."""
     op: int | bytes
     """The operation code for all keys, or one byte for each key if the operations differ."""
@@ -366,7 +366,7 @@ REPORTED_SHARDS: Final = 10
 REPORTED_KEY_CHARS: Final = 100
 _ReportedCounts = Annotated[
     Sequence[int],
-    Codec(
+    FieldCodec(
         list,
         test=f"type({{0}}) is list and len({{0}}) <= {REPORTED_SHARDS} "
         f"and all(type(n) is int and 0 <= n <= {MAX_COUNT} for n in {{0}})",
@@ -380,7 +380,7 @@ class MemoryReport(NamedTuple):
 
     shards: _ReportedCounts = ()
     shard_bytes: _ReportedCounts = ()
-    key: Annotated[str, Codec(test=f"type({{0}}) is str and len({{0}}) <= {REPORTED_KEY_CHARS}")] = ""
+    key: Annotated[str, FieldCodec(test=f"type({{0}}) is str and len({{0}}) <= {REPORTED_KEY_CHARS}")] = ""
     """The key as text for display."""
     key_bytes: _Count = 0
     """The memory of the key, including the members of its collection, or 0 if no key was found."""
@@ -566,7 +566,7 @@ class Row(NamedTuple):
     """One entry of an uncommitted tail, with the identity of the write that made it (SAFETY 16, 24)."""
 
     version: Number
-    key: Annotated[str | bytes, Codec(test="isinstance({0}, str | bytes)")]
+    key: Annotated[str | bytes, FieldCodec(test="isinstance({0}, str | bytes)")]
     value: Any
     client: Number
     batch: Number

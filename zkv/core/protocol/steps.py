@@ -15,7 +15,7 @@ from zkv.core import operations
 from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition_prefix
 from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import Codec, Number, Numbers, Octets, array_of, as_array, number_up_to
+from zkv.core.protocol.codegen import FieldCodec, Number, Numbers, Octets, array_of, as_array, number_up_to
 from zkv.core.protocol.collections import FORGED_HEADER, is_header, read_call
 from zkv.core.protocol.messages import CODECS
 from zkv.core.protocol.wire import Malformed
@@ -24,7 +24,7 @@ from zkv.core.shardmap import shard_of
 STEP_BYTES: Final = 2 * TRANSACTION_BYTES
 """Maximum size of a packed step. The excess over the size of its keys and values covers their encoding."""
 
-_Key = Annotated[str | bytes, Codec(test="type({0}) in (str, bytes)")]
+_Key = Annotated[str | bytes, FieldCodec(test="type({0}) in (str, bytes)")]
 
 
 class Read(NamedTuple):
@@ -50,7 +50,7 @@ class Op(NamedTuple):
 
     op: Number
     key: _Key
-    value: Annotated[Any, Codec(test="type({0}) not in (list, dict)")] = None
+    value: Annotated[Any, FieldCodec(test="type({0}) not in (list, dict)")] = None
     operand: Number = 0
     ttl_ms: Annotated[int, number_up_to(TTL_LIMIT_MS)] = 0
 

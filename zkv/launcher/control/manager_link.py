@@ -18,7 +18,7 @@ from zkv.errors import ManagerUnreachable, ZkvError
 if TYPE_CHECKING:
     from zkv.runtime.client.admin_link import AdminLink
 
-__all__ = ["ManagerLink"]
+__all__ = ["ManagerRequests"]
 
 # How long to wait for a reply. The request is then sent again at once: it may have been lost, or the manager restarted.
 _ATTEMPT_TIMEOUT_S: Final = 0.5
@@ -31,7 +31,7 @@ class _Request(NamedTuple):
     on_refused: Callable[[str], None]
 
 
-class ManagerLink:
+class ManagerRequests:
     """A queue of requests to the manager. Call it from the launcher's loop; only `close` blocks."""
 
     def __init__(

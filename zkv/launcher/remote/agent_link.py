@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from zkv.core.manager.state.election import Read, StoreReply, Swap
+from zkv.core.manager.state.election import StoreRead, StoreReply, Swap
 from zkv.launcher.files.logfile import last_line
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
@@ -35,7 +35,7 @@ class LinkOwner(Protocol):
     def on_ports_closed(self, stack: int, ports: Sequence[int]) -> None: ...
     def on_child_ready(self, child: Process) -> None: ...
     def on_child_exit(self, child: Process) -> None: ...
-    def serve_store_request(self, request: Read | Swap) -> StoreReply: ...
+    def serve_store_request(self, request: StoreRead | Swap) -> StoreReply: ...
 
 
 class RemoteProcess(Process):
@@ -154,7 +154,7 @@ class AgentLink:
 
     def on_request(self, number: int, request: dict[str, Any]) -> None:
         """Execute a manager's request on the launcher's state store, and send the reply under the same `number`."""
-        answer = self._launcher.serve_store_request(Read(**request) if "whole" in request else Swap(**request))
+        answer = self._launcher.serve_store_request(StoreRead(**request) if "whole" in request else Swap(**request))
         self.pipes.send("answer", number=number, answer=answer)
 
     def on_closed(self) -> None:

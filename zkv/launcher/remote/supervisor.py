@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.core.manager.state.election import Read, StoreReply, Swap
+from zkv.core.manager.state.election import StoreRead, StoreReply, Swap
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.core.shardmap import ShardMap
@@ -358,7 +358,7 @@ class RemoteSupervisor(Supervisor):
                 node.was_reaped = True
                 self._report_death(node)
 
-    def serve_store_request(self, request: Read | Swap) -> StoreReply:
+    def serve_store_request(self, request: StoreRead | Swap) -> StoreReply:
         """Execute a request on the launcher's state store, which the managers use if they have no etcd."""
         return execute_request(self._store, request)
 

@@ -19,7 +19,7 @@ from typing import Final
 import zmq
 
 from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
-from zkv.core.manager.effects import Effect, Event, Probe, Publish, Send
+from zkv.core.manager.effects import Effect, OperatorEvent, Probe, Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
@@ -34,7 +34,7 @@ from zkv.runtime.signals import Termination
 from zkv.runtime.system import clock_id
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.auth import Listeners
-from zkv.runtime.transport.probes import Probes
+from zkv.runtime.transport.probes import ProbeSockets
 
 logger = logging.getLogger("zkv.manager")
 
@@ -84,7 +84,7 @@ class _ManagerServer:
         self._config = config
         self._ownership: SoleOwnership | ElectedOwnership | None = None
         self._placement_file: PlacementFile | None = None
-        self._probes = Probes()
+        self._probes = ProbeSockets()
         try:
             self._open(config)
         except BaseException:
@@ -189,7 +189,7 @@ class _ManagerServer:
                         raise
             case Publish(frame):
                 sockets.send(self._maps, frame, sockets.NOW)
-            case Event():
+            case OperatorEvent():
                 logger.info("%s", effect.text)
             case Probe(boot, endpoint, stack):
                 self._probes.start(boot, endpoint, stack, now)

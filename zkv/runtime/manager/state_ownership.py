@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.manager.effects import Effect
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.election import Read
+from zkv.core.manager.state.election import StoreRead
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import DamagedState, Pages, StatePages
 from zkv.core.settings import ClusterSettings
@@ -128,8 +128,8 @@ class ElectedOwnership:
                 "start all managers with a different NAME in --state, and they will recover the state from the nodes"
             )
             raise DamagedState(f"{self._url} does not hold valid manager state: {error}; {advice}") from error
-        if isinstance(request, Read) and not self._knows_format:
-            request = Read(whole=True)
+        if isinstance(request, StoreRead) and not self._knows_format:
+            request = StoreRead(whole=True)
         if request is not None:
             self._worker.submit(request)
         self._log_changes(inputs.now_ms)

@@ -23,7 +23,7 @@ TIMEOUT_MS: Final = 1000.0
 """A probe that is still connecting after this time is dropped without a result."""
 
 
-class Probes:
+class ProbeSockets:
     """The connection attempts in progress. The caller polls `sockets()` for writability and then calls `collect`."""
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.checks.replies import ReplyChecker
 from zkv.sim.direct import pid_of
 from zkv.sim.network import VirtualClock
-from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Process
+from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 MAX_HOLD_MS: Final = 3000.0
@@ -32,13 +32,13 @@ MAX_AHEAD_MS: Final = 50
 """How far clocks with different rates can drift apart in a few seconds."""
 
 
-class ClusterView(Protocol):
+class CheckedCluster(Protocol):
     """The parts of the simulated cluster that the checks read."""
 
     settings: ClusterSettings
     clock: VirtualClock
     map: ShardMap
-    processes: dict[str, Process]
+    processes: dict[str, SimulatedProcess]
     nodes: dict[str, NodeProcess]
     by_boot: dict[int, NodeProcess]
 
@@ -46,7 +46,9 @@ class ClusterView(Protocol):
 class StepChecker:
     """Runs the checks that follow each step of a node, client or manager."""
 
-    def __init__(self, sim: ClusterView, leases: LeaseChecker, commits: CommitChecker, replies: ReplyChecker) -> None:
+    def __init__(
+        self, sim: CheckedCluster, leases: LeaseChecker, commits: CommitChecker, replies: ReplyChecker
+    ) -> None:
         self._sim = sim
         self._leases, self._commits, self._replies = leases, commits, replies
 

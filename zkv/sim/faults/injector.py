@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from zkv.core.protocol import wire
 from zkv.core.shardmap import UP
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 
 Link = tuple[str, str]
 
@@ -203,7 +203,7 @@ class FaultInjector:
         trigger = Trigger(rng.choice(self._triggers), skip=rng.choice((0, 0, 1, 3)))
         left = trigger.skip
 
-        def met(what: int | str, sender: Process | None, receiver: Process, message: Any) -> bool:
+        def met(what: int | str, sender: SimulatedProcess | None, receiver: SimulatedProcess, message: Any) -> bool:
             """Inject the fault if this event is the trigger. Return whether to drop the frame."""
             nonlocal left
             if what != trigger.what:
@@ -224,7 +224,7 @@ class FaultInjector:
         sim.interceptor = met
         sim.clock.after(TRIGGER_TIMEOUT_MS, give_up)
 
-    def _on_trigger(self, sender: Process | None, receiver: Process, message: Any) -> bool:
+    def _on_trigger(self, sender: SimulatedProcess | None, receiver: SimulatedProcess, message: Any) -> bool:
         """Disrupt the link, or one of its ends and perhaps another node. Return whether to drop the frame."""
         rng = self.rng
         gone = False
@@ -248,7 +248,7 @@ class FaultInjector:
                 self._disrupt(rng.choice(others))
         return gone
 
-    def _disrupt(self, process: Process) -> None:
+    def _disrupt(self, process: SimulatedProcess) -> None:
         """Crash or pause a process, or partition it from some or all others."""
         sim, rng = self.sim, self.rng
         choice = rng.random()
@@ -265,7 +265,7 @@ class FaultInjector:
         else:
             self._isolate_process(process.pid)
 
-    def _pause_process(self, process: Process) -> None:
+    def _pause_process(self, process: SimulatedProcess) -> None:
         # Any other process is part of a command, such as the time query of a dump.
         kind = next((name for name, of in PAUSES.items() if isinstance(process, of)), "client pauses")
         self.sim.counters[kind] += 1

@@ -18,7 +18,7 @@ from zkv.core.shardmap import DOWN
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.injector import FaultInjector
 from zkv.sim.processes import MANAGER_PID
-from zkv.sim.workload import EXPIRE, PIPELINE, SCAN, WRITE, Workload
+from zkv.sim.workload import EXPIRE, PIPELINE, SCAN, WRITE, SimulatedWorkload
 
 HIGH_LATENCY_MS: Final = (175.0, 190.0)
 """A one-way latency so high that a node has many lease requests in flight."""
@@ -29,7 +29,7 @@ class Run(Protocol):
 
     sim: SimCluster
     rng: random.Random
-    workload: Workload
+    workload: SimulatedWorkload
     faults: FaultInjector
     fault_phase_ms: float
     in_fault_phase: bool

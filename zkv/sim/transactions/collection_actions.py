@@ -15,7 +15,7 @@ from zkv.core.keys import pack_tuple
 from zkv.core.shardmap import shard_of
 from zkv.errors import LockLost, WrongType, ZkvError
 from zkv.sim.processes import ClientProcess
-from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, RecordingTransaction, Refusal
+from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, GaveUp, RecordingTransaction
 from zkv.sim.transactions.interruptions import INTERRUPTIONS
 from zkv.sim.transactions.model import ERRORS, JOB_STATES, NO_RESULT, RANGE, VALUE, Key, ModelCall
 from zkv.sim.transactions.model_calls import (
@@ -226,7 +226,7 @@ class CollectionActions:
                 if rng.random() < 0.1:
                     yield Pause(rng.choice((0.005, 0.03)))
             if rng.random() < 0.1:
-                raise Refusal
+                raise GaveUp
 
         return self._transact(client, function, "short transactions on collections")
 

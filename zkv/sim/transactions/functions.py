@@ -31,7 +31,7 @@ from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavail
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.history import LIST, Observation, SeenRange
-from zkv.sim.transactions.interruptions import INTERRUPTIONS, Supervisor
+from zkv.sim.transactions.interruptions import INTERRUPTIONS, ProcedureSupervisor
 from zkv.sim.transactions.timeline import Timeline
 from zkv.values import TYPED
 
@@ -47,7 +47,7 @@ Bounds = tuple[str, int, int, bool, int | None]
 """The partition, start, stop, direction and limit of a range."""
 
 
-class Refusal(Exception):
+class GaveUp(Exception):
     """The exception with which a function gives up."""
 
 
@@ -114,7 +114,7 @@ class Actions:
         """`expires` says whether keys may get a TTL."""
         self.sim, self.rng, self.timeline = sim, rng, timeline
         self.observations: list[Observation] = []
-        self.supervisor = Supervisor(rng, sim.counters)
+        self.supervisor = ProcedureSupervisor(rng, sim.counters)
         self.size = rng.choice((2, 3, 3, 6))
         """The number of keys in a family, which determines the contention."""
         self.accounts = [b"account%d" % number for number in range(self.size)]
@@ -210,7 +210,7 @@ class Actions:
             committed = yield from self.supervisor.run(coordinator.run(body), attempts)
         except INTERRUPTIONS:
             return None  # its outcome stays unknown
-        except Refusal:
+        except GaveUp:
             counters["functions that raised"] += 1
             attempts[-1].discard_writes()
         except ZkvError as error:
@@ -236,7 +236,7 @@ class Actions:
             if self.rng.random() < 0.1:
                 yield from self._read_again(tx)
             if self.rng.random() < 0.08:
-                raise Refusal
+                raise GaveUp
 
         def action(client: ClientProcess) -> Procedure[None]:
             yield from self.transact(client, extended, self._timeout_s())
@@ -276,7 +276,7 @@ class Actions:
         for key in self.accounts:
             total += balance_of(*(yield from tx.get(key)))
         if total:
-            raise Refusal
+            raise GaveUp
 
     def _look(self, tx: RecordingTransaction) -> Procedure[None]:
         for _ in range(self.rng.choice((1, 2))):

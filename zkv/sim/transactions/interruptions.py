@@ -79,7 +79,7 @@ def raising_at(point: int, error: BaseException, procedure: Procedure[Any]) -> I
             gc.enable()
 
 
-class Supervisor:
+class ProcedureSupervisor:
     """Runs the procedures of one run."""
 
     def __init__(self, rng: random.Random, counters: Counter[str]) -> None:

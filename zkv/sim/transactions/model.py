@@ -46,7 +46,7 @@ class ModelCall:
         return " ".join(f"{self.kind}({self.key!r}).{self.method}({arguments}) -> {self.result!r}".split())
 
 
-class Context(NamedTuple):
+class CallContext(NamedTuple):
     """What the primary chooses for a call."""
 
     now_ms: int
@@ -55,13 +55,13 @@ class Context(NamedTuple):
 
 
 @dataclass
-class Collection:
+class ModelCollection:
     """The items of a collection."""
 
     KIND: ClassVar[str]
     EMPTY: ClassVar[Callable[[], Any]] = dict
     items: Any
-    context: Context = field(compare=False, repr=False)
+    context: CallContext = field(compare=False, repr=False)
 
     def length(self) -> int:
         return len(self.items)
@@ -70,7 +70,7 @@ class Collection:
         self.items.clear()
 
 
-class Hash(Collection):
+class ModelHash(ModelCollection):
     """A dict whose fields are listed in ascending order."""
 
     KIND = "hash"
@@ -108,7 +108,7 @@ class Hash(Collection):
         return name, self.items.pop(name)
 
 
-class Deque(Collection):
+class ModelDeque(ModelCollection):
     """A list. `maxlen` belongs to the caller, so each addition may have its own."""
 
     KIND = "deque"
@@ -139,7 +139,7 @@ class Deque(Collection):
         return self.items.pop(0)
 
 
-class SortedSet(Collection):
+class ModelSortedSet(ModelCollection):
     """A dict from members to scores, which is sorted whenever it is read."""
 
     KIND = "sorted set"
@@ -194,8 +194,8 @@ class SortedSet(Collection):
         return self.remove(*dict(self.range_by_score(low, high)))
 
 
-class Job(NamedTuple):
-    """A job of a `Queue`."""
+class ModelJob(NamedTuple):
+    """A job of a `ModelQueue`."""
 
     value: Any
     priority: int
@@ -205,7 +205,7 @@ class Job(NamedTuple):
     claim: int
 
 
-class Queue(Collection):
+class ModelQueue(ModelCollection):
     """A dict from ids to jobs, in the order of their arrival.
 
     A job that is due counts as ready. Its state changes at the next `take`, and then no longer depends on any clock.
@@ -213,11 +213,11 @@ class Queue(Collection):
 
     KIND = "queue"
 
-    def _in_state(self, state: str) -> list[tuple[bytes, Job]]:
+    def _in_state(self, state: str) -> list[tuple[bytes, ModelJob]]:
         jobs = [(name, job) for name, job in self.items.items() if job.state == state]
         return sorted(jobs, key=lambda item: -item[1].priority if state == "ready" else item[1].due_ms)
 
-    def _status(self, job: Job) -> str:
+    def _status(self, job: ModelJob) -> str:
         if job.state == "last":
             return "dead" if job.due_ms <= self.context.now_ms else "taken"
         return "ready" if job.due_ms <= self.context.now_ms else job.state
@@ -258,7 +258,7 @@ class Queue(Collection):
             if name not in self.items:
                 state = "last" if is_last else "delayed" if delay_ms else "ready"
                 due_ms = self.context.now_ms + delay_ms if delay_ms else 0
-                self.items[name] = Job(value, priority, state, due_ms, tries, self.context.new_claim(name))
+                self.items[name] = ModelJob(value, priority, state, due_ms, tries, self.context.new_claim(name))
 
     def take(self, most: int, hide_ms: int, max_tries: int | None) -> list[list[Any]]:
         for name, job in self.items.items():
@@ -272,7 +272,7 @@ class Queue(Collection):
         return self._deliveries(taken)
 
     def extend(self, claims: Iterable[Claim], hide_ms: int, at_least: bool) -> list[bool]:
-        def hide(name: bytes, job: Job) -> None:
+        def hide(name: bytes, job: ModelJob) -> None:
             self._change(name, state="last" if job.state == "last" else "taken")
             if not at_least or job.due_ms < self.context.now_ms + hide_ms:
                 self._change(name, due_ms=self.context.now_ms + hide_ms)
@@ -280,7 +280,7 @@ class Queue(Collection):
         return self._for_held(claims, hide)
 
     def release(self, claims: Iterable[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
-        def put_back(name: bytes, job: Job, delay_ms: int) -> None:
+        def put_back(name: bytes, job: ModelJob, delay_ms: int) -> None:
             self._change(name, state="ready", due_ms=0, claim=self.context.new_claim(name))
             if is_unused and job.tries:
                 self._change(name, tries=job.tries - 1)
@@ -304,10 +304,10 @@ class Queue(Collection):
         return held
 
 
-COLLECTIONS: Final = {model.KIND: model for model in (Hash, Deque, SortedSet, Queue)}
+COLLECTIONS: Final = {model.KIND: model for model in (ModelHash, ModelDeque, ModelSortedSet, ModelQueue)}
 
 
-class Entry(NamedTuple):
+class ModelEntry(NamedTuple):
     """What a key holds: a number, a collection that is not empty, or None. Calls never change an entry in place."""
 
     value: Any = None
@@ -316,7 +316,7 @@ class Entry(NamedTuple):
     @property
     def listed(self) -> Any:
         """The value as a range shows it."""
-        return (self.value.KIND, self.value.length()) if isinstance(self.value, Collection) else self.value
+        return (self.value.KIND, self.value.length()) if isinstance(self.value, ModelCollection) else self.value
 
 
 def _number(value: Any) -> Any:
@@ -325,7 +325,7 @@ def _number(value: Any) -> Any:
     return value
 
 
-def evaluate(entries: dict[Key, Entry], call: ModelCall, context: Context) -> Any:
+def evaluate(entries: dict[Key, ModelEntry], call: ModelCall, context: CallContext) -> Any:
     """Apply a call to `entries`, and return its result. If it raises one of `ERRORS`, return that class instead."""
     if call.kind == RANGE:
         return _range(entries, *call.arguments, **call.options)
@@ -339,22 +339,22 @@ def evaluate(entries: dict[Key, Entry], call: ModelCall, context: Context) -> An
 
 
 def _range(
-    entries: dict[Key, Entry], prefix: tuple[str], *, start: int, stop: int, reverse: bool, limit: int | None
+    entries: dict[Key, ModelEntry], prefix: tuple[str], *, start: int, stop: int, reverse: bool, limit: int | None
 ) -> list[tuple[Key, Any]]:
     keys: list[Key] = [(*prefix, number) for number in sorted(range(start, stop), reverse=reverse)]
-    return [(key, entries[key].listed) for key in keys if entries.get(key, Entry()).value is not None][:limit]
+    return [(key, entries[key].listed) for key in keys if entries.get(key, ModelEntry()).value is not None][:limit]
 
 
-def _on_collection(entry: Entry, call: ModelCall, context: Context) -> tuple[Entry, Any]:
+def _on_collection(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[ModelEntry, Any]:
     model = COLLECTIONS[call.kind]
     if entry.value is not None and not isinstance(entry.value, model):
         raise WrongType("another kind")
     collection = model(model.EMPTY() if entry.value is None else entry.value.items.copy(), context)
     result = getattr(collection, call.method)(*call.arguments, **call.options)
-    return Entry(collection, entry.expires_ms) if collection.items else Entry(), result
+    return ModelEntry(collection, entry.expires_ms) if collection.items else ModelEntry(), result
 
 
-def _on_key(entry: Entry, call: ModelCall, context: Context) -> tuple[Entry, Any]:
+def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[ModelEntry, Any]:
     exists = entry.value is not None
     words: tuple[Any, ...] = call.method, *call.arguments
     match words:
@@ -365,12 +365,12 @@ def _on_key(entry: Entry, call: ModelCall, context: Context) -> tuple[Entry, Any
         case ("ttl",):
             return entry, (entry.expires_ms - context.now_ms if entry.expires_ms else -1) if exists else None
         case ("delete",):
-            return Entry(), None
+            return ModelEntry(), None
         case "put", value, ttl_ms:
-            return Entry(value, context.now_ms + ttl_ms if ttl_ms else 0), None
+            return ModelEntry(value, context.now_ms + ttl_ms if ttl_ms else 0), None
         case "touch", ttl_ms:
-            return Entry(entry.value, context.now_ms + ttl_ms if ttl_ms and exists else 0), exists
+            return ModelEntry(entry.value, context.now_ms + ttl_ms if ttl_ms and exists else 0), exists
         case "incr", by:
             total = (_number(entry.value) if exists else 0) + by
-            return Entry(total, entry.expires_ms), total
+            return ModelEntry(total, entry.expires_ms), total
     raise AssertionError(f"the model does not know the call {call}")

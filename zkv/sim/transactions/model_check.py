@@ -20,8 +20,19 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, header_of
 from zkv.errors import LockLost, WrongType
 from zkv.sim.transactions.history import Observation
-from zkv.sim.transactions.model import ERRORS, NO_RESULT, RANGE, VALUE, Context, Entry, Key, ModelCall, Queue, evaluate
-from zkv.sim.transactions.timeline import Effect, Identity
+from zkv.sim.transactions.model import (
+    ERRORS,
+    NO_RESULT,
+    RANGE,
+    VALUE,
+    CallContext,
+    Key,
+    ModelCall,
+    ModelEntry,
+    ModelQueue,
+    evaluate,
+)
+from zkv.sim.transactions.timeline import Identity, WriteSet
 
 
 class StoredJob(NamedTuple):
@@ -43,14 +54,14 @@ class ModelCheck:
         """`keys` maps stored keys to those of the model. `is_complete` means that every transaction has finished."""
         self._keys, self._shard_of, self._is_complete = keys, shard_of, is_complete
         self._moments = [0]
-        self._states = [dict.fromkeys(keys.values(), Entry())]
+        self._states = [dict.fromkeys(keys.values(), ModelEntry())]
         """The entries from each of `_moments` on."""
         self._claims: set[tuple[bytes, int]] = set()
         self.results = 0
         """The number of results that were compared."""
 
     def check(
-        self, effects: Iterable[Effect], authors: Mapping[Identity, Observation], observations: Iterable[Observation]
+        self, effects: Iterable[WriteSet], authors: Mapping[Identity, Observation], observations: Iterable[Observation]
     ) -> None:
         """Raise `Violation` unless the model explains all effects and all observations."""
         writers: set[Observation] = set()
@@ -79,15 +90,15 @@ class ModelCheck:
 
     # --- Attempts that wrote ------------------------------------------------------------------------------------------
 
-    def _remove(self, entries: dict[Key, Entry], effect: Effect, keys: Iterable[Key]) -> None:
+    def _remove(self, entries: dict[Key, ModelEntry], effect: WriteSet, keys: Iterable[Key]) -> None:
         """Apply an expiry or an eviction."""
         for key in keys:
             now_ms = effect.cluster_ms[self._shard_of(key)]
             if effect.author[1] != wire.EVICT_EVENT and not 0 < entries[key].expires_ms <= now_ms:
                 raise Violation("early-expiry", f"{key!r} was removed at {now_ms}, when it was {entries[key]}")
-            entries[key] = Entry()
+            entries[key] = ModelEntry()
 
-    def _replay_writer(self, entries: dict[Key, Entry], effect: Effect, seen: Observation) -> None:
+    def _replay_writer(self, entries: dict[Key, ModelEntry], effect: WriteSet, seen: Observation) -> None:
         if effect.moment > seen.last_moment:
             raise Violation("lost-write", f"an attempt was acknowledged before moment {effect.moment}: {seen}")
         jobs, used, claims = _jobs_in(effect), set(), set()
@@ -103,7 +114,7 @@ class ModelCheck:
             if call.key not in used and _uses_expired(call, before, now_ms):
                 raise Violation("late-expiry", f"{call} used {before} at {now_ms}: {seen}")
             used.add(call.key)
-            expected = evaluate(entries, call, Context(now_ms, new_claim))
+            expected = evaluate(entries, call, CallContext(now_ms, new_claim))
             if expected in ERRORS if call.result is NO_RESULT else expected != call.result:
                 raise Violation(
                     "wrong-result",
@@ -115,7 +126,7 @@ class ModelCheck:
             raise Violation("wrong-lock", f"the claims {repeated} were given out before: {seen}")
         self._claims |= claims
 
-    def _compare_stored(self, entries: dict[Key, Entry], stored: Mapping[Key, Any], seen: Observation) -> None:
+    def _compare_stored(self, entries: dict[Key, ModelEntry], stored: Mapping[Key, Any], seen: Observation) -> None:
         for key, entry in entries.items():
             before = self._states[-1][key]
             if (write := stored.get(key)) is None:
@@ -131,7 +142,7 @@ class ModelCheck:
 
     # --- Attempts that wrote nothing ----------------------------------------------------------------------------------
 
-    def _states_during(self, seen: Observation) -> list[dict[Key, Entry]]:
+    def _states_during(self, seen: Observation) -> list[dict[Key, ModelEntry]]:
         first, end = (bisect_right(self._moments, moment) for moment in (seen.first_moment, seen.last_moment))
         return self._states[first - 1 : end]
 
@@ -145,14 +156,14 @@ class ModelCheck:
             differences.append(difference)
         raise Violation("wrong-result", f"no moment explains an attempt: {'; '.join(differences[:3])}: {seen}")
 
-    def _difference(self, seen: Observation, state: dict[Key, Entry], now_ms: int) -> str:
+    def _difference(self, seen: Observation, state: dict[Key, ModelEntry], now_ms: int) -> str:
         """Describe why an attempt cannot have run on `state` without an effect, or return ""."""
         entries = state.copy()
         for call in seen.calls:
             before = entries[call.key]
             if _uses_expired(call, before, now_ms):
                 return f"{call} used {before} at {now_ms}"
-            expected = evaluate(entries, call, Context(now_ms))
+            expected = evaluate(entries, call, CallContext(now_ms))
             is_blind = call.result is None or call.method == "done"  # so only a commit would have raised its error
             is_unsent = seen.is_discarded and is_blind and expected in (WrongType, LockLost)
             if expected != call.result and not is_unsent:
@@ -168,22 +179,22 @@ class ModelCheck:
         self.results += 1
 
 
-def _uncaught(calls: Iterable[ModelCall], state: dict[Key, Entry]) -> Iterator[Any]:
+def _uncaught(calls: Iterable[ModelCall], state: dict[Key, ModelEntry]) -> Iterator[Any]:
     """Yield the errors that calls raise on `state`, and that their function has not caught."""
     entries = state.copy()
     for call in calls:
-        if (expected := evaluate(entries, call, Context(0))) in ERRORS and expected is not call.result:
+        if (expected := evaluate(entries, call, CallContext(0))) in ERRORS and expected is not call.result:
             yield expected
 
 
-def _uses_expired(call: ModelCall, entry: Entry, now_ms: int) -> bool:
+def _uses_expired(call: ModelCall, entry: ModelEntry, now_ms: int) -> bool:
     overwrites = call.kind == VALUE and call.method in ("put", "delete")
     return 0 < entry.expires_ms <= now_ms and call.kind != RANGE and not overwrites
 
 
-def _compare_jobs(entries: Iterable[Entry], jobs: Mapping[bytes, StoredJob], seen: Observation) -> None:
+def _compare_jobs(entries: Iterable[ModelEntry], jobs: Mapping[bytes, StoredJob], seen: Observation) -> None:
     """Compare the jobs that were written with the model's, because a client may never take them again."""
-    for queue in (entry.value for entry in entries if isinstance(entry.value, Queue)):
+    for queue in (entry.value for entry in entries if isinstance(entry.value, ModelQueue)):
         for name in sorted(jobs.keys() & queue.items.keys()):
             job, stored = queue.items[name], jobs[name]
             found = stored.priority, stored.due_ms, stored.tries, stored.claim, stored.line == LAST_LINE
@@ -191,7 +202,7 @@ def _compare_jobs(entries: Iterable[Entry], jobs: Mapping[bytes, StoredJob], see
                 raise Violation("wrong-result", f"the job {name!r} became {stored}, not {job}: {seen}")
 
 
-def _jobs_in(effect: Effect) -> dict[bytes, StoredJob]:
+def _jobs_in(effect: WriteSet) -> dict[bytes, StoredJob]:
     """Return the jobs that were written, by their ids, which no two queues of a run share."""
     members = [(split_member(write.key)[1], write.value) for write in effect.writes if is_member(write.key)]
     return {

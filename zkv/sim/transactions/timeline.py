@@ -40,7 +40,7 @@ class Write(NamedTuple):
     expires_ms: int
 
 
-class Effect(NamedTuple):
+class WriteSet(NamedTuple):
     """All writes of a transaction or of a plain operation, including those of the members of collections."""
 
     moment: int
@@ -128,10 +128,10 @@ class Timeline:
                 raise Violation("partial-transaction", f"an intent was applied without a committed record: {step}")
             yield from (write._replace(moment=decided.get(transaction, write.moment)) for write in rows)
 
-    def effects(self) -> list[Effect]:
+    def effects(self) -> list[WriteSet]:
         """Return the committed transactions and plain writes in the order of their moments."""
-        effects: list[Effect] = []
-        decided: dict[bytes, Effect] = {}
+        effects: list[WriteSet] = []
+        decided: dict[bytes, WriteSet] = {}
         prepared_ms: dict[bytes, dict[int, int]] = defaultdict(dict)
         """Transaction id -> shard -> the time of its PREPARE."""
         for step, cluster_ms in zip(self._steps, self._applied_ms, strict=True):
@@ -145,12 +145,12 @@ class Timeline:
             if state == PREPARED:
                 prepared_ms[transaction][last.shard] = cluster_ms
             elif state == COMMITTED:
-                effects.append(Effect(last.moment, author, [*step], prepared_ms[transaction]))
+                effects.append(WriteSet(last.moment, author, [*step], prepared_ms[transaction]))
                 decided[transaction] = effects[-1]
             elif transaction in decided:
                 decided[transaction].writes.extend(step)
             else:
-                effects.append(Effect(last.moment, author, step, {last.shard: cluster_ms}))
+                effects.append(WriteSet(last.moment, author, step, {last.shard: cluster_ms}))
         return effects
 
     def _check_writer(self, observation: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:

@@ -21,7 +21,7 @@ from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.step_work import MeteredNode, lines_counted
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import ClientProcess, NodeProcess, Process
+from zkv.sim.processes import ClientProcess, NodeProcess, SimulatedProcess
 
 BATCH_KEYS: Final = 1000
 BATCH_ITEMS: Final = 200
@@ -54,7 +54,7 @@ class BulkCluster(SimCluster):
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Leave the result to the run."""
 
-    def step_process(self, process: Process) -> None:
+    def step_process(self, process: SimulatedProcess) -> None:
         process.step()
         if isinstance(process, NodeProcess):
             check_node(process.core)

@@ -20,7 +20,7 @@ from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, Process, SimDisk
+from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, SimDisk, SimulatedProcess
 from zkv.sim.run import SimRun
 from zkv.sim.workload import APPEND
 
@@ -50,7 +50,7 @@ class DiskCluster(SimCluster):
         """Route of a node on a cloned machine -> boot id of the original node."""
         super().__init__(*args, **kwargs)
 
-    def step_process(self, process: Process) -> None:
+    def step_process(self, process: SimulatedProcess) -> None:
         """Run a step, but let the manager hear a clone only while it also hears the original.
 
         Otherwise the clone could not be told from a restart of the original (SAFETY 36).

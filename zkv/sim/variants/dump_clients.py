@@ -21,12 +21,12 @@ from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Welcome, encode, read
 from zkv.dump.dumping import Dumped, dump_procedure
-from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
-from zkv.dump.load_batches import Batch, Batches, OffsetClock, prepare_put, verify
+from zkv.dump.format import BadDump, DumpWriter, End, Entries, Foot, Head, Reader
+from zkv.dump.load_batches import Batches, LoadBatch, OffsetClock, prepare_put, verify
 from zkv.errors import TimedOut, Unavailable
 from zkv.sim.checks.write_ledger import DumpedShard
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
+from zkv.sim.processes import MANAGER_PID, ClientProcess, SimulatedProcess
 from zkv.sim.transactions.interpreter import Interpreter
 
 RESEND_MS: Final = 500.0
@@ -35,7 +35,7 @@ TIMEOUT_MS: Final = 3000.0
 CALLS_AT_ONCE: Final = 3
 
 
-class ClusterTimeQuery(Process):
+class ClusterTimeQuery(SimulatedProcess):
     """Requests cluster time from the manager, as a command does before it starts, and retries until the timeout."""
 
     def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[int | None], None]) -> None:
@@ -66,7 +66,7 @@ class ClusterTimeQuery(Process):
         self._on_done(cluster_ms)
 
 
-class Command:
+class SimulatedCommand:
     """Base class of dumps and loads. If a command is killed, its effects remain and `on_done` is not called."""
 
     def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[bool], None]) -> None:
@@ -113,7 +113,7 @@ class Command:
             self._on_done(done)
 
 
-class Dump(Command):
+class SimulatedDump(SimulatedCommand):
     """A simulated `zkv-admin dump`."""
 
     def __init__(
@@ -217,7 +217,7 @@ def with_key_prefix(dump: bytes, prefix: str) -> bytes:
     which belong to the transactions.
     """
     sink = io.BytesIO()
-    writer = Writer(sink)
+    writer = DumpWriter(sink)
     for _, content in Reader(io.BytesIO(dump)):
         if isinstance(content, Head):
             writer.head(content)
@@ -245,7 +245,7 @@ class LoadedPut(NamedTuple):
     """How far the load's estimate of cluster time may have lagged."""
 
 
-class Load(Command):
+class SimulatedLoad(SimulatedCommand):
     """A simulated `zkv-admin load`."""
 
     def __init__(
@@ -262,7 +262,7 @@ class Load(Command):
         self._most_keys = most_keys
         self._op = operations.PUT_IF_ABSENT if if_absent else operations.PUT
         self._contents = verify(io.BytesIO(dump))
-        self._batches: Iterator[Batch] = iter(())
+        self._batches: Iterator[LoadBatch] = iter(())
         self._in_flight = 0
         self._ended = False
         self._requested_ms = sim.clock.now_ms
@@ -295,7 +295,7 @@ class Load(Command):
             self._check_complete()
             self._finish(True)
 
-    def _put(self, batch: Batch) -> None:
+    def _put(self, batch: LoadBatch) -> None:
         sim, now_ms = self.sim, self.sim.clock.now_ms
         assert self._time is not None
         put = prepare_put(batch, self._time.now_ms())
@@ -356,4 +356,4 @@ def entries_of(dump: bytes) -> dict[Any, tuple[Any, int]]:
     return found
 
 
-__all__ = ["Dump", "Load", "LoadedPut", "entries_of", "with_key_prefix"]
+__all__ = ["SimulatedDump", "SimulatedLoad", "LoadedPut", "entries_of", "with_key_prefix"]

@@ -30,7 +30,14 @@ from zkv.sim.checks.write_ledger import LedgerRow, WriteLedger
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
-from zkv.sim.variants.dump_clients import Command, Dump, Load, LoadedPut, entries_of, with_key_prefix
+from zkv.sim.variants.dump_clients import (
+    LoadedPut,
+    SimulatedCommand,
+    SimulatedDump,
+    SimulatedLoad,
+    entries_of,
+    with_key_prefix,
+)
 
 FAULT_PHASE_MS: Final = 3000.0
 LONG_TTLS_MS: Final = (1500, 4000, 8000, 30_000)
@@ -60,8 +67,8 @@ class DumpRun(SimRun):
         self.variant_rng = random.Random(seed ^ 0xD0A9)
         self.sim.ledger = WriteLedger()
         self.long_lived_keys = [f"{EXPIRING}-long{number}" for number in range(4)]
-        self.dumps: list[Dump] = []
-        self.loads: list[Load] = []
+        self.dumps: list[SimulatedDump] = []
+        self.loads: list[SimulatedLoad] = []
         self._last_dump: bytes | None = None
         """The last complete dump."""
         self._has_void_attempts = False
@@ -120,7 +127,7 @@ class DumpRun(SimRun):
 
         self.sim.clock.after(self.variant_rng.uniform(5.0, 120.0), start)
 
-    def _dump(self) -> Dump:
+    def _dump(self) -> SimulatedDump:
         self._started += 1
 
         def ended(done: bool) -> None:
@@ -129,16 +136,16 @@ class DumpRun(SimRun):
                 self._on_dumped(dump)
             self._schedule_command()
 
-        dump = Dump(
+        dump = SimulatedDump(
             self.sim, f"client-dump{self._started}", self.variant_rng, self.variant_rng.choice((1, 2, 16)), ended
         )
         self.dumps.append(dump)
         return dump
 
-    def _on_dumped(self, dump: Dump) -> None:
+    def _on_dumped(self, dump: SimulatedDump) -> None:
         self._last_dump, self._has_void_attempts = dump.data, bool(dump.restarts)
 
-    def _load(self, dump: bytes, *, if_absent: bool = False) -> Load:
+    def _load(self, dump: bytes, *, if_absent: bool = False) -> SimulatedLoad:
         self._started += 1
         self._partly_loaded = dump
 
@@ -150,20 +157,20 @@ class DumpRun(SimRun):
             self._schedule_command()
 
         pid, most = f"client-load{self._started}", self.variant_rng.choice((1, 3, 4096))
-        load = Load(self.sim, pid, dump, most, ended, if_absent=if_absent)
+        load = SimulatedLoad(self.sim, pid, dump, most, ended, if_absent=if_absent)
         self.loads.append(load)
         return load
 
-    def _disrupt(self, command: Command) -> None:
+    def _disrupt(self, command: SimulatedCommand) -> None:
         """At random, kill or pause a command, or crash a node while it runs."""
         clock, rng = self.sim.clock, self.variant_rng
-        lasting_ms = 60.0 if isinstance(command, Dump) else 20.0
+        lasting_ms = 60.0 if isinstance(command, SimulatedDump) else 20.0
         choice, when_ms = rng.random(), rng.expovariate(1 / lasting_ms)
 
         def kill() -> None:
             if command.alive:
                 command.kill()
-                self.sim.counters["dumps killed" if isinstance(command, Dump) else "loads killed"] += 1
+                self.sim.counters["dumps killed" if isinstance(command, SimulatedDump) else "loads killed"] += 1
                 self._schedule_command()
 
         def pause() -> None:
@@ -228,10 +235,10 @@ class DumpRun(SimRun):
                     "wrong-load", f"{read.key} should be {value!r} after a load, but is {read.value!r} ({read.outcome})"
                 )
 
-    def _succeeds(self, command: Command) -> bool:
+    def _succeeds(self, command: SimulatedCommand) -> bool:
         """Run the simulation for up to `ATTEMPT_MS`, and return whether the command succeeded."""
         sim = self.sim
-        name = "dumps" if isinstance(command, Dump) else "loads"
+        name = "dumps" if isinstance(command, SimulatedDump) else "loads"
         before, until_ms = sim.counters[name], sim.clock.now_ms + ATTEMPT_MS
         while command.alive and sim.clock.now_ms < until_ms:
             sim.run(sim.clock.now_ms + 100.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from zkv.checkers.violations import Violation
 from zkv.sim.run import SimRun
 from zkv.sim.transactions.functions import balance_of
-from zkv.sim.variants.dump_clients import Dump, entries_of
+from zkv.sim.variants.dump_clients import SimulatedDump, entries_of
 from zkv.sim.variants.dump_run import DumpRun
 from zkv.sim.variants.transaction_run import TransactionRun
 
@@ -17,7 +17,7 @@ class DumpTransactionRun(TransactionRun, DumpRun):
         super().__init__(seed)
         self.transactions.favour_transfers()
 
-    def _on_dumped(self, dump: Dump) -> None:
+    def _on_dumped(self, dump: SimulatedDump) -> None:
         """Check that the balances add up to 0, unless an account was evicted or a shard was reset."""
         super()._on_dumped(dump)
         accounts = set(self.transactions.actions.accounts)

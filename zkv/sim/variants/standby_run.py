@@ -20,7 +20,7 @@ from typing import Any, Final
 from zkv.checkers.violations import Violation
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.election import HEAD, Read, StoreReply, Swap, head_of
+from zkv.core.manager.state.election import HEAD, StoreRead, StoreReply, Swap, head_of
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.mapsync.leader_discovery import LeaderDiscovery
@@ -28,7 +28,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import SimRun
 
 PIDS: Final = (MANAGER_PID, "manager2", "manager3")
@@ -50,7 +50,7 @@ class StandbyProcess(ManagerProcess):
         """The changes that the leader has made but not yet sent to the state store."""
         self._sent: dict[int, list[Persist]] = {}
         """Serial number of a swap -> the changes that it contains."""
-        self._pending: deque[Effect | Read | Swap] = deque()
+        self._pending: deque[Effect | StoreRead | Swap] = deque()
         """The effects of the last step that have not been carried out. A pause may interrupt them."""
 
     def _create_manager(self, pages: StatePages, now_ms: float) -> Manager:
@@ -91,7 +91,7 @@ class StandbyProcess(ManagerProcess):
             self._decided, self._sent = [], {}
         self._pending += [*([request] if request else ()), *effects]
 
-    def _apply_effect(self, effect: Effect | Read | Swap) -> None:
+    def _apply_effect(self, effect: Effect | StoreRead | Swap) -> None:
         sim = self.sim
         if isinstance(effect, Send | Publish):
             version = wire.decode_header(effect.frame).map_version
@@ -112,7 +112,7 @@ class StandbyProcess(ManagerProcess):
                 if (serial := head_of(pages).serial) not in self._sent:
                     self._sent, self._decided = {serial: self._decided}, []
                 sim.send_to_store(self, effect, self._sent[serial])
-            case Read() | Swap():
+            case StoreRead() | Swap():
                 sim.send_to_store(self, effect, [])
 
 
@@ -152,7 +152,7 @@ class StandbyCluster(SimCluster):
 
     # --- The state store ----------------------------------------------------------------------------------------------
 
-    def send_to_store(self, sender: StandbyProcess, request: Read | Swap, decided: list[Persist]) -> None:
+    def send_to_store(self, sender: StandbyProcess, request: StoreRead | Swap, decided: list[Persist]) -> None:
         """Serve a request, or let it time out. A request that times out is applied at once, late, or never."""
         after, rng = self.clock.after, self.rng
 
@@ -180,8 +180,8 @@ class StandbyCluster(SimCluster):
                 serve_after_timeout,
             )
 
-    def _serve(self, sender: StandbyProcess, request: Read | Swap, decided: list[Persist]) -> StoreReply:
-        if isinstance(request, Read):
+    def _serve(self, sender: StandbyProcess, request: StoreRead | Swap, decided: list[Persist]) -> StoreReply:
+        if isinstance(request, StoreRead):
             return StoreReply(
                 self.version, {name: self.pages[name] for name in self.pages if request.whole or name == HEAD}
             )
@@ -214,7 +214,7 @@ class StandbyCluster(SimCluster):
 
     # --- Leader discovery, as in `zkv.runtime.transport.links` --------------------------------------------------------
 
-    def _manager_of(self, process: Process, frame: bytes) -> str:
+    def _manager_of(self, process: SimulatedProcess, frame: bytes) -> str:
         leaders = self.leaders[process.pid]
         for pid, request in leaders.requests(process.now_ms(), frame):
             self.network.send(process.pid, pid, (process.pid.encode(), request))

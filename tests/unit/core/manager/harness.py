@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from tests.support.wording import check_wording
-from zkv.core.manager.effects import Effect, Event, Persist, Probe, Publish, Send, StoredState, apply_persist
+from zkv.core.manager.effects import Effect, OperatorEvent, Persist, Probe, Publish, Send, StoredState, apply_persist
 from zkv.core.manager.manager import Manager
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
@@ -55,8 +55,8 @@ class ManagerHarness:
         self.peer_reports: dict[str, str] = {}
         self.client_reports: dict[int, str] = {}
         """By client, the nodes that it cannot reach."""
-        self.events: list[Event] = []
-        self.new_events: list[Event] = []
+        self.events: list[OperatorEvent] = []
+        self.new_events: list[OperatorEvent] = []
         """The events for the next transcript."""
         self.probes: list[str] = []
         self.published: list[wire.Header] = []
@@ -92,7 +92,7 @@ class ManagerHarness:
                     self.disk = apply_persist(self.disk, effect)
                     if effect.delta:
                         durable = effect.delta.version
-                case Event():
+                case OperatorEvent():
                     self._record(effect)
                 case Probe(boot, _, _):
                     self.probes.append(self.names[boot])
@@ -108,7 +108,7 @@ class ManagerHarness:
         assert self.disk.map == self.manager.map
         return effects
 
-    def _record(self, event: Event) -> None:
+    def _record(self, event: OperatorEvent) -> None:
         assert self.disk is not None, "an event before there is a state"
         self.disk = replace(self.disk, events=(*self.disk.events, event))
         self.events.append(event)
@@ -180,7 +180,7 @@ class ManagerHarness:
         check_wording(reason)
         return reason
 
-    def events_of(self, kind: str) -> list[Event]:
+    def events_of(self, kind: str) -> list[OperatorEvent]:
         """Return the events of one kind."""
         return [event for event in self.events if event.kind == kind]
 
@@ -246,7 +246,7 @@ class ManagerHarness:
         return lines
 
 
-def _summary(event: Event) -> str:
+def _summary(event: OperatorEvent) -> str:
     """Return the line for an event in a transcript."""
     numbers = [int(word) for word in re.findall(r"(?<=[ (])\d{1,8}\b", f" {event.text}")]
     return " ".join(str(part) for part in (event.kind, event.data.get("node"), numbers) if part)

@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from zkv.core.manager.state.election import HEAD, Election, Head, StoreReply
+from zkv.core.manager.state.election import HEAD, Election, HeadPage, StoreReply
 from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Leader, encode
@@ -57,7 +57,7 @@ def test_standby_trusts_state_store_only_after_continuous_progress(
 ) -> None:
     election = Election(1, "a", 1000)
     for place, serial in enumerate(serials):
-        now_ms, head = place * pause_ms, wire.pack([*Head(2, serial, 0, ["a"], True)])
+        now_ms, head = place * pause_ms, wire.pack([*HeadPage(2, serial, 0, ["a"], True)])
         assert election.request(now_ms) or election.request(now_ms)
         election.on_reply(StoreReply(serial, {HEAD: head}) if serial else StoreReply(trouble="away"), now_ms)
     assert election.is_sure == is_sure

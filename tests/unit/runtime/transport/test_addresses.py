@@ -18,7 +18,7 @@ from zkv.runtime.node.bind_address import NodeAddress, choose_address
 from zkv.runtime.system import is_listened_on
 from zkv.runtime.transport import probes
 from zkv.runtime.transport.addresses import is_local, route_to, stack_id
-from zkv.runtime.transport.probes import Probes
+from zkv.runtime.transport.probes import ProbeSockets
 
 
 def listener() -> socket.socket:
@@ -30,7 +30,7 @@ def listener() -> socket.socket:
 
 def outcome(endpoint: str, stack: int) -> list[tuple[int, bool]]:
     """Probe an endpoint, and return [(boot id, whether its exit is proven)], or [] if it was not probed."""
-    running = Probes()
+    running = ProbeSockets()
     running.start(7, endpoint, stack, 0.0)
     writable = select.select([], running.sockets(), [], 5.0)[1] if running.sockets() else []
     found = running.collect(0.0, {attempt.fileno() for attempt in writable})

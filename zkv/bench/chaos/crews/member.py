@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.bench.chaos.crews.timer import InterruptTimer, TimerExpired
 from zkv.bench.chaos.load import SHORT_TIMEOUTS_S, RateLimiter
-from zkv.bench.chaos.processes import TIMEOUT_S, Job, Worker
+from zkv.bench.chaos.processes import TIMEOUT_S, Worker, WorkerJob
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
 from zkv.client import Client
 from zkv.client.plans import FetchMap
@@ -24,14 +24,14 @@ TIMER_EXPIRED: Final = TimerExpired.__name__
 
 
 @dataclass(frozen=True, kw_only=True)
-class MemberJob(Job):
+class MemberJob(WorkerJob):
     """The parameters of a member of a crew."""
 
     commits: Connection | None = None
     """The member answers a message on this pipe when it is next about to commit."""
 
 
-class Refused(Exception):
+class Declined(Exception):
     """The function of a transaction has decided not to commit."""
 
 
@@ -40,7 +40,7 @@ class CallOutcome(NamedTuple):
 
     outcome: str
     error: str = ""
-    """The name of the exception's type, or "" after a success or `Refused`."""
+    """The name of the exception's type, or "" after a success or `Declined`."""
     result: Any = None
 
 
@@ -87,7 +87,7 @@ class CrewMember(Worker):
         self.runs, self.timer.has_fired = 0, False
         try:
             return CallOutcome(OK, result=call())
-        except Refused:
+        except Declined:
             return CallOutcome(NOT_DONE)
         except TimerExpired:
             return CallOutcome(UNKNOWN, TIMER_EXPIRED)

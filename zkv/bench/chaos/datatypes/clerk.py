@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from zkv.bench.chaos.crews.member import CallOutcome, CrewMember, MemberJob, Refused
+from zkv.bench.chaos.crews.member import CallOutcome, CrewMember, Declined, MemberJob
 from zkv.bench.chaos.datatypes import history as verbs
 from zkv.bench.chaos.datatypes.containers import execute
 from zkv.bench.chaos.datatypes.history import (
@@ -225,7 +225,7 @@ class Clerk(CrewMember):
                     results.append(execute(tx, number, step))
                 time.sleep(sleep_s)
             if is_refused:
-                raise Refused
+                raise Declined
             self.timer.postponed(lambda: self._write(number, ResultRecord(self.job.name, results)))
             return results
 

@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
-from zkv.client.recipes.blocks import Block, tracked_exit
+from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.recipes.queues.old_format import OldJob
@@ -81,7 +81,7 @@ class Job:
         queue = self._queue
         left_ms = min(1000 * (self._due_s - now_s()), queue._hide_ms)
         every_s = max(left_ms, queue._hide_ms / 10) / 3000
-        self._block = block = Block(self)
+        self._block = block = WithBlock(self)
         try:
             self._stop_extending = repeat(
                 queue._client, every_s, lambda: queue._extend_steps([self], queue._hide_ms, at_least=True), block

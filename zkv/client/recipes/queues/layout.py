@@ -22,7 +22,7 @@ SHARD_GROUPS: Final = 64
 ID_BYTES: Final = 12
 
 
-class Row(NamedTuple):
+class JobRow(NamedTuple):
     """A job as the verb `queue.put` takes it."""
 
     id: bytes
@@ -33,14 +33,14 @@ class Row(NamedTuple):
     is_dead: bool
 
 
-def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority: int) -> list[Row]:
+def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority: int) -> list[JobRow]:
     """Return a row with a random id for each value. Raise UsageError if an argument is invalid."""
     if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
         raise UsageError(f"values must be an iterable of job values, such as a list, not {type(values).__name__}")
     if type(priority) is not int or abs(priority) > MAX_PRIORITY:
         raise UsageError(f"priority must be an integer from -100 to 100, not {priority!r}")
     delay_ms, encoded = checked_ms("delay_s", delay_s), codec.encode_column(list(values))
-    return [Row(os.urandom(ID_BYTES).hex().encode(), value, priority, delay_ms, 0, False) for value in encoded]
+    return [JobRow(os.urandom(ID_BYTES).hex().encode(), value, priority, delay_ms, 0, False) for value in encoded]
 
 
 def queue_name(key: str) -> str:

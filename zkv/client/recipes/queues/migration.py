@@ -21,7 +21,7 @@ from msgpack import ExtType
 from zkv.client.collections.base import parts_of
 from zkv.client.plans import One, Step
 from zkv.client.recipes.background import repeat
-from zkv.client.recipes.queues.layout import Row
+from zkv.client.recipes.queues.layout import JobRow
 from zkv.client.recipes.queues.old_format import OldJob, OldJobs
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.core import operations
@@ -169,7 +169,7 @@ class Migration:
                 return [job for job in jobs if job.status_at(now_ms) == "taken"]
         return jobs
 
-    def _transaction(self, jobs: Sequence[OldJob], rows: Sequence[Row]) -> Step:
+    def _transaction(self, jobs: Sequence[OldJob], rows: Sequence[JobRow]) -> Step:
         old = self._old
         plans = [One(operations.DELETE_IF_VERSION, job.key, _ignore, operand=job.version) for job in jobs]
         plans += [One(operations.DELETE, key, _ignore) for key in old.value_keys(jobs)]
@@ -177,9 +177,9 @@ class Migration:
         return execute_atomically(old.client, plans, old.client._timeout_ms(None))
 
 
-def _row(job: OldJob, value: Any, now_ms: int) -> Row:
+def _row(job: OldJob, value: Any, now_ms: int) -> JobRow:
     stored = MISSING_VALUE if value is None else value
-    return Row(job.id.encode(), stored, job.priority, max(0, job.due_ms - now_ms), job.tries, job.is_last_attempt)
+    return JobRow(job.id.encode(), stored, job.priority, max(0, job.due_ms - now_ms), job.tries, job.is_last_attempt)
 
 
 def _ignore(*_: object) -> None:

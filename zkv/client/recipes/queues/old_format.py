@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zkv.client.plans import FetchMap, Step
-from zkv.client.recipes.queues.layout import QueueKeys, Row
+from zkv.client.recipes.queues.layout import JobRow, QueueKeys
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.scan import Scan
 from zkv.core import operations
@@ -126,7 +126,7 @@ class OldJobs:
         """Return the keys of the values that are stored separately."""
         return [self.keys.old_values + job.id for job in jobs if job.value is None]
 
-    def put(self, rows: Sequence[Row]) -> Generator[Step, Any, list[str]]:
+    def put(self, rows: Sequence[JobRow]) -> Generator[Step, Any, list[str]]:
         """Add jobs and return their ids."""
         now_ms, stamp_us = (yield from self.now_ms()), wall_us() - len(rows)
         keys = [self.keys.old_key(row.priority, stamp_us + at, row.id[:12].decode()) for at, row in enumerate(rows)]

@@ -19,7 +19,7 @@ from zkv.core.manager.membership.roster import label
 from zkv.core.manager.shards.heavy_shards import rearrange_around
 from zkv.core.manager.shards.lost_shards import possible_survivors, remedy
 from zkv.core.manager.shards.scheduler import candidates
-from zkv.core.placement.rearrange import Bound
+from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol.messages import Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import DEAD, UP, Member, is_large
@@ -126,7 +126,7 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
             yield {"planning": True}
 
 
-def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Bound | None) -> dict[str, Any]:
+def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: ImbalanceBound | None) -> dict[str, Any]:
     """Return the moves that lead from the current map to `sets`.
 
     The size of a shard is estimated as its primary's total divided by the number of copies that the primary holds.

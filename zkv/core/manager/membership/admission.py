@@ -24,7 +24,7 @@ FORMERS_LIMIT: Final = 1024
 """Maximum number of *formers* in a JOIN: the boot ids of the earlier processes whose data the node holds."""
 
 
-class Refusal(Exception):
+class FrameRefused(Exception):
     """Raised to reply to a frame with REFUSED."""
 
     def __init__(self, code: int, text: str) -> None:
@@ -34,7 +34,7 @@ class Refusal(Exception):
 
 
 def admit(roster: Roster, boot: int, request: Join) -> None:
-    """Handle a node's request to become or remain a member. Raises `Refusal` or `Malformed`."""
+    """Handle a node's request to become or remain a member. Raises `FrameRefused` or `Malformed`."""
     known = roster.members.get(boot)
     if known is not None and known.state == DEAD and request.lives:
         # The node has seen the map that lists it as dead. The proof was therefore wrong, and the node may hold the last
@@ -42,7 +42,9 @@ def admit(roster: Roster, boot: int, request: Join) -> None:
         roster.revive(boot)
         return
     if roster.is_retired(boot):
-        raise Refusal(wire.WRONG_BOOT, f"boot {boot:016x} was proven dead or has left the cluster; restart the node")
+        raise FrameRefused(
+            wire.WRONG_BOOT, f"boot {boot:016x} was proven dead or has left the cluster; restart the node"
+        )
     joining = _member_from(boot, request)
     if known is not None:
         roster.set_disk(boot, joining.disk)  # its WAL may have failed or been rewritten (SAFETY 35)
@@ -50,31 +52,31 @@ def admit(roster: Roster, boot: int, request: Join) -> None:
     _retire_formers(roster, joining)
     if roster.formed and request.member:
         # Its peers would restart their streams to it at 1, and it would discard the new batches as duplicates.
-        raise Refusal(wire.WRONG_BOOT, f"boot {boot:016x} is no longer a member of the cluster; restart the node")
+        raise FrameRefused(wire.WRONG_BOOT, f"boot {boot:016x} is no longer a member of the cluster; restart the node")
     if not request.member:
         _check_reachable(roster, joining)
     _claim_endpoint(roster, joining)
     _claim_name(roster, joining)
     if len(roster.members) >= MEMBER_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"the cluster has reached its limit of {MEMBER_LIMIT} members")
+        raise FrameRefused(wire.BAD_REQUEST, f"the cluster has reached its limit of {MEMBER_LIMIT} members")
     roster.add(joining)
 
 
 def _member_from(boot: int, request: Join) -> Member:
-    """Return the member that a JOIN describes. Raises `Refusal` if the description is invalid."""
+    """Return the member that a JOIN describes. Raises `FrameRefused` if the description is invalid."""
     name, endpoint, zone, weight, owns_port, stack = request[:6]
     host = request.host or ""
     if not BOOT_ID_LOW <= boot <= BOOT_ID_HIGH:
-        raise Refusal(wire.BAD_REQUEST, f"invalid boot id: {boot}")
+        raise FrameRefused(wire.BAD_REQUEST, f"invalid boot id: {boot}")
     if max(len(zone), len(host)) > ZONE_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"host or zone name is too long: the limit is {ZONE_LIMIT} characters")
+        raise FrameRefused(wire.BAD_REQUEST, f"host or zone name is too long: the limit is {ZONE_LIMIT} characters")
     try:
         NodeConfig(name=name, advertise=endpoint, zone=zone, host=host, weight=weight)
     except SettingError as error:
-        raise Refusal(wire.BAD_REQUEST, str(error)) from error
+        raise FrameRefused(wire.BAD_REQUEST, str(error)) from error
     formers = tuple(request.formers or ())
     if len(formers) > FORMERS_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"JOIN lists too many earlier boot ids: the limit is {FORMERS_LIMIT}")
+        raise FrameRefused(wire.BAD_REQUEST, f"JOIN lists too many earlier boot ids: the limit is {FORMERS_LIMIT}")
     return Member(
         boot,
         name,
@@ -94,44 +96,46 @@ def _retire_formers(roster: Roster, joining: Member) -> None:
     """Mark as dead the earlier processes whose data the joining node holds (SAFETY 36).
 
     The node has locked their data directory, so they have exited. A host can be cloned with its disks, however, so this
-    raises `Refusal` if one of them still responds, or if another node has rejoined with the same data.
+    raises `FrameRefused` if one of them still responds, or if another node has rejoined with the same data.
     """
     for other in roster.find("former", *joining.former_boots):
         is_rival = other.state == UP and other.boot not in joining.former_boots
         if is_rival and not set(other.former_boots).isdisjoint(joining.former_boots):
-            raise Refusal(wire.BAD_REQUEST, f"{label(other)} has already rejoined with the same data")
+            raise FrameRefused(wire.BAD_REQUEST, f"{label(other)} has already rejoined with the same data")
     for former in [roster.members[boot] for boot in joining.former_boots if boot in roster.members]:
         if former.state == DEAD:
             continue
         if roster.is_responsive(former.boot):
             roster.probes.request(former)
-            raise Refusal(wire.BAD_REQUEST, f"this node has the data of {label(former)}, which is still responding")
+            raise FrameRefused(
+                wire.BAD_REQUEST, f"this node has the data of {label(former)}, which is still responding"
+            )
         roster.mark_dead(former.boot, f"a new process, {joining.boot:016x}, has opened its data directory")
 
 
 def _check_reachable(roster: Roster, joining: Member) -> None:
-    """Raise `Refusal` if loopback addresses would keep the new node and the members from reaching each other."""
+    """Raise `FrameRefused` if loopback addresses would keep the new node and the members from reaching each other."""
     if not roster.find("loopback", not is_loopback(joining.endpoint)):
         return
     up = [member for member in roster.members.values() if member.state == UP]
     hidden = hidden_by_loopback([joining, *up])
     if joining.boot in hidden:
-        raise Refusal(wire.BAD_REQUEST, f"this node advertises {joining.endpoint}, {ADVICE}")
+        raise FrameRefused(wire.BAD_REQUEST, f"this node advertises {joining.endpoint}, {ADVICE}")
     if roster.formed and 2 * len(hidden) > len(up):
         first = roster.members[min(hidden)]
         cause = f"{first.name} advertises {first.endpoint}, {ADVICE}"
-        raise Refusal(wire.BAD_REQUEST, f"this node would be unable to reach the other members: {cause}")
+        raise FrameRefused(wire.BAD_REQUEST, f"this node would be unable to reach the other members: {cause}")
 
 
 def _claim_endpoint(roster: Roster, joining: Member) -> None:
-    """Raise `Refusal` if a member responds at the new node's endpoint, and mark as dead any that has lost its port."""
+    """Raise `FrameRefused` if a member responds at the new node's endpoint. Mark as dead any that lost its port."""
     for other in roster.find("endpoint", joining.endpoint):
         if other.state == DEAD:
             continue
         if roster.is_responsive(other.boot):
             # This JOIN may be older than the member at that endpoint, so it proves nothing until that member is silent.
             roster.probes.request(other)
-            raise Refusal(wire.BAD_REQUEST, f"{label(other)} is still responding at {other.endpoint}")
+            raise FrameRefused(wire.BAD_REQUEST, f"{label(other)} is still responding at {other.endpoint}")
         # Both must have bound the port themselves and in the same network stack, because two hosts can have the same
         # address (SAFETY 32).
         if joining.owns_port and other.owns_port and joining.stack == other.stack != 0:
@@ -139,13 +143,13 @@ def _claim_endpoint(roster: Roster, joining: Member) -> None:
 
 
 def _claim_name(roster: Roster, joining: Member) -> None:
-    """Raise `Refusal` if a member with the new node's name responds. Before formation, remove a silent one."""
+    """Raise `FrameRefused` if a member with the new node's name responds. Before formation, remove a silent one."""
     for other in roster.find("name", joining.name):
         if other.state != UP:
             continue
         if roster.is_responsive(other.boot):
             roster.probes.request(other)
             text = f"the name {joining.name} is taken by the node at {other.endpoint}; choose another name"
-            raise Refusal(wire.BAD_REQUEST, text)
+            raise FrameRefused(wire.BAD_REQUEST, text)
         if not roster.formed:
             roster.remove(other.boot)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from zkv import __version__
 from zkv.core import features
 from zkv.core.manager.event_log import EventLog
-from zkv.core.manager.membership.admission import Refusal
+from zkv.core.manager.membership.admission import FrameRefused
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, UP, Member
 
@@ -43,9 +43,9 @@ class FeatureNegotiation:
         """By boot id. This is not stored, because members repeat their announcements."""
 
     def check_join(self, release: Release) -> None:
-        """Raise `Refusal` if a node of this release may not become a member."""
+        """Raise `FrameRefused` if a node of this release may not become a member."""
         if missing := self.enabled - release.features:
-            raise Refusal(
+            raise FrameRefused(
                 wire.UNSUPPORTED,
                 f"this node runs zkv {release.version}, which lacks features that the cluster uses "
                 f"({', '.join(sorted(missing))}); upgrade it to zkv {__version__}",

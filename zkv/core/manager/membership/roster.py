@@ -51,7 +51,7 @@ RETIRED_LIMIT: Final = 8192
 """Number of boot ids to which `mark_dead` trims the list of those that must not join again."""
 
 
-class Liveness(NamedTuple):
+class LivenessVerdict(NamedTuple):
     """The result of evaluating all members in one step."""
 
     fresh: set[int]
@@ -121,9 +121,9 @@ class Roster:
         """By member, when its state last changed on the awake clock."""
         self._returned_ms: dict[int, float] = {}
         """When each recently returned member came back from DOWN. For `dead_ms` it is not counted in
-        `Liveness.fresh`, because other members may be about to return too.
+        `LivenessVerdict.fresh`, because other members may be about to return too.
         """
-        self._cached: tuple[Liveness, list[Member]] | None = None
+        self._cached: tuple[LivenessVerdict, list[Member]] | None = None
         """The last result of `evaluate` and the members that are down. Set only while nothing but silence or a report
         could change them.
         """
@@ -331,7 +331,7 @@ class Roster:
 
     # --- evaluation ---------------------------------------------------------------------------------------------------
 
-    def evaluate(self, map: ShardMap, now_ms: float) -> Liveness:
+    def evaluate(self, map: ShardMap, now_ms: float) -> LivenessVerdict:
         """Evaluate all silent and reported members together, given the current `map` (SAFETY 31, 32).
 
         The result is cached while all is well. Every heartbeat can cause a step, so examining all members in each step
@@ -348,11 +348,11 @@ class Roster:
             self._cached = liveness, [member for member in self.members.values() if member.state == DOWN]
         return liveness
 
-    def _evaluate_all(self, map: ShardMap, now_ms: float) -> Liveness:
+    def _evaluate_all(self, map: ShardMap, now_ms: float) -> LivenessVerdict:
         self.probes.update(self.members.values(), self._detector.is_quiet, now_ms)
         live = self._trusted()
         if not self.formed:
-            return Liveness(live, set())
+            return LivenessVerdict(live, set())
         awake_ms = self.awake_ms
         pairs = self._apply_peer_reports(map, live)
         was_mass_silence = self._detector.in_mass_silence
@@ -366,7 +366,7 @@ class Roster:
             self._log.add("doubt", "most nodes stopped responding at once; waiting longer before marking them down")
         if self._client_reports:
             self._apply_client_reports(map)
-        return Liveness({boot for boot in live if self.members[boot].state == UP}, pairs)
+        return LivenessVerdict({boot for boot in live if self.members[boot].state == UP}, pairs)
 
     def _apply_peer_reports(self, map: ShardMap, live: set[int]) -> set[tuple[int, int]]:
         """Mark as DOWN the members that most peers cannot reach, and return the pairs to separate, in both orders."""

@@ -33,7 +33,7 @@ READING_TIMEOUT_MS: Final = 3000.0
 """A progress report expires after this time. A node that is replaying its WAL sends several per second."""
 
 
-class Claim(NamedTuple):
+class DiskClaim(NamedTuple):
     """The data that a node says it has from its earlier processes."""
 
     formers: frozenset[int]
@@ -50,7 +50,7 @@ class DiskRejoin:
     """The claims of the nodes that restarted with data on disk."""
 
     def __init__(self) -> None:
-        self._claims: dict[int, Claim] = {}
+        self._claims: dict[int, DiskClaim] = {}
         self._reading: dict[str, tuple[float, float]] = {}
         """By node name, the fraction of its WAL that it has replayed, and when it reported that on the awake clock."""
         self.incomplete: list[int] = []
@@ -63,7 +63,7 @@ class DiskRejoin:
             positions = dict(reversed([*zip(joining.shards, joining.positions, strict=True)]))
             is_incomplete = len(positions) < len(joining.shards)  # an incomplete WAL lists a shard twice
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
-            self._claims[boot] = Claim(frozenset(joining.formers), positions, is_incomplete, since_ms)
+            self._claims[boot] = DiskClaim(frozenset(joining.formers), positions, is_incomplete, since_ms)
         else:
             self._claims.pop(boot, None)
 

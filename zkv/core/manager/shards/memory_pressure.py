@@ -33,7 +33,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from zkv.core.manager.admin.capacity import is_over_limit
-from zkv.core.manager.effects import Event
+from zkv.core.manager.effects import OperatorEvent
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.shards.heavy_shards import (
@@ -77,7 +77,7 @@ class MemoryPressure:
         log: EventLog,
         reports: MemoryReports,
         factors: Mapping[str, float],
-        events: Iterable[Event],
+        events: Iterable[OperatorEvent],
     ) -> None:
         """Resume with the `factors` and `events` of the stored state."""
         self._settings = settings

@@ -22,7 +22,7 @@ from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, ne
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
-from zkv.core.placement.rearrange import Arrangement, Bound
+from zkv.core.placement.rearrange import Arrangement, ImbalanceBound
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap, is_large
 
@@ -35,7 +35,7 @@ in flight by a few milliseconds; this limit keeps that below one call in a hundr
 """
 
 
-class Changes(NamedTuple):
+class SchedulerDecisions(NamedTuple):
     """The scheduler's decisions in one tick."""
 
     shards: dict[int, Shard]
@@ -141,7 +141,7 @@ class Scheduler:
         if self.layout:
             boots = {member.name: member.boot for member in eligible}
             sets = [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
-            return iter([Arrangement(sets, Bound())])
+            return iter([Arrangement(sets, ImbalanceBound())])
         current = self._expected_replicas(view.map, frozenset(member.boot for member in eligible))
         replicas, width = self._settings.replicas, self._settings.scatter_width
         return rearrange_around(view.heavy, view.relocation, candidates(eligible), current, replicas, width)
@@ -166,10 +166,10 @@ class Scheduler:
         """Return `replicas` with excluded members last, so that the primary is not excluded if that can be avoided."""
         return tuple(sorted(replicas, key=self._excluded.__contains__)) if self._excluded else replicas
 
-    def next_changes(self, view: ClusterView) -> Changes:
+    def next_changes(self, view: ClusterView) -> SchedulerDecisions:
         """Return the changes to make now. Call this once per tick, after `update_target`."""
         map = view.map
-        changes = Changes({}, Counter(), defaultdict(list), set())
+        changes = SchedulerDecisions({}, Counter(), defaultdict(list), set())
         if self._is_outdated:
             return changes
         self._ticks += 1

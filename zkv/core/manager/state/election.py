@@ -40,7 +40,7 @@ REREAD_MS: Final = 2000.0
 """Minimum interval at which a standby rereads all pages of a state that keeps changing."""
 
 
-class Head(NamedTuple):
+class HeadPage(NamedTuple):
     """The page that every swap replaces."""
 
     leader: Number = 0
@@ -55,10 +55,10 @@ class Head(NamedTuple):
     """Whether the leader knew that no member has a newer map than the state store."""
 
 
-_FORM: Final = as_array(Head)
+_FORM: Final = as_array(HeadPage)
 
 
-class Read(NamedTuple):
+class StoreRead(NamedTuple):
     """A request for a consistent read of the head, or of all pages if `whole` is true."""
 
     whole: bool
@@ -72,7 +72,7 @@ class Swap(NamedTuple):
 
 
 class StoreReply(NamedTuple):
-    """The result of a `Read` or a `Swap`."""
+    """The result of a `StoreRead` or a `Swap`."""
 
     version: int | None = None
     """The version of the state store afterwards; None if the swap was rejected or the outcome is unknown."""
@@ -82,17 +82,17 @@ class StoreReply(NamedTuple):
 
 
 class _Write(NamedTuple):
-    head: Head
+    head: HeadPage
     pages: Pages
     writes: int
     """Number of calls of `Election.write` that are durable once this swap succeeds."""
     began_ms: float
 
 
-def head_of(pages: Pages) -> Head:
+def head_of(pages: Pages) -> HeadPage:
     """Return the head in `pages`. Raises DamagedState if it cannot be parsed."""
     try:
-        return _FORM.decode(wire.unpack(pages[HEAD])) if HEAD in pages else Head()
+        return _FORM.decode(wire.unpack(pages[HEAD])) if HEAD in pages else HeadPage()
     except wire.UNPARSABLE as error:
         raise DamagedState(f"cannot parse its head page ({error!r})") from error
 
@@ -107,13 +107,13 @@ class Election:
         self._endpoint = endpoint
         self.takeover_ms = takeover_ms
         self.leads = False
-        self.head = Head()
+        self.head = HeadPage()
         self.pages: Pages = {}
         """The result of the last read of all pages. A new leader starts from these."""
         self.trouble = ""
         """Why the last request to the state store failed; empty if it did not."""
         self.is_sure = False
-        """See `Head.is_sure`. A standby is sure if it has seen a sure leader write and has polled the state store
+        """See `HeadPage.is_sure`. A standby is sure if it has seen a sure leader write and has polled the state store
         without a gap since, which rules out a restore from a backup.
         """
         self._seen_ms = -inf
@@ -122,7 +122,7 @@ class Election:
         """Number of calls of `write`, and how many of them are durable."""
         self._version: int | None = None
         """The version of the state store, or None if it must be read before the next swap."""
-        self._in_flight: Read | Swap | None = None
+        self._in_flight: StoreRead | Swap | None = None
         self._due_ms = -inf
         self._waiting: dict[str, bytes] = {}
         """The pages that are queued for the next swap."""
@@ -136,7 +136,7 @@ class Election:
         self._is_whole = False
         """Whether `pages` belongs to `_version`."""
         self._has_registered = False
-        """Whether a swap of this manager has succeeded, and has thus listed its endpoint in `Head.managers`."""
+        """Whether a swap of this manager has succeeded, and has thus listed its endpoint in `HeadPage.managers`."""
 
     @property
     def next_wake_ms(self) -> float:
@@ -156,7 +156,7 @@ class Election:
         if not self.trouble:
             self._due_ms = -inf
 
-    def request(self, now_ms: float, leaderless_ms: float = inf) -> Read | Swap | None:
+    def request(self, now_ms: float, leaderless_ms: float = inf) -> StoreRead | Swap | None:
         """Return the request to send to the state store now, if any. `leaderless_ms` says since when most nodes have
         been looking for a leader.
         """
@@ -176,7 +176,7 @@ class Election:
             self._seen_ms = -inf
             self._same_head_ms = self._same_leader_ms = inf  # the leader may be unable to reach it too
             self._due_ms = self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
-        elif isinstance(request, Read):
+        elif isinstance(request, StoreRead):
             self._observe(head_of(reply.pages), now_ms)
             if request.whole:
                 self.pages, self._is_whole, self._whole_ms = reply.pages, True, now_ms
@@ -185,7 +185,7 @@ class Election:
             if self._writing is not None:
                 self._written(self._writing)
 
-    def _observe(self, head: Head, now_ms: float) -> None:
+    def _observe(self, head: HeadPage, now_ms: float) -> None:
         former, self.head = self.head, head
         is_same = (head.leader, head.serial) == (former.leader, former.serial)
         self._same_head_ms = min(self._same_head_ms, now_ms) if is_same else now_ms
@@ -207,21 +207,21 @@ class Election:
         if not self._waiting:
             self._due_ms = write.began_ms + self.takeover_ms / RENEWALS_PER_TIMEOUT
 
-    def _as_leader(self, now_ms: float) -> Read | Swap:
+    def _as_leader(self, now_ms: float) -> StoreRead | Swap:
         if self._version is None:
-            return Read(whole=False)
+            return StoreRead(whole=False)
         if self._writing is None:
             serial = self.head.serial + 1
-            head = Head(self._boot, serial, serial if self._waiting else self.head.changed, is_sure=self.is_sure)
+            head = HeadPage(self._boot, serial, serial if self._waiting else self.head.changed, is_sure=self.is_sure)
             self._writing, self._waiting = _Write(head, self._waiting, self.writes, now_ms), {}
         return self._swap(self._writing.head, self._writing.pages)
 
-    def _as_standby(self, now_ms: float, leaderless_ms: float) -> Read | Swap | None:
+    def _as_standby(self, now_ms: float, leaderless_ms: float) -> StoreRead | Swap | None:
         if self._version is None:
             is_old = head_of(self.pages).changed != self.head.changed
-            return Read(whole=is_old and now_ms - self._whole_ms >= REREAD_MS)
+            return StoreRead(whole=is_old and now_ms - self._whole_ms >= REREAD_MS)
         if self._is_vacant(leaderless_ms):
-            return self._as_leader(now_ms) if self._is_whole else Read(whole=True)
+            return self._as_leader(now_ms) if self._is_whole else StoreRead(whole=True)
         if not self._has_registered and self._endpoint not in self.head.managers:
             return self._swap(self.head, {})
         self._version, self._due_ms = None, self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
@@ -243,7 +243,7 @@ class Election:
             )
         )
 
-    def _swap(self, head: Head, pages: Pages) -> Swap:
+    def _swap(self, head: HeadPage, pages: Pages) -> Swap:
         assert self._version is not None
         managers: Sequence[str] = self.head.managers
         if self._endpoint not in managers:

@@ -19,7 +19,7 @@ from typing import Final
 from zkv import __version__
 from zkv.core.manager.effects import Effect, Persist, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.election import Election, Read, StoreReply, Swap
+from zkv.core.manager.state.election import Election, StoreRead, StoreReply, Swap
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.mapsync.leader_discovery import POLL_MS
 from zkv.core.protocol import wire
@@ -78,7 +78,7 @@ class Leadership:
         wall_ms: int = 0,
         layout: str | None = None,
         reply: StoreReply | None = None,
-    ) -> tuple[list[Effect], Read | Swap | None]:
+    ) -> tuple[list[Effect], StoreRead | Swap | None]:
         """Take one step, like `Manager.step`. Raises DamagedState.
 
         Return the effects that may be performed at once, and a request for the state store whose `reply` must be passed

@@ -17,7 +17,7 @@ from typing import Any
 
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import StoredState
-from zkv.core.manager.membership.admission import Refusal
+from zkv.core.manager.membership.admission import FrameRefused
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation
 from zkv.core.manager.membership.foreign_nodes import ForeignNodes
 from zkv.core.manager.outbox import Outbox
@@ -51,7 +51,7 @@ class MapAdoption:
     def check_version(self, state: ClusterState, route: bytes, header: Header) -> bool:
         """Compare the sender's map version with the manager's, and return whether its frame may be handled.
 
-        Raises `Refusal` if the sender is a member that has kept a diverged map for too long.
+        Raises `FrameRefused` if the sender is a member that has kept a diverged map for too long.
         """
         map, version, boot = state.map, header.map_version, header.sender
         if map.descends_from(version):
@@ -75,10 +75,10 @@ class MapAdoption:
         reason = f"the manager resumed from map {map.fork_version} and does not know this node's map {version}"
         advice = "to discard its data, restart it without its data directory"
         self._foreign.log_once(boot, f"{map.name_of(boot)} is refused: {reason}; {advice}")
-        raise Refusal(wire.WRONG_BOOT, reason)
+        raise FrameRefused(wire.WRONG_BOOT, reason)
 
     def receive_foreign(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
-        """Handle a frame from another cluster. Raises `Refusal` unless that may be the manager's own, lost cluster."""
+        """Handle a frame from another cluster. Raises `FrameRefused` unless it may be the manager's own, lost one."""
         if header.kind == wire.JOIN and header.map_version:
             request = read(Join, frame)
             may_be_own = not (state.map.version or self._founding)
@@ -92,7 +92,7 @@ class MapAdoption:
         elif header.kind == wire.MAP and header.cluster in self._foreign.claims and not state.map.version:
             self.receive_map(state, wire.decode_body(frame))
             return
-        raise Refusal(wire.WRONG_CLUSTER, f"this is cluster {state.map.cluster:016x}, not {header.cluster:016x}")
+        raise FrameRefused(wire.WRONG_CLUSTER, f"this is cluster {state.map.cluster:016x}, not {header.cluster:016x}")
 
     def receive_map(self, state: ClusterState, body: Any) -> None:
         """Adopt the map in `body` if the manager's own map is older, empty or abandoned."""

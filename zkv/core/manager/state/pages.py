@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core import features
 from zkv.core.manager.cluster_clock import Anchor
-from zkv.core.manager.effects import Effect, Event, Persist, StoredState, apply_persist
+from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredState, apply_persist
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
@@ -90,7 +90,7 @@ class StatePages:
             if isinstance(effect, Persist):
                 self.stored = _apply_checked(self.stored, effect)
                 pages |= _changed_pages(self.stored, effect)
-            elif isinstance(effect, Event):
+            elif isinstance(effect, OperatorEvent):
                 events.append(effect)
         if events:
             self._events = self._events[-PAGE_EVENTS:] + events
@@ -158,7 +158,7 @@ def _read(pages: Pages) -> StoredState:
     firsts = range(0, settings.shards if about["version"] else 0, PAGE_SHARDS)
     shards = [shard for first in firsts for shard in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
     members = ShardMap.from_wire(body("members")).members
-    events = [Event(*row) for name in pages if name.startswith("events/") for row in body(name)]
+    events = [OperatorEvent(*row) for name in pages if name.startswith("events/") for row in body(name)]
     return StoredState(
         about["id"],
         settings,

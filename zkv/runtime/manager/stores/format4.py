@@ -13,7 +13,7 @@ import json
 import sqlite3
 from typing import Final
 
-from zkv.core.manager.effects import Event, Persist, StoredState
+from zkv.core.manager.effects import OperatorEvent, Persist, StoredState
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.state.pages import DamagedState, StatePages
 from zkv.core.protocol.wire import UNPARSABLE, unpack_u64
@@ -75,9 +75,9 @@ def _shards(db: sqlite3.Connection, expected: int) -> tuple[Shard, ...]:
     return tuple(shards[number] for number in range(expected))
 
 
-def _events(db: sqlite3.Connection) -> list[Event]:
+def _events(db: sqlite3.Connection) -> list[OperatorEvent]:
     rows = db.execute("SELECT kind, text, data, number, time_ms FROM events ORDER BY number").fetchall()
     return [
-        Event(kind, text, json.loads(data), number, time_ms)
+        OperatorEvent(kind, text, json.loads(data), number, time_ms)
         for kind, text, data, number, time_ms in rows[-EVENTS_KEPT:]
     ]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from zkv.core.manager.state.election import Read, StoreReply, Swap
+from zkv.core.manager.state.election import StoreRead, StoreReply, Swap
 from zkv.core.manager.state.pages import Pages
 from zkv.errors import ZkvError
 
@@ -35,10 +35,10 @@ class StateStore(Protocol):
         """Release the store's lock or connection."""
 
 
-def execute_request(store: StateStore, request: Read | Swap) -> StoreReply:
+def execute_request(store: StateStore, request: StoreRead | Swap) -> StoreReply:
     """Perform a read or swap for the leader election. StoreUnavailable is reported in the reply instead of raised."""
     try:
-        if isinstance(request, Read):
+        if isinstance(request, StoreRead):
             return StoreReply(*store.read(whole=request.whole))
         return StoreReply(store.swap(*request))
     except StoreUnavailable as error:

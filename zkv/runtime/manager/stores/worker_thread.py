@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from zkv.core.manager.state.election import Read, StoreReply, Swap
+from zkv.core.manager.state.election import StoreRead, StoreReply, Swap
 from zkv.runtime.manager.stores.interface import StateStore, execute_request
 
 
@@ -19,7 +19,7 @@ class StoreWorker:
         self.fd = self._wakeup_reader.fileno()
         self._future: Future[StoreReply] = Future()
 
-    def submit(self, request: Read | Swap) -> None:
+    def submit(self, request: StoreRead | Swap) -> None:
         self._future = self._thread.submit(execute_request, self._store, request)
         self._future.add_done_callback(lambda _: self._wakeup_writer.send(b"\0"))
 

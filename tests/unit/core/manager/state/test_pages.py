@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.wording import raises
-from zkv.core.manager.effects import Event, Persist, StoredState
+from zkv.core.manager.effects import OperatorEvent, Persist, StoredState
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.state import pages
 from zkv.core.manager.state.pages import DamagedState, StatePages
@@ -29,7 +29,7 @@ CHANGE = Persist(
 )
 
 
-def write(store: Sqlite, *effects: Persist | Event) -> StoredState | None:
+def write(store: Sqlite, *effects: Persist | OperatorEvent) -> StoredState | None:
     version, found = store.read()
     state = StatePages(found)
     assert store.swap(version, state.write(effects)) == version + 1
@@ -79,7 +79,9 @@ def test_largest_state_fits_one_transaction_and_a_change_writes_few_pages() -> N
     state, cluster = StatePages({}), 2**63 - 5
     create = Persist(None, StoredState(cluster, replace(SETTINGS, shards=65536), ShardMap.empty(cluster)))
     form = Persist(Delta(cluster, 0, 1, dict.fromkeys(range(65536), Shard(1, 1, (A.boot, B.boot))), (A, B, C)))
-    written = state.write([create, form, *(Event("join", "", {}, number) for number in range(1, 2 * EVENTS_KEPT))])
+    written = state.write(
+        [create, form, *(OperatorEvent("join", "", {}, number) for number in range(1, 2 * EVENTS_KEPT))]
+    )
     assert len(written) < 128
     changed = state.write([Persist(Delta(cluster, 1, 2, {5000: Shard(2, 2, (B.boot,))}))])
     assert changed.keys() == {"cluster", "shards/4"}
@@ -90,20 +92,20 @@ def test_largest_state_fits_one_transaction_and_a_change_writes_few_pages() -> N
 
 def test_placement_resets_and_events_are_read_back(tmp_path: Path) -> None:
     with closing(Sqlite(tmp_path)) as store:
-        write(store, CREATE, Event("manager", "starts", {"boot": "a"}, 1, 7))
+        write(store, CREATE, OperatorEvent("manager", "starts", {"boot": "a"}, 1, 7))
         write(store, FORM._replace(layout="{}"))
         write(store, Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), created_epoch=2)})))
         write(store, Persist(None, layout="[]", factors={"A": 0.75, "B": 1.25}))
         write(store, Persist(None, backfilled={0: frozenset((C.boot,))}))
         for numbers in (range(2, EVENTS_KEPT + 305), range(EVENTS_KEPT + 305, EVENTS_KEPT + 310)):
-            write(store, *(Event("join", f"node {number}", {}, number) for number in numbers))
+            write(store, *(OperatorEvent("join", f"node {number}", {}, number) for number in numbers))
     kept = stored_in(tmp_path)
     assert kept is not None
     assert (kept.layout, kept.resets, kept.map.shards[1].created_epoch) == ("[]", 1, 2)
     assert kept.factors == {"A": 0.75, "B": 1.25}
     assert [event.number for event in kept.events] == [*range(310, EVENTS_KEPT + 310)]
     assert kept.backfilled == {0: {C.boot}}
-    assert kept.events[-1] == Event("join", f"node {EVENTS_KEPT + 309}", {}, EVENTS_KEPT + 309)
+    assert kept.events[-1] == OperatorEvent("join", f"node {EVENTS_KEPT + 309}", {}, EVENTS_KEPT + 309)
 
 
 def test_change_before_the_cluster_exists_is_rejected() -> None:
