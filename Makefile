@@ -1,6 +1,6 @@
 # Targets make the environment in .venv first if need be; nothing has to be installed by hand but Python >= 3.11.
 # PYTHON=/path/to/python chooses the interpreter; PYTEST="-k placement -x" is passed to pytest, which runs the files of
-# tests on JOBS processes; FULL=1 adds the extended and the slow tests.
+# tests on WORKERS processes; FULL=1 adds the extended and the slow tests.
 
 .DEFAULT_GOAL := help
 SHELL := /bin/bash
@@ -10,23 +10,30 @@ VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 CONSTRAINTS := constraints.txt
-INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --constraint $(CONSTRAINTS)
+INSTALL_FLAGS ?=
+PIP_INSTALL := -m pip install -qq --disable-pip-version-check $(INSTALL_FLAGS)
+INSTALL := $(PY) $(PIP_INSTALL) --constraint $(CONSTRAINTS)
 PYTHON ?=
 PYTEST ?=
 TESTS := tests
-LOWEST := --no-print-directory VENV=.venv-lowest CONSTRAINTS=.ci/constraints-lowest.txt
+LOWEST_VENV := .venv-lowest
+LOWEST := --no-print-directory VENV=$(LOWEST_VENV) CONSTRAINTS=.ci/constraints-lowest.txt
+LOWEST_TESTS = $(sort $(shell grep -o '"tests/[^"]*"' .ci/lowest-tests.toml | tr -d '"'))
+ADAPTER_TESTS := tests/process/integrations/%
 FULL ?=
 SEEDS ?=
 MUTATIONS ?=
 MINUTES ?= 10
 FRAMES ?= 1000000
 JOBS ?= 2
+# Tests with real processes spend much of their time waiting, so pytest gets more processes than there are cores.
+WORKERS ?= $(shell echo $$(($(JOBS) * 3 / 2)))
 ONLY ?=
 PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-extended pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format lint settings reference clean
+.PHONY: help demo test test-extended pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -34,21 +41,21 @@ help: ## Show the targets
 demo: $(VENV)/.runtime ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
 
-test: lint ## Run ruff, mypy and the default tests (about five minutes on two cores; FULL=1 runs all tests)
-	@ZKVTEST_TIERS=default $(MAKE) --no-print-directory pytest
+# mypy uses one core, so it runs beside the tests. Its report is printed after theirs.
+test: ruff ## Run ruff, mypy and the default tests (about four minutes on two cores; FULL=1 runs all tests)
+	@$(PY) -m mypy > $(VENV)/mypy.log 2>&1 & mypy=$$!; status=0; \
+	ZKVTEST_TIERS=default $(MAKE) --no-print-directory pytest || status=1; \
+	wait $$mypy || status=1; cat $(VENV)/mypy.log; exit $$status
 
-test-extended: ## Run the process tests that `make test` leaves out (about ten minutes)
+test-extended: ## Run the longer tests that `make test` leaves out (about twelve minutes)
 	@ZKVTEST_TIERS=extended $(MAKE) --no-print-directory pytest
 
 pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
-	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(JOBS) --dist loadfile $(PYTEST) $(TESTS)
+	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST) $(TESTS)
 
-# mypy is left out, because the type stubs of old versions differ.
-test-lowest: ## Run the tests with the lowest versions that setup.cfg allows, in an environment of their own
-	@$(MAKE) $(LOWEST) pytest
-	@.venv-lowest/bin/python -m pip install -qq --disable-pip-version-check --upgrade --no-deps \
-	    --target .venv-lowest/extras --requirement .ci/constraints-lowest-extras.txt
-	@PYTHONPATH=$(CURDIR)/.venv-lowest/extras $(MAKE) $(LOWEST) pytest TESTS="tests/process/integrations"
+test-lowest: $(LOWEST_VENV)/.extras ## Run the tests that can depend on a version, with the lowest that setup.cfg allows
+	@$(MAKE) $(LOWEST) pytest TESTS="$(filter-out $(ADAPTER_TESTS),$(LOWEST_TESTS))"
+	@PYTHONPATH=$(CURDIR)/$(LOWEST_VENV)/extras $(MAKE) $(LOWEST) pytest TESTS="$(filter $(ADAPTER_TESTS),$(LOWEST_TESTS))"
 
 traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \
@@ -98,9 +105,11 @@ format: $(STAMP) ## Bring all code into its one form
 	@$(PY) -m ruff check --quiet --fix .
 	@$(PY) -m ruff format --quiet .
 
-lint: $(STAMP) ## Run ruff and mypy
+ruff: $(STAMP)
 	@$(PY) -m ruff format --quiet --check . || { echo "not in its one form: make format" >&2; exit 1; }
 	@$(PY) -m ruff check .
+
+lint: ruff ## Run ruff and mypy
 	@$(PY) -m mypy
 
 settings: $(STAMP) ## Write docs/reference/settings.md from the settings' definitions
@@ -121,7 +130,7 @@ screenshots: $(STAMP) ## Take the picture of the web page in docs/pictures/ (nee
 	@$(PY) docs/screenshots.py
 
 clean: ## Remove the environment and what the tools left behind
-	rm -rf $(VENV) .venv-lowest build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(LOWEST_VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Each of these files records what is installed, and is rebuilt whenever the package's requirements change.
@@ -157,6 +166,13 @@ $(STAMP): $(REQUIREMENTS) | $(VENV)/.created
 	@echo "installing zkv and its tools into $(VENV)"
 	@$(INSTALL) --editable '.[dev]'
 	@touch $(VENV)/.runtime $@
+
+$(LOWEST_VENV)/.extras: setup.cfg pyproject.toml .ci/constraints-lowest.txt .ci/constraints-lowest-extras.txt
+	@$(MAKE) $(LOWEST) $(LOWEST_VENV)/.installed
+	@rm -rf $(LOWEST_VENV)/extras
+	@$(LOWEST_VENV)/bin/python $(PIP_INSTALL) --no-deps --target $(LOWEST_VENV)/extras \
+	    --requirement .ci/constraints-lowest-extras.txt
+	@touch $@
 
 # Apart from the target that needs it, so that a site is made without internet once its tools are here.
 $(VENV)/.docs: $(STAMP)
