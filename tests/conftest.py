@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 
@@ -42,6 +43,14 @@ EXTENDED = (
     "tests/sim/test_step_work.py::test_steps_stay_within_their_bound_with_much_data",
 )
 """Longer tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
+FIRST = (
+    "tests/docs/test_documentation.py",
+    "tests/sim/test_seeds.py",
+    "tests/process/",
+    "tests/compat/",
+    "tests/docs/",
+)
+"""The order in which files start. The longest come first, so that no core idles while the last one finishes."""
 
 # No test may fail because the machine is busy: hypothesis' deadline is a timed assertion.
 settings.register_profile("zkv", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
@@ -62,6 +71,13 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if config.getoption("--update-golden"):
         os.environ[UPDATE] = "1"
+    config.option.loadscopereorder = False  # xdist would start with the files that have the most tests
+    # With the default of 700, the collector traverses the objects of a simulated cluster again and again.
+    gc.set_threshold(50_000)
+
+
+def pytest_collection_finish():
+    gc.freeze()  # modules and collected tests live until the end
 
 
 @pytest.hookimpl(wrapper=True)
@@ -73,16 +89,37 @@ def pytest_runtest_makereport():
     return report
 
 
-def pytest_collection_modifyitems(config, items):
-    """Keep the tests of the selected tiers.
+def selected_tiers():
+    """Return the tiers that ZKVTEST_TIERS lists, or all if ZKVTEST_FULL is set.
 
-    ZKVTEST_TIERS lists them, and ZKVTEST_FULL selects all. With neither, everything but the slow tier runs, so that
-    `pytest FILE` works for any file.
+    With neither, everything but the slow tier runs, so that `pytest FILE` works for any file.
     """
-    if not os.environ.get("ZKVTEST_FULL"):
-        tiers = os.environ.get("ZKVTEST_TIERS", "default extended").split()
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in tiers])
-        items[:] = [item for item in items if tier_of(item) in tiers]
+    if os.environ.get("ZKVTEST_FULL"):
+        return ["default", "extended", "slow"]
+    return os.environ.get("ZKVTEST_TIERS", "default extended").split()
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import a file that has no test of the selected tiers, because every worker would."""
+    if not collection_path.match("test_*.py") or not collection_path.is_relative_to(config.rootpath):
+        return None
+    file = collection_path.relative_to(config.rootpath).as_posix()
+    possible = {"slow", "extended" if file.startswith(EXTENDED) else "default"}
+    if any(test.startswith(f"{file}::") for test in EXTENDED):
+        possible.add("extended")
+    return possible.isdisjoint(selected_tiers()) or None
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    """Keep the tests of the selected tiers, and put the long files first."""
+    tiers = selected_tiers()
+    config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in tiers])
+    items[:] = sorted((item for item in items if tier_of(item) in tiers), key=rank_of)
+
+
+def rank_of(item):
+    return next((rank for rank, path in enumerate(FIRST) if item.nodeid.startswith(path)), len(FIRST))
 
 
 def tier_of(item):

@@ -1,4 +1,4 @@
-"""What the Makefile installs for its targets, observed with an interpreter that only records its arguments."""
+"""What the Makefile installs and when it fails, observed with an interpreter that only records its arguments."""
 
 import os
 import shutil
@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 PYTHON = """#!/bin/sh
 echo "$*" >> calls
 if [ "$2" = venv ]; then mkdir -p "$4/bin" && cp "$0" "$4/bin/python"; fi
-if [ "$2" = pip ] && [ -e offline ]; then exit 1; fi
+if [ -e "$2-fails" ]; then echo "$2 found an error"; exit 1; fi
 """
 
 pytestmark = pytest.mark.skipif(not shutil.which("make"), reason="make is not installed (apt install make)")
@@ -58,8 +58,16 @@ def test_changed_requirements_are_installed_into_the_same_environment(make, tmp_
 
 
 def test_failed_installation_is_repeated(make, tmp_path):
-    (tmp_path / "offline").touch()
+    (tmp_path / "pip-fails").touch()
     with pytest.raises(subprocess.CalledProcessError):
         make("demo")
-    (tmp_path / "offline").unlink()
+    (tmp_path / "pip-fails").unlink()
     assert make("demo") == ["."]
+
+
+@pytest.mark.parametrize("tool", ["ruff", "mypy", "pytest"])
+def test_make_test_fails_and_shows_the_report_if_a_tool_fails(make, tmp_path, capfd, tool):
+    (tmp_path / f"{tool}-fails").touch()
+    with pytest.raises(subprocess.CalledProcessError):
+        make("test")
+    assert f"{tool} found an error" in capfd.readouterr().out
