@@ -14,6 +14,7 @@ def test_counter_is_shown_and_erased_only_on_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], terminal: bool
 ) -> None:
     monkeypatch.setattr(progress_line, "DELAY_S", 0.0)
+    monkeypatch.setattr(progress_line, "INTERVAL_S", 1000.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
     with progress_line.counter("{:,} keys deleted") as show:
         show(1000)

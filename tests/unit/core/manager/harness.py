@@ -157,7 +157,7 @@ class ManagerHarness:
         """Let `name` report the live learners of all its shards as backfilled."""
         learners: dict[int, list[tuple[int, int]]] = {}
         for number, shard in enumerate(self.manager.map.shards):
-            if shard.primary == boot_of(name):
+            if shard.learners and shard.primary == boot_of(name):
                 for boot in shard.learners:
                     if self.names[boot] in self.heartbeating and boot not in self.manager.state.reports.backfilled.get(
                         number, ()

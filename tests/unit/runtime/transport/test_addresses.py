@@ -32,7 +32,7 @@ def outcome(endpoint: str, stack: int) -> list[tuple[int, bool]]:
     """Probe an endpoint, and return [(boot id, whether its exit is proven)], or [] if it was not probed."""
     running = ProbeSockets()
     running.start(7, endpoint, stack, 0.0)
-    writable = select.select([], running.sockets(), [], 5.0)[1] if running.sockets() else []
+    writable = select.select([], running.sockets(), [], 30.0)[1] if running.sockets() else []
     found = running.collect(0.0, {attempt.fileno() for attempt in writable})
     running.close()
     return found

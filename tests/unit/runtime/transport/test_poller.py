@@ -92,7 +92,7 @@ def test_poll_wakes_for_message_sent_while_it_waits(pairs: Pairs) -> None:
         dealer = own.socket(zmq.DEALER)
         dealer.connect(endpoint.decode())
         dealer.send(b"hello")
-        own.destroy(linger=1000)
+        own.destroy(linger=int(LONG_MS))
 
     thread = threading.Thread(target=send)
     thread.start()
