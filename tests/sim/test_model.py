@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.test_transactions import formed_cluster
 from zkv.client.plans import Pause
-from zkv.core.node.serving import ranges
+from zkv.core.node.serving.handlers import ranges
 from zkv.errors import WrongType
 from zkv.sim.transactions.collection_actions import Name
 from zkv.sim.transactions.functions import GaveUp

@@ -187,6 +187,10 @@ def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
 
 
 Dependency = Literal["value", "metadata", "nothing"]
+Kind = Literal[
+    "key", "replica read", "range", "scan", "multi-shard scan", "dump control", "watch", "wait", "step", "collection"
+]
+_SHARD_READ_KINDS: Final = ("scan", "multi-shard scan", "dump control", "watch")
 
 
 class Operation(NamedTuple):
@@ -196,6 +200,8 @@ class Operation(NamedTuple):
     """The operation's code on the wire."""
     name: str
     """Its name in docs/internals/protocol.md and in metrics, in lower case and with spaces."""
+    kind: Kind
+    """Selects its handler at a node (`zkv.core.node.serving.handlers`). Only "key" has an evaluation function."""
     effect: str
     """Its effect on the key: get, put, delete, incr, append, touch or transact. All but get make it a write."""
     result: str
@@ -212,10 +218,6 @@ class Operation(NamedTuple):
     """Whether a request carries a value for it (the argument `value` of `add`)."""
     takes_ttl: bool
     """Whether a request may carry a time to live for it (the argument `ttl` of `add`)."""
-    replica_read: bool
-    """Whether any in-sync replica may serve it."""
-    shard_read: bool
-    """Whether it reads whole shards, in which case its keys are prefixes."""
 
     @property
     def writes(self) -> bool:
@@ -238,7 +240,9 @@ BLIND_WRITES: Final[set[int]] = set()
 TAKES_VALUE: Final[set[int]] = set()
 TAKES_TTL: Final[set[int]] = set()
 REPLICA_READS: Final[set[int]] = set()
+"""Reads that any in-sync replica may serve."""
 SHARD_READS: Final[set[int]] = set()
+"""Reads of whole shards, whose keys are prefixes."""
 FEATURE_OF: Final[dict[int, str]] = {}
 """Operations that a client may send only after the cluster has enabled their feature (`zkv.core.features`)."""
 
@@ -248,21 +252,20 @@ def add(
     name: str,
     evaluate: Evaluation | None = None,
     *,
+    kind: Kind = "key",
     effect: str = "get",
     result: str = "",
     reads: Dependency = "value",
     compares: bool = False,
     value: bool = False,
     ttl: bool = False,
-    replica_read: bool = False,
-    shard_read: bool = False,
     feature: str = "",
 ) -> int:
     """Add an operation to the table and its indexes, and return its number."""
     assert number not in TABLE and 0 < number < 256, f"operation number {number} is taken or not in 1..255"
-    operation = TABLE[number] = Operation(
-        number, name, effect, result, reads, compares, value, ttl, replica_read, shard_read
-    )
+    assert (kind == "key") == (evaluate is not None), "operations on single keys, and only they, have an evaluation"
+    operation = TABLE[number] = Operation(number, name, kind, effect, result, reads, compares, value, ttl)
+    shard_read = kind in _SHARD_READ_KINDS
     if evaluate is not None:
         EVALUATIONS[number] = evaluate
     if feature:
@@ -275,7 +278,7 @@ def add(
         (compares, COMPARING),
         (value, TAKES_VALUE),
         (ttl, TAKES_TTL),
-        (replica_read, REPLICA_READS),
+        (kind == "replica read", REPLICA_READS),
         (shard_read, SHARD_READS),
     ):
         if belongs:
@@ -289,9 +292,9 @@ GET: Final = add(1, "get", _get, result="the value")
 PUT: Final = add(2, "put", _put, effect="put", reads="nothing", value=True, ttl=True)
 DELETE: Final = add(3, "delete", _delete, effect="delete", reads="metadata")
 EXISTS: Final = add(4, "exists", _exists, reads="metadata", result="whether it exists")
-GET_ANY: Final = add(5, "get any", replica_read=True, result="the value")
+GET_ANY: Final = add(5, "get any", kind="replica read", result="the value")
 """A get that any in-sync replica may serve. A backup that cannot guarantee its value replies MOVED (SAFETY 13, 14)."""
-GET_STALE: Final = add(6, "get stale", replica_read=True, result="the value")
+GET_STALE: Final = add(6, "get stale", kind="replica read", result="the value")
 """A get that any in-sync replica may serve with a committed value, which need not be the newest."""
 PUT_IF_ABSENT: Final = add(7, "put if absent", _put_if_absent, effect="put", reads="metadata", value=True, ttl=True)
 PUT_IF_PRESENT: Final = add(8, "put if present", _put_if_present, effect="put", reads="metadata", value=True, ttl=True)
@@ -304,14 +307,14 @@ DELETE_IF_VERSION: Final = add(
 INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum")
 APPEND: Final = add(12, "append", _append, effect="append", value=True, result="the new length")
 GETSET: Final = add(13, "getset", _getset, effect="put", value=True, ttl=True, result=PREVIOUS_VALUE)
-SCAN: Final = add(14, "scan", shard_read=True, value=True, result="a page")
+SCAN: Final = add(14, "scan", kind="scan", value=True, result="a page")
 """Read one page of a shard's keys that have a prefix, in hash order."""
-WATCH: Final = add(15, "watch", shard_read=True, result="events")
+WATCH: Final = add(15, "watch", kind="watch", result="events")
 """Long poll for the changes that a shard committed after a version, to keys that have a prefix."""
 TOUCH: Final = add(16, "touch", _touch, effect="touch", ttl=True)
 """Set or clear the time to live of an existing entry."""
 TTL: Final = add(17, "ttl", _ttl, reads="metadata", result="the remaining time to live")
-SURVEY: Final = add(18, "survey", shard_read=True, value=True, result="pages, or counts")
+SURVEY: Final = add(18, "survey", kind="multi-shard scan", value=True, result="pages, or counts")
 """A multi-shard scan: read the keys that have a prefix from many shards at once. Shards with many keys are skipped."""
 INCR_WITH_TTL: Final = add(
     19,
@@ -339,7 +342,9 @@ PUT_KEEPING_TTL: Final = add(
     feature=features.KEEP_TTL,
 )
 """PUT_IF_VERSION that leaves the entry's expiry as it is."""
-RANGE: Final = add(22, "range", reads="metadata", value=True, result="a page", feature=features.TRANSACTIONS)
+RANGE: Final = add(
+    22, "range", kind="range", reads="metadata", value=True, result="a page", feature=features.TRANSACTIONS
+)
 """Read tuple keys in order. The key is the lower bound, the value is the upper bound without the partition, and the
 operand is twice the maximum number of entries, plus 1 for descending order.
 """
@@ -347,7 +352,14 @@ operand is twice the maximum number of entries, plus 1 for descending order.
 
 def _add_step(number: int, name: str, *, value: bool = False, result: str = "") -> int:
     return add(
-        number, name, effect="transact", reads="metadata", value=value, result=result, feature=features.TRANSACTIONS
+        number,
+        name,
+        kind="step",
+        effect="transact",
+        reads="metadata",
+        value=value,
+        result=result,
+        feature=features.TRANSACTIONS,
     )
 
 
@@ -367,15 +379,16 @@ ABORT: Final = _add_step(28, "abort")
 """Delete a record that is not committed, or an intent that only locks. For a prepared intent, ask its home."""
 STEPS: Final = frozenset((ATOMIC, LOCK, PREPARE, COMMIT, FINISH, ABORT))
 
-BARRIER: Final = add(29, "barrier", shard_read=True, result="the shard's state", feature=features.TRANSACTIONS)
+BARRIER: Final = add(29, "barrier", kind="dump control", result="the shard's state", feature=features.TRANSACTIONS)
 """Read a shard's mark for a dump, and block new transactions for the milliseconds in the operand (SAFETY 49)."""
-RELEASE: Final = add(30, "release", shard_read=True, feature=features.TRANSACTIONS)
+RELEASE: Final = add(30, "release", kind="dump control", feature=features.TRANSACTIONS)
 """End the block at the shard's primary, and keep the dump's copies only of the shards from the operand on."""
 DUMP_CONTROL: Final = frozenset((BARRIER, RELEASE))
 
 COLLECTION: Final = add(
     31,
     "collection",
+    kind="collection",
     effect="transact",
     reads="metadata",
     value=True,
@@ -384,16 +397,24 @@ COLLECTION: Final = add(
 )
 """Execute a call on the collection under the key (`zkv.core.protocol.collections`). UNMET if it changes nothing."""
 EVALUATE: Final = add(
-    32, "evaluate", reads="metadata", value=True, result="the last result", feature=features.COLLECTIONS
+    32,
+    "evaluate",
+    kind="collection",
+    reads="metadata",
+    value=True,
+    result="the last result",
+    feature=features.COLLECTIONS,
 )
 """Evaluate `[op, value, ttl_ms]` operations on the key without applying them. This is how collections are read."""
-AWAIT: Final = add(33, "await", reads="metadata", feature=features.COLLECTIONS)
+AWAIT: Final = add(33, "await", kind="wait", reads="metadata", feature=features.COLLECTIONS)
 """Long poll until the deque or queue under the key may have an item to pop."""
 RENEW: Final = add(
     34, "renew", _renew, effect="touch", value=True, ttl=True, result="`RENEWED`", feature=features.COLLECTIONS
 )
 """TOUCH on condition that the entry has the given value. Watches do not report it."""
-DRAFT: Final = add(35, "draft", reads="metadata", value=True, result="the last result", feature=features.DRAFTS)
+DRAFT: Final = add(
+    35, "draft", kind="collection", reads="metadata", value=True, result="the last result", feature=features.DRAFTS
+)
 """EVALUATE whose primary keeps the operations before the last, so that a transaction need not send them again."""
 PACKED: Final = STEPS | {COLLECTION, EVALUATE, DRAFT}
 """Operations whose values hold further operations."""

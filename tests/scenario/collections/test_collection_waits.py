@@ -65,7 +65,7 @@ def test_waiter_is_sent_away_only_when_its_primary_changes():
     assert statuses(polls) == [WAITING]
     bench.change(s="BP")
     assert statuses(polls) == ["MOVED"]
-    assert not bench.node("P").admission.steps.item_waits.by_key
+    assert not bench.node("P").dispatcher.steps.item_waits.by_key
 
 
 def test_poll_ends_before_its_deadline():

@@ -63,7 +63,7 @@ def block(bench, ms, client="d"):
 def copies(bench):
     nodes = map(bench.node, "PQ")
     return [
-        pin for node in nodes for dump in node.admission.scans.dumps._dumps.values() for pin in dump.pinned.values()
+        pin for node in nodes for dump in node.dispatcher.scans.dumps._dumps.values() for pin in dump.pinned.values()
     ]
 
 

@@ -9,7 +9,6 @@ from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from zkv.core import operations
 from zkv.core.limits import BAD_FRAMES_PER_S
 from zkv.core.node.serving import executor, replies
-from zkv.core.node.serving.multi_shard_scan import parse_shard_lists
 from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_MANAGER
@@ -77,5 +76,5 @@ def test_watch_replies_to_one_write_are_limited_per_step() -> None:
 
 
 def test_multi_shard_scan_rejects_repeated_shards() -> None:
-    with pytest.raises(wire.Malformed):
-        parse_shard_lists([wire.SCAN_KEYS], [wire.pack_u16([0] * 1000)], 2)
+    bench, shards = Bench(s="P", t="P"), wire.pack_u16([0] * 1000)
+    assert bench.op(operations.SURVEY, "P", [""], [shards], operands=[wire.SCAN_KEYS], shards=[0]).status == "REFUSED"

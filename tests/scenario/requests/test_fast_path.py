@@ -20,7 +20,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Request, read
 
-APART = frozenset(("counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "_unflushed_bytes"))
+APART = frozenset(("counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "unflushed_bytes"))
 """Attributes in which the paths may differ: counters of rare paths, whether a tick is requested early, data needed only
 to build or time a reply, and the step's byte budget, which small requests never exhaust.
 """

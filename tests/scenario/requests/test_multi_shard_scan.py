@@ -8,7 +8,8 @@ import pytest
 
 from tests.scenario.harness import S2, Ask, Bench, S, T
 from zkv.core import operations
-from zkv.core.node.serving import deferred, multi_shard_scan
+from zkv.core.node.serving import deferred
+from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -64,7 +65,7 @@ def test_rule_19_shard_routed_before_primary_term_is_omitted() -> None:
     assert left(survey(bench, "P")) == []
 
 
-@pytest.mark.parametrize("mode", sorted(multi_shard_scan.MODES))
+@pytest.mark.parametrize("mode", sorted(multi_shard_scans.MODES))
 def test_rule_08_multi_shard_scan_waits_for_commit(mode: int) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2], ["v", "w"])
@@ -104,7 +105,7 @@ def test_multi_shard_scan_waits_for_takeover() -> None:
 
 
 def test_large_shard_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(multi_shard_scan, "SMALL_SCAN_KEYS", 20)
+    monkeypatch.setattr(multi_shard_scans, "SMALL_SCAN_KEYS", 20)
     monkeypatch.setattr("zkv.core.node.serving.scan.SORTED_AT_ONCE", 100)
     bench = Bench(s="PB", t="PB")
     of_s = [key for key in OTHERS if shard_of(key, 2) == 0]
@@ -121,7 +122,7 @@ def test_reply_respects_size_limit(
     monkeypatch: pytest.MonkeyPatch, limit: int, told: set[str], lacking: list[int]
 ) -> None:
     """If one shard does not fit into the reply, the others that fit are still included."""
-    monkeypatch.setattr(multi_shard_scan, "REPLY_BYTES", limit)
+    monkeypatch.setattr(multi_shard_scans, "REPLY_BYTES", limit)
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2, T], ["v" * 1000, "w" * 1000, "x" * 1000])
     ask = survey(bench, "P", mode=wire.SCAN_ENTRIES)
@@ -134,7 +135,7 @@ def test_only_large_multi_shard_scans_are_paced(monkeypatch: pytest.MonkeyPatch)
     bench = Bench(s="PB", t="PB")
     bench.put("P", OTHERS[:20], ["v"] * 20, client="y")
     assert [survey(bench, "P").status for _ in range(3)] == ["OK"] * 3
-    monkeypatch.setattr(multi_shard_scan, "SMALL_SCAN_KEYS", 10)
+    monkeypatch.setattr(multi_shard_scans, "SMALL_SCAN_KEYS", 10)
     asks = [survey(bench, "P") for _ in range(2)]
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"]
     bench.advance(deferred.SCAN_MS + 1)

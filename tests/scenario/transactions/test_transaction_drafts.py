@@ -34,7 +34,7 @@ def evaluated(monkeypatch):
 
 
 def drafts_at(bench, pid="P"):
-    return bench.node(pid).admission.collections.drafts
+    return bench.node(pid).dispatcher.collections.drafts
 
 
 def count_up(tx, calls=40, between=lambda number: None):

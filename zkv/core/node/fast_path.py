@@ -22,7 +22,7 @@ from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.executor import MAX_ENTRY_OVERHEAD
-from zkv.core.node.serving.replies import Reply, single_get_body
+from zkv.core.node.serving.replies import PendingReply, single_get_body
 from zkv.core.node.serving.sessions import admission_status
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.entries import ABSENT, SPILLED, unpack_entry, version_of
@@ -189,11 +189,10 @@ class FastPath:
             WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
         )
         waits: dict[Group, int] = {}
-        storage.apply(part)
-        primary.replicate(waits, part)
+        primary.write(waits, part)
         session.records[batch].attempt = 1
         if waits or op == operations.GETSET:
-            reply = Reply(source, request, 1, shards, deadline_ms, writes=True)
+            reply = PendingReply(source, request, 1, shards, deadline_ms, writes=True)
             reply.versions, reply.values, reply.timing = (
                 versions,
                 results and [*results],

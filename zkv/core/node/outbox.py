@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zkv.core.node.context import NodeContext
-from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES, Reply
+from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES, PendingReply
 from zkv.core.node.stats import NodeStats
 from zkv.core.node.storage.entries import size_of_all_stored
 from zkv.core.node.wal.buffer import WalBuffer
@@ -47,7 +47,7 @@ class Outbox:
         header = HEADER.pack(MAGIC, PROTOCOL, kind, context.map.cluster, context.boot, target, context.map.version)
         self.frames.append((to, header + packed))
 
-    def send_reply(self, reply: Reply) -> None:
+    def send_reply(self, reply: PendingReply) -> None:
         """Queue a REPLY with as many of its values as the size limits allow."""
         if self._wal.disk.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
             return  # executed before the WAL failed; the client retries or reports an unknown outcome (SAFETY 34)
@@ -73,7 +73,7 @@ class Outbox:
             arrived_ms = self._stats.latency.arrivals.pop(request_id, executed_ms)
             self._stats.latency.replied.append((op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses))
 
-    def _refuse_direct(self, reply: Reply) -> None:
+    def _refuse_direct(self, reply: PendingReply) -> None:
         self.send(reply.route, Refused(reply.request, wire.TOO_LONG, "repeat the request on the DEALER"))
 
     def send_frame(self, to: Address, frame: bytes) -> None:

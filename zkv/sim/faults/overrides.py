@@ -18,7 +18,8 @@ from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, map_sync
 from zkv.core.node.collections import drafts
 from zkv.core.node.replication import backfill, primary, read_leases, streams
-from zkv.core.node.serving import fair_queue, multi_shard_scan, ranges, scan, sessions, watch
+from zkv.core.node.serving import fair_queue, scan, sessions, watch
+from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import expiration, memory_limit
 from zkv.core.placement import rearrange
 from zkv.core.transport import fragments
@@ -47,7 +48,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (scan, "PAGE_KEYS", rng.choice((1, 2, 512))),
         (scan, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
         (scan, "MAX_SCANS", rng.choice((1, 256))),
-        (multi_shard_scan, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
+        (multi_shard_scans, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
         (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
         (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 2048))),
         (watch, "REPLY_EVENTS", rng.choice((100, 4096))),

@@ -24,7 +24,7 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeovers
 from zkv.core.node.serving.executor import Executor
-from zkv.core.node.serving.multi_shard_scan import MultiScanReply, MultiScans
+from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler, MultiScanReply
 from zkv.core.node.serving.scan import ShardScan
 from zkv.core.node.serving.sessions import BatchRecord
 from zkv.core.node.serving.watch_history import History
@@ -111,7 +111,7 @@ def multi_shard_scan_hides_unserved_shards(patch: Patch) -> None:
     A client with an old map scans P just after a shard has moved to N. It treats the shard as empty, so the scan misses
     existing keys.
     """
-    patch.edit(MultiScans, "execute", "if one in omitted]", "if one in left]")
+    patch.edit(MultiScanHandler, "execute", "if shard in omitted]", "if shard in left]")
 
 
 @blind_mutation

@@ -53,7 +53,7 @@ from zkv.core.node.serving import scan
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
-from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.scan import ShardScan
 from zkv.core.node.serving.sessions import Session, Sessions
 from zkv.core.node.serving.watch import Poll, Watches
@@ -304,7 +304,7 @@ def rule_16_adopted_tail_not_resent(patch: Patch) -> None:
 @mutation
 def rule_18_demotion_says_not_done(patch: Patch) -> None:
     """A demoted primary reports uncommitted writes as not done, although their outcome is unknown."""
-    patch.edit(Reply, "demote", "wire.MAYBE", "wire.MOVED")
+    patch.edit(PendingReply, "demote", "wire.MAYBE", "wire.MOVED")
 
 
 @mutation
@@ -352,9 +352,9 @@ def rule_20_tombstones_dropped_during_backfill(patch: Patch) -> None:
 @mutation
 def rule_21_chunks_overwrite_newer(patch: Patch) -> None:
     """A backfill sends a snapshot of the shard, and its chunks overwrite newer replicated entries."""
-    live = "table = self.state.storage.store.tables[backfill.shard]"
+    live = "table = self.state.storage.store.view(backfill.shard)"
     key = "backfill.learner, backfill.shard, self.state.map.shards[backfill.shard].epoch"
-    snapshot = f"table = vars(self).setdefault(({key}), dict(self.state.storage.store.tables[backfill.shard]))"
+    snapshot = f"table = vars(self).setdefault(({key}), dict(self.state.storage.store.view(backfill.shard)))"
     patch.edit(Backfills, "_next_entries_batch", live, snapshot)
     patch.edit(Store, "apply_chunk", "version_of(table.get(key, ABSENT)) < version", "True")
 
@@ -419,7 +419,7 @@ def rule_24_sessions_not_replicated(patch: Patch) -> None:
 @mutation
 def rule_24_demotion_overwrites_stored_result(patch: Patch) -> None:
     """A demoted primary overwrites the columns of a held reply, which the session record shares."""
-    patch.edit(Reply, "demote", "self.versions = list(self.versions)", "pass")
+    patch.edit(PendingReply, "demote", "self.versions = list(self.versions)", "pass")
 
 
 @mutation
@@ -451,7 +451,7 @@ def rule_25_duplicates_reported_as_not_done(patch: Patch) -> None:
 @mutation
 def rule_25_refused_write_executed_later(patch: Patch) -> None:
     """A busy node refuses a write, and then executes it when a duplicate of the request arrives."""
-    patch.edit(Admission, "_refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
+    patch.edit(Admission, "refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
 
 
 @mutation
@@ -526,8 +526,8 @@ def rule_09_conditions_ignore_earlier_operations(patch: Patch) -> None:
 @mutation
 def rule_24_results_not_replicated(patch: Patch) -> None:
     """A primary replicates writes without their results."""
-    original = patch.set(Primary, "replicate", None)
-    patch.set(Primary, "replicate", lambda self, waits, part: original(self, waits, part._replace(results=None)))
+    original = patch.set(Primary, "_replicate", None)
+    patch.set(Primary, "_replicate", lambda self, waits, part: original(self, waits, part._replace(results=None)))
 
 
 @mutation
@@ -574,7 +574,7 @@ def scan_cursor_is_table_position(patch: Patch) -> None:
 @mutation
 def rule_09_removals_not_replicated(patch: Patch) -> None:
     """Expiries and evictions are not replicated."""
-    patch.edit(Primary, "remove", "self.replicate({}, part)", "pass")
+    patch.edit(Primary, "remove", "self.write({}, ", "self.state.storage.apply(")
 
 
 @mutation
@@ -1014,7 +1014,7 @@ def rule_40_unanswered_swap_assumed_successful(patch: Patch) -> None:
 @mutation
 def rule_41_suffixes_sent_to_learners(patch: Patch) -> None:
     """A primary sends suffixes to a learner, which may not have been sent their bases yet."""
-    patch.edit(Primary, "send_as_suffixes", "if group.learners:", "if False:")
+    patch.edit(Primary, "_send_as_suffixes", "if group.learners:", "if False:")
 
 
 @disk_mutation

@@ -8,9 +8,9 @@ from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.core.node.eviction.evictor import Evictor
 from zkv.core.node.replication.read_leases import ReadLeases
-from zkv.core.node.serving import executor, ranges
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Locks
 from zkv.core.node.storage.store import Store
@@ -75,8 +75,7 @@ def rule_42_unchanged_step_acknowledged_early(patch: Patch) -> None:
 @transaction_mutation
 def rule_42_range_not_held(patch: Patch) -> None:
     """The reply to a range does not wait for the commit of its shard."""
-    patch.edit(ranges, "read_ranges", "primary.depend_on_shard(waits, shard)", "pass")
-    patch.set(executor, "read_ranges", ranges.read_ranges)
+    patch.edit(RangeHandler, "execute", "self.primary.depend_on_shard(waits, shard)", "pass")
 
 
 @transaction_mutation
@@ -94,7 +93,7 @@ def rule_43_reads_not_validated(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_missing_keys_not_validated(patch: Patch) -> None:
     """A step does not check that a missing key is still missing."""
-    patch.edit(StepExecutor, "_reads_are_current", "if version != (", "if version and version != (")
+    patch.edit(StepExecutor, "_reads_are_current", "any(version != ", "any(version and version != ")
 
 
 @transaction_mutation
@@ -207,7 +206,7 @@ def rule_44_locked_entries_expire_on_access(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_expired_entries_read(patch: Patch) -> None:
     """An operation reads an expired entry that a lock has kept."""
-    patch.edit(Executor, "_execute_each", " or 0 < entry[2] <= cluster_ms", "")
+    patch.edit(Executor, "_evaluate", " or 0 < entry[2] <= state.cluster_ms", "")
 
 
 @transaction_mutation
@@ -267,7 +266,7 @@ def rule_45_scans_do_not_wait(patch: Patch) -> None:
 @transaction_mutation
 def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
     """A scan is executed when its wait ends, although the prepared writes remain."""
-    patch.edit(LockQueue, "_release", "waiter.is_blocked()", "False")
+    patch.edit(LockQueue, "_release", "waiter.blocker.is_blocking()", "False")
 
 
 @transaction_mutation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from zkv.core.node.collections import garbage
 from zkv.core.node.eviction import evictor
 from zkv.core.node.replication import backfill
-from zkv.core.node.serving.multi_shard_scan import MultiScans
+from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
 from zkv.core.node.serving.scan import Scans
 from zkv.core.node.storage import expiration
 from zkv.sim.mutations.catalog import bulk_mutation, mutation
@@ -40,7 +40,7 @@ def work_scan_sorts_at_once(patch: Patch) -> None:
 @bulk_mutation
 def work_multi_shard_scan_reads_large_shards(patch: Patch) -> None:
     """A multi-shard scan omits no shard for the number of its keys."""
-    patch.edit(MultiScans, "_scan_shards", "examined + len(tables[shard]) <= max_keys", "True")
+    patch.edit(MultiScanHandler, "_scan_shards", "examined + count <= max_keys", "True")
 
 
 @bulk_mutation
@@ -59,4 +59,4 @@ def work_eviction_examines_everything(patch: Patch) -> None:
 @mutation
 def work_expiry_loops_for_ever(patch: Patch) -> None:
     """A primary waits within a step for an expired entry to disappear."""
-    patch.edit(expiration.Expiration, "reclaim", "elif 0 < expires_ms_of(", "while 0 < expires_ms_of(")
+    patch.edit(expiration.Expiration, "reclaim", "elif 0 < state.", "while 0 < state.")

@@ -6,13 +6,14 @@ Members are named here by their *suffix*: their key without the prefix that the 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from zkv.core.keys import member_prefix
 from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.serving.validation import is_too_large
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import ABSENT, is_tombstone, size_of_stored, spilled_length, unpack_entry
+from zkv.core.node.storage.entries import is_tombstone, size_of_stored, spilled_length, unpack_entry
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, Header
 
@@ -35,7 +36,7 @@ class Collection:
         self.kind, self.generation, self.length, self.cursor = header
         self.state = state
         self.prefix = member_prefix(shard, header.generation)
-        self._table = state.storage.store.tables[shard]
+        self._stored = partial(state.storage.store.entry, shard)
         self._order = MemberOrder(state.storage.store.collections.members, shard, self.prefix)
         self._unordered: list[bytes] = []
         """The suffixes that have changed since the last search. Most calls never search, so `_order` lags behind."""
@@ -95,7 +96,7 @@ class Collection:
         return self._staged[suffix] is not None if suffix in self._staged else self._is_stored(suffix)
 
     def _is_stored(self, suffix: bytes) -> bool:
-        return not is_tombstone(self._table.get(self.prefix + suffix, ABSENT))
+        return not is_tombstone(self._stored(self.prefix + suffix))
 
     def get(self, suffix: bytes) -> Any:
         """Return the value of a member, or None. Raises `CallFailed` while the value is being read from disk."""
@@ -106,7 +107,7 @@ class Collection:
         entries, size = [], 0
         for suffix in suffixes:
             staged = suffix in self._staged
-            entry = (0, self._staged[suffix], 0) if staged else self._table.get(self.prefix + suffix, ABSENT)
+            entry = (0, self._staged[suffix], 0) if staged else self._stored(self.prefix + suffix)
             entries.append(entry)
             if (size := size + size_of_stored(entry) + spilled_length(entry)) >= PAGE_BYTES:
                 break

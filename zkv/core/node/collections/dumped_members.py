@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from zkv.core.keys import is_member, split_member
@@ -19,7 +20,7 @@ class DumpedMembers:
     A header that has expired but is not deleted yet keeps its members, so the selection does not depend on the time.
     """
 
-    def __init__(self, table: dict[Key, StoredEntry]) -> None:
+    def __init__(self, table: Mapping[Key, StoredEntry]) -> None:
         self._table = table
 
     def __contains__(self, key: Key) -> bool:

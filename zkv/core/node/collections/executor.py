@@ -11,10 +11,9 @@ from zkv.core import operations
 from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.node.collections.drafts import Draft, Drafts
 from zkv.core.node.replication.groups import Group
-from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
+from zkv.core.node.serving.replies import MAX_REPLY_BYTES, PendingReply
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.sessions import TOO_MANY_POPPED
-from zkv.core.node.serving.validation import Request
-from zkv.core.node.storage.entries import ABSENT, is_tombstone, version_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.transactions.room import admit_writes
 from zkv.core.node.transactions.staging import Failed, Staging
@@ -39,10 +38,9 @@ class CollectionExecutor:
         self._handled_bytes = 0
         """The work of the current request. Beyond a limit, its further calls are refused."""
 
-    def execute(self, reply: Reply, request: Request, chosen: Iterable[int]) -> dict[Group, int]:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[Group, int]:
         """Execute the operations at the positions `chosen`, and return the commits that the reply must wait for."""
-        count = len(reply.shards)
-        reply.versions, reply.values = reply.versions or [0] * count, reply.values or [None] * count
+        versions, values = reply.columns()
         busy: set[Any] = set()
         """Keys on which a call was refused. Later calls on them are refused too, to preserve their order."""
         self._handled_bytes = 0
@@ -51,11 +49,11 @@ class CollectionExecutor:
             try:
                 if key in busy or self._handled_bytes > MAX_REPLY_BYTES:
                     raise Failed(wire.BUSY)
-                reply.values[at], status = self._execute(shard, request, at), wire.OK
+                values[at], status = self._execute(shard, request, at), wire.OK
             except Failed as failure:
-                reply.values[at], status = failure.result, failure.status
+                values[at], status = failure.result, failure.status
                 reply.busy_cause = failure.busy_cause or reply.busy_cause
-            reply.versions[at] = self._version(shard, key)
+            versions[at] = self.state.storage.store.version(shard, key)
             if status:
                 reply.set_status(at, status)
                 if status not in wire.FAILED:
@@ -65,7 +63,7 @@ class CollectionExecutor:
             self.steps.primary.depend_on_shard(waits, shard)
         return waits
 
-    def _execute(self, shard: int, request: Request, at: int) -> Any:
+    def _execute(self, shard: int, request: ClientRequest, at: int) -> Any:
         """Execute one operation and return its packed result. Raises `Failed`."""
         assert request.values is not None
         steps, key, writes = self.steps, request.keys[at], request.op == operations.COLLECTION
@@ -90,7 +88,10 @@ class CollectionExecutor:
 
     def _continue_draft(self, client: int, shard: int, key: Key, call: DraftCall) -> Any:
         """Stage the writes that a draft lacks, and return the result of the last operation without staging it."""
-        owner, base = (client, call.transaction, key), (self.state.map.shards[shard].epoch, self._version(shard, key))
+        owner, base = (
+            (client, call.transaction, key),
+            (self.state.map.shards[shard].epoch, self.state.storage.store.version(shard, key)),
+        )
         *writes, wanted = call.ops
         draft = self.drafts.take(owner, base)
         if draft is None or not call.start <= draft.count <= call.start + len(writes):
@@ -125,8 +126,3 @@ class CollectionExecutor:
         packed = wire.pack(result)
         self._handled_bytes += len(packed)
         return packed
-
-    def _version(self, shard: int, key: Key) -> int:
-        """Return the version of a key, or 0 if it is missing."""
-        entry = self.state.storage.store.tables[shard].get(key, ABSENT)
-        return 0 if is_tombstone(entry) else version_of(entry)

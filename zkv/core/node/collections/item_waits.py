@@ -17,8 +17,7 @@ from zkv.core.node.collections import queues
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.registry import Key
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving.replies import Reply
-from zkv.core.node.storage.entries import ABSENT, unpack_entry
+from zkv.core.node.serving.replies import PendingReply
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import QUEUE, header_of
 
@@ -35,7 +34,7 @@ class _Waiters:
 
     def __init__(self, shard: int) -> None:
         self.shard = shard
-        self.polls: list[tuple[float, Reply]] = []
+        self.polls: list[tuple[float, PendingReply]] = []
         """(end of the wait, reply), oldest first."""
         self.due_ms = -inf
         self.woken = 0
@@ -55,7 +54,7 @@ class ItemWaits:
         self._due_ms = inf
         self._map_version = 0
 
-    def add(self, reply: Reply, key: Key) -> None:
+    def add(self, reply: PendingReply, key: Key) -> None:
         """Hold a poll until there is an item, for at most `wire.IDLE_POLL_MS`, and not beyond its deadline."""
         if self._count >= MAX_POLLS:
             reply.busy_ms = FULL_RETRY_MS
@@ -114,13 +113,13 @@ class ItemWaits:
         state = self.state
         if shard not in self.primary.active or not state.cluster_ms:
             return 0, state.now_ms + RECHECK_MS
-        header = header_of(unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))[1])
+        header = header_of(state.storage.store.value(shard, key))
         if header is None or header.kind != QUEUE:
             return 0 if header is None else header.length, inf
         queue = Collection(state, shard, header)
         return queues.counts(queue)[0], state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
 
-    def _send(self, reply: Reply, status: int, *, has_item: bool = False) -> None:
+    def _send(self, reply: PendingReply, status: int, *, has_item: bool = False) -> None:
         reply.versions = [int(has_item)]
         if status:
             reply.set_status(0, status)

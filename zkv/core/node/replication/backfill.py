@@ -34,8 +34,9 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.watch_history import Event
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import StoredEntry, columns_of, size_of_stored, spilled_length
+from zkv.core.node.storage.entries import columns_of, size_of_stored, spilled_length
 from zkv.core.node.storage.sizes import size_of
+from zkv.core.node.storage.store import TableView
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import (
     BackfillPart,
@@ -292,10 +293,10 @@ class Backfills:
                 fresh, [self.state.map.shards[shard].epoch for shard in fresh]
             )
             backfill.shard = -1
-            backfill.remaining_keys = sum(len(self.state.storage.store.tables[shard]) for shard in fresh)
+            backfill.remaining_keys = sum(self.state.storage.store.counts_in(fresh))
             return True
         backfill.shard = backfill.shards.popleft()
-        backfill.keys = iter(list(self.state.storage.store.tables[backfill.shard]))
+        backfill.keys = iter(list(self.state.storage.store.view(backfill.shard)))
         return True
 
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
@@ -360,7 +361,7 @@ class Backfills:
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next chunk of the current shard, empty bytes if it is not ready yet, or None at the end."""
-        table = self.state.storage.store.tables[backfill.shard]
+        table = self.state.storage.store.view(backfill.shard)
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
         entries = self.state.storage.overflow.load_values(list(found.values()))
@@ -378,7 +379,7 @@ class Backfills:
             values = replace_with_digests(versions, values, offered)
         return packed_parts([BackfillPart(backfill.shard, epoch, keys, versions, values, expiries)])
 
-    def _choose_keys(self, backfill: Backfill, table: dict[str | bytes, StoredEntry]) -> list[Any]:
+    def _choose_keys(self, backfill: Backfill, table: TableView) -> list[Any]:
         """Return as many of the shard's remaining keys as fit into a chunk. The list is empty only at the end."""
         keys: list[Any] = []
         gone: list[Any] = []

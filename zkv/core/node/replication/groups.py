@@ -11,7 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from zkv.core.node.serving.replies import Reply
+    from zkv.core.node.serving.replies import PendingReply
     from zkv.core.protocol.messages import Part, SuffixesPart
 
 
@@ -61,7 +61,7 @@ class Group:
         """The counter of the newest write that was acknowledged early (SAFETY 27)."""
         self.pending: deque[tuple[int, tuple[int, ...]]] = deque()
         """(last counter, sequence number in each receiver's stream) of each uncommitted batch."""
-        self.waiters: deque[tuple[int, Reply]] = deque()
+        self.waiters: deque[tuple[int, PendingReply]] = deque()
         """(counter, reply that waits for its commit), in counter order."""
         self.parts: list[Part] = []
         """The writes and notices of this step, to be sent at its end."""

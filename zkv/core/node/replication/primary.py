@@ -1,6 +1,6 @@
 """The primary role: replicate writes, advance the commit point and acknowledge clients (SAFETY 5-12, 18, 19).
 
-This is where a write is acknowledged. `Executor` passes the write to `replicate`, and `Admission` passes its reply to
+This is where a write is acknowledged. An executor passes the write to `write`, and `Admission` passes its reply to
 `reply_after_commit`; the fast path calls both itself. At the end of the step, `flush` sends one batch per group. When
 the last backup acknowledges the batch, `_advance_commit` commits it, and `_send_reply` checks the leases once more and
 sends the reply.
@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
 from zkv.core.node.replication.groups import Group
-from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.sizes import size_of_all
@@ -30,6 +30,8 @@ from zkv.core.protocol.messages import ActivePart, DropPart, NoOpResultsPart, Su
 
 REPLIES_LIMIT: Final = 16_384
 """Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
+FLUSH_BYTES: Final = 4 * 1024 * 1024
+"""Batches are flushed within a step after this many request bytes, so that no batch is too large for the queues."""
 _ACKED: Final = attrgetter("acked")
 _COUNTER: Final = itemgetter(0)
 _FULL: Final = attrgetter("full")
@@ -63,14 +65,16 @@ class Primary:
         """The time until which leases cover all groups. It reduces the lease check to one comparison in most cases."""
         self.changed_with: dict[int, int] = {}
         """Peer -> the map version that its grant must have in order to cover all of its groups."""
-        self.waiting: dict[Reply, None] = {}
+        self.waiting: dict[PendingReply, None] = {}
         """Replies that wait for a commit or an activation. The dict serves as an ordered set."""
-        self.unleased: dict[Reply, None] = {}
+        self.unleased: dict[PendingReply, None] = {}
         """Replies that are committed but wait for a lease or for enough in-sync replicas."""
         self._under_replicated: set[int] = set()
         """Active shards with fewer than `min_in_sync` replicas. Writes to them are neither accepted nor
         acknowledged.
         """
+        self.unflushed_bytes = 0
+        """The size of the requests, and of the values that they have read, since `flush_if_large` last flushed."""
         self._uncommitted_groups = 0
         """Number of groups with uncommitted batches."""
         self._dirty: dict[Group, None] = {}
@@ -87,7 +91,7 @@ class Primary:
         """Whether any group has uncommitted changes."""
         return bool(self._uncommitted_groups or self._dirty)
 
-    def reply_after_commit(self, reply: Reply, waits: dict[Group, int]) -> None:
+    def reply_after_commit(self, reply: PendingReply, waits: dict[Group, int]) -> None:
         """Send `reply` once each group in `waits` has committed up to its counter, or at once if `waits` is empty."""
         if not waits:
             self._send_reply(reply)
@@ -101,7 +105,7 @@ class Primary:
             # replies.
             insort(group.waiters, (counter, reply), key=_COUNTER)
 
-    def _send_reply(self, reply: Reply) -> None:
+    def _send_reply(self, reply: PendingReply) -> None:
         """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
         self.waiting.pop(reply, None)
         answered = reply.result_shards() if reply.statuses is not None else reply.shards
@@ -137,7 +141,20 @@ class Primary:
             return [self.bases[shards[0]] | first]
         return list(map(or_, map(self.bases.__getitem__, shards), range(first, first + len(shards))))
 
-    def replicate(self, waits: dict[Group, int], part: WritesPart) -> None:
+    def write(self, waits: dict[Group, int], part: WritesPart, short: SuffixesPart | None = None) -> None:
+        """Apply new writes to this node and queue them for replication. Add the commits that they need to `waits`.
+
+        Every write of a primary passes through here (SAFETY 9). `short` is `part` with appends as their suffixes.
+        """
+        if short is None:
+            self.state.storage.apply(part)
+            self._replicate(waits, part)
+        else:
+            self.state.storage.apply_appends(part, short)
+            self._replicate(waits, part)
+            self._send_as_suffixes(short)
+
+    def _replicate(self, waits: dict[Group, int], part: WritesPart) -> None:
         """Queue each group's share of `part` for the next flush, and add the commits that it needs to `waits`."""
         for group, positions in self._split_by_group(part.shards).items():
             assert group is not None, "writes must go to active shards"
@@ -168,8 +185,8 @@ class Primary:
             split[group].append(position)
         return split
 
-    def send_as_suffixes(self, short: SuffixesPart) -> None:
-        """Send `short` in place of the part just passed to `replicate`, to the groups that hold its bases (SAFETY 41).
+    def _send_as_suffixes(self, short: SuffixesPart) -> None:
+        """Send `short` in place of the part that was just queued, to the groups that hold its bases (SAFETY 41).
 
         In-sync backups have every earlier write before this one arrives. A learner may not have been sent the base yet.
         """
@@ -185,15 +202,20 @@ class Primary:
         """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
         shards, keys = [shard for shard, _ in rows], [key for _, key in rows]
         versions = self.next_versions(shards)
-        part = WritesPart(SYSTEM, kind, 0, None, shards, versions, keys, [None] * len(rows))
-        self.state.storage.apply(part)
-        self.replicate({}, part)
+        self.write({}, WritesPart(SYSTEM, kind, 0, None, shards, versions, keys, [None] * len(rows)))
 
     def notify(self, group: Group, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
         """Queue a part that creates no version for the group's next batch."""
         if group.receivers:
             group.parts.append(notice)
             self._dirty[group] = None
+
+    def flush_if_large(self, request_bytes: int) -> None:
+        """Count the size of an executed request, and send the pending batches if they have grown large."""
+        self.unflushed_bytes += request_bytes
+        if self.unflushed_bytes > FLUSH_BYTES:
+            self.unflushed_bytes = 0
+            self.flush()
 
     def flush(self) -> None:
         """Encode one batch per group and send it to all receivers. This must happen before the map changes."""
@@ -267,7 +289,7 @@ class Primary:
     def _acked_by_all(self, streams: Sequence[Any], seqs: Sequence[int]) -> bool:
         return all(map(ge, map(_ACKED, streams), seqs))
 
-    def _resolve(self, reply: Reply) -> None:
+    def _resolve(self, reply: PendingReply) -> None:
         """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
         reply.pending -= 1
         if not reply.pending and not reply.blocked:

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import ABSENT, expires_ms_of, location_of, version_of
 from zkv.core.protocol import wire
@@ -95,7 +95,7 @@ class ReadLeases:
         entry = self.state.map.shards[shard]
         return self.state.now_ms < until_ms and entry.epoch == epoch and self.state.boot in entry.replicas
 
-    def read(self, reply: Reply, keys: Sequence[Any], *, stale: bool = False) -> None:
+    def read(self, reply: PendingReply, keys: Sequence[Any], *, stale: bool = False) -> None:
         """Serve a GET_ANY from entries known to be committed, and redirect the client to the primary for the others.
 
         If `stale` is true, serve a GET_STALE instead. It needs no lease and may return a committed value that has since
@@ -109,7 +109,7 @@ class ReadLeases:
         # Only the primary expires entries (SAFETY 28). Without cluster time, any entry with a TTL may be expiring.
         near_ms = state.cluster_ms + EXPIRY_MARGIN_MS if state.cluster_ms else float("inf")
         for position, (shard, key) in enumerate(zip(reply.shards, keys, strict=True)):
-            entry = store.tables[shard].get(key, ABSENT)
+            entry = store.entry(shard, key)
             version, expires_ms = version_of(entry), expires_ms_of(entry)
             may_read = self.is_in_sync(shard) if stale else self.may_read(shard)
             is_shown = may_read and location_of(entry) is None and not 0 < expires_ms <= near_ms

@@ -16,9 +16,10 @@ from zkv.core import operations
 from zkv.core.limits import NEW_SESSIONS
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.sessions import TOO_MANY_SESSIONS, TOO_MANY_WRITES, BatchRecord, Session, admission_status
-from zkv.core.node.serving.validation import Request, limit_details
+from zkv.core.node.serving.validation import limit_details
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.storage.sizes import size_of_all
@@ -42,7 +43,7 @@ class Deduplicator:
         self.memory = memory
         self._session_limiter = TokenBuckets(NEW_SESSIONS, SESSION_RETRY_MS)
 
-    def open_session(self, request: Request, reply: Reply) -> tuple[Session | None, int]:
+    def open_session(self, request: ClientRequest, reply: PendingReply) -> tuple[Session | None, int]:
         """Return the client's session, and the status for operations that have no stored result (SAFETY 24).
 
         The status is OK if they may be executed. No operation of a duplicate attempt is executed, because the refusals
@@ -90,7 +91,9 @@ class Deduplicator:
         refused = self.state.storage.sessions.refused_attempts.get((client, batch))
         return (record is not None and attempt <= record.attempt) or (refused is not None and attempt <= refused[0])
 
-    def replay_result(self, reply: Reply, request: Request, record: BatchRecord, position: int, after: int) -> bool:
+    def replay_result(
+        self, reply: PendingReply, request: ClientRequest, record: BatchRecord, position: int, after: int
+    ) -> bool:
         """Put the stored result of an earlier attempt into the reply. Return whether there is one (SAFETY 24).
 
         The result of an operation that changed nothing is used only if it saw version `after` of its key or a later
@@ -118,7 +121,7 @@ class Deduplicator:
             reply.set_status(position, stored_result.status)
         return True
 
-    def find_overtaken(self, request: Request, record: BatchRecord | None, count: int) -> set[int]:
+    def find_overtaken(self, request: ClientRequest, record: BatchRecord | None, count: int) -> set[int]:
         """Return the positions that are overtaken: an earlier attempt has executed a later write to the same key.
 
         That attempt also executed these operations, in order, as reads or failed conditions. If they were executed
@@ -135,7 +138,7 @@ class Deduplicator:
                 overtaken.add(position)
         return overtaken
 
-    def remember_failures(self, reply: Reply, request: Request, failed: Iterable[tuple[int, int]]) -> None:
+    def remember_failures(self, reply: PendingReply, request: ClientRequest, failed: Iterable[tuple[int, int]]) -> None:
         """Record the failed conditions, so that no later attempt executes those operations (SAFETY 24)."""
         state = self.state
         state.storage.sessions.remember(request.client, request.batch, request.watermark, (), (), (), state.now_ms)
@@ -146,7 +149,7 @@ class Deduplicator:
                 index = request.index_at(position)
                 record.noop_results[index] = NoOpResult(index, status, reply.versions[position], reply.shards[position])
 
-    def remember_overtaken(self, reply: Reply, request: Request, overtaken: Sequence[int]) -> None:
+    def remember_overtaken(self, reply: PendingReply, request: ClientRequest, overtaken: Sequence[int]) -> None:
         """Store on all replicas the results of operations that were followed by a write to the same key.
 
         If the reply is lost, a retry then gets the same results.

@@ -15,10 +15,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving.fair_queue import FairQueue
+from zkv.core.node.serving.fair_queue import FairQueue, QueuedFrame
 from zkv.core.node.state import NodeState
-from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
 
 SCAN_MS: Final = 8.0
 """Interval between scans while other clients are active."""
@@ -38,15 +36,13 @@ class DeferredRequest(NamedTuple):
     waits: Callable[[Sequence[int]], bool]
     """Called with `shards`; returns whether the request must keep waiting."""
     shards: Sequence[int]
-    source: Address
-    header: wire.Header
-    frame: bytes
+    arrival: QueuedFrame
 
 
 class DeferredRequests:
     """The deferred requests of one node. `execute` is called for each when its wait is over."""
 
-    def __init__(self, state: NodeState, primary: Primary, execute: Callable[[DeferredRequest], None]) -> None:
+    def __init__(self, state: NodeState, primary: Primary, execute: Callable[[QueuedFrame], None]) -> None:
         self.state = state
         self.primary = primary
         self._execute = execute
@@ -69,12 +65,12 @@ class DeferredRequests:
         due_ms = float("inf")
         if self._waiting:
             waiting, self._waiting = self._waiting, deque()
-            for one in waiting:
-                waits = self.state.now_ms < one.until_ms and one.waits(one.shards)
+            for request in waiting:
+                waits = self.state.now_ms < request.until_ms and request.waits(request.shards)
                 if waits or not work_queue.has_time:
-                    self._waiting.append(one)
+                    self._waiting.append(request)
                 else:
-                    self._release(one)
+                    self._release(request)
             if self._waiting:
                 due_ms = self._waiting[0].until_ms if work_queue.has_time else self.state.now_ms
         if self._scans:
@@ -86,37 +82,32 @@ class DeferredRequests:
             self.state.timer.request()  # any frame may end their wait
         return due_ms
 
-    def _release(self, one: DeferredRequest) -> None:
-        self._bytes -= len(one.frame)
-        self._execute(one)
+    def _release(self, request: DeferredRequest) -> None:
+        self._bytes -= len(request.arrival.frame)
+        self._execute(request.arrival)
 
     def defer(
-        self,
-        shards: Sequence[int],
-        source: Address,
-        header: wire.Header,
-        frame: bytes,
-        waits: Callable[[Sequence[int]], bool] | None = None,
+        self, shards: Sequence[int], arrival: QueuedFrame, waits: Callable[[Sequence[int]], bool] | None = None
     ) -> bool:
         """Defer a request while `waits` is true, by default during a takeover. Return whether it was deferred."""
         waits = waits or self.primary.is_activating
         if not waits(shards):
             return False
-        one = DeferredRequest(self.state.now_ms + MAX_WAIT_MS, waits, shards, source, header, frame)
-        return self._enqueue(self._waiting, one, "requests parked")
+        request = DeferredRequest(self.state.now_ms + MAX_WAIT_MS, waits, shards, arrival)
+        return self._enqueue(self._waiting, request, "requests parked")
 
-    def throttle_scan(self, shards: Sequence[int], source: Address, header: wire.Header, frame: bytes) -> bool:
+    def throttle_scan(self, shards: Sequence[int], arrival: QueuedFrame) -> bool:
         """Defer a scan to the next scan slot if other clients are active. Return whether it was deferred."""
-        if self.state.now_ms >= self._scan_ms or not self.has_other_clients(header.sender):
+        if self.state.now_ms >= self._scan_ms or not self.has_other_clients(arrival.header.sender):
             return False
-        one = DeferredRequest(self._scan_ms, self.primary.is_activating, shards, source, header, frame)
-        return self._enqueue(self._scans, one, "scans paced")
+        request = DeferredRequest(self._scan_ms, self.primary.is_activating, shards, arrival)
+        return self._enqueue(self._scans, request, "scans paced")
 
-    def _enqueue(self, queue: deque[DeferredRequest], one: DeferredRequest, counter: str) -> bool:
-        if self._bytes + len(one.frame) > MAX_DEFERRED_BYTES:
+    def _enqueue(self, queue: deque[DeferredRequest], request: DeferredRequest, counter: str) -> bool:
+        if self._bytes + len(request.arrival.frame) > MAX_DEFERRED_BYTES:
             return False
-        queue.append(one)
-        self._bytes += len(one.frame)
+        queue.append(request)
+        self._bytes += len(request.arrival.frame)
         self.state.timer.request()
         self.state.counters[counter] += 1
         return True
@@ -126,7 +117,7 @@ class DeferredRequests:
         return self.state.now_ms < BUSY_MS + (self._others_ms if client == self._client else self._client_ms)
 
     def record_scan(self) -> None:
-        """Record that a scan is being executed, which delays the next one."""
+        """Record that a scan is being executed, which delays the next request."""
         self._scan_ms = self.state.now_ms + SCAN_MS
 
     def record_request(self, client: int) -> None:

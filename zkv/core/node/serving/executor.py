@@ -1,4 +1,4 @@
-"""Execute the operations of a client request that `admission` has accepted (SAFETY 8, 9).
+"""Execute the operations on single keys that `admission` has accepted (SAFETY 8, 9).
 
 Writes are applied to the store at once and passed to `Primary`, which replicates them. A reply never shows a version
 before that version has committed.
@@ -18,13 +18,9 @@ from zkv.core import operations
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.deduplication import Deduplicator
-from zkv.core.node.serving.deferred import DeferredRequests
-from zkv.core.node.serving.ranges import read_ranges
-from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
-from zkv.core.node.serving.scan import Budget, Scans
-from zkv.core.node.serving.validation import Request, limit_details
-from zkv.core.node.serving.watch import Watches
-from zkv.core.node.state import NodeState
+from zkv.core.node.serving.replies import MAX_REPLY_BYTES, PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.serving.validation import limit_details
 from zkv.core.node.storage.entries import (
     ABSENT,
     SPILLED,
@@ -42,79 +38,73 @@ from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES,
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, shorten
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Page, WritesPart
+from zkv.core.protocol.messages import WritesPart
 
 GETS_AND_PUTS: Final = frozenset((operations.GET, operations.PUT))
-FLUSH_BYTES: Final = 4 * 1024 * 1024
-"""Batches are flushed within a step after this many request bytes, so that no batch is too large for the queues."""
+_PLAIN_WRITES: Final = (operations.PUT, operations.DELETE)
 MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
 """Maximum memory of an entry in addition to its key and value."""
+_BUSY: Final = 0, Outcome(wire.BUSY)
+
+
+class _Effects:
+    """What the operations of one request have done so far. Their writes are applied together at the end."""
+
+    __slots__ = (
+        "copied_bytes",
+        "entries",
+        "grown_bytes",
+        "outcomes",
+        "overtaken",
+        "positions",
+        "suffixes",
+        "unchanged",
+    )
+
+    def __init__(self) -> None:
+        self.positions: list[int] = []
+        """The position of each write in the request."""
+        self.outcomes: list[Outcome] = []
+        self.entries: dict[Any, Entry] = {}
+        """Key -> the entry that its last write has left."""
+        self.suffixes: dict[int, tuple[int, Any]] = {}
+        """Index in `positions` -> (version of the base, suffix), for the appends that have a short form."""
+        self.unchanged: dict[Any, list[int]] = defaultdict(list)
+        """Key -> the operations that have left it unchanged since it was last written."""
+        self.overtaken: list[int] = []
+        """The operations that left their key unchanged, and were followed by a write to it."""
+        self.grown_bytes = 0
+        self.copied_bytes = 0
+        """The size of the stored values that were read."""
 
 
 class Executor:
     """Executes admitted operations at a primary."""
 
     def __init__(
-        self,
-        state: NodeState,
-        primary: Primary,
-        expiration: Expiration,
-        memory: MemoryLimit,
-        watches: Watches,
-        scans: Scans,
-        deferred: DeferredRequests,
-        deduplicator: Deduplicator,
+        self, primary: Primary, expiration: Expiration, memory: MemoryLimit, deduplicator: Deduplicator
     ) -> None:
-        self.state = state
+        self.state = primary.state
         self.primary = primary
         self.expiration = expiration
         self.memory = memory
-        self.watches = watches
-        self.scans = scans
-        self.deferred = deferred
         self.deduplicator = deduplicator
-        self._unflushed_bytes = 0
 
-    def execute(self, reply: Reply, request: Request, chosen: Sequence[int], *, whole: bool) -> dict[Group, int]:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Sequence[int]) -> dict[Group, int]:
         """Execute the operations at the positions `chosen`, and put their results into `reply`.
 
-        `whole` means that all positions are chosen. Return the counter that each group must commit before the reply may
-        be sent.
+        Return the counter that each group must commit before the reply may be sent.
         """
-        state, op, shards = self.state, request.op, reply.shards
+        state, shards = self.state, reply.shards
         waits: dict[Group, int] = {}
-        if op == operations.RANGE:
-            return read_ranges(self.primary, self.expiration, reply, request, chosen)
-        whole = whole and not state.storage.store.locks.any_in(shards)
-        if self.expiration.is_behind and op not in operations.SHARD_READS:
+        whole = len(chosen) == len(shards) and not state.storage.store.locks.any_in(shards)
+        if self.expiration.is_behind:
             self.expiration.expire_on_access(shards, request.keys)
         has_room = True
         if self.memory.limited:
             self.memory.record_access(shards, request.keys)
             has_room = self.memory.has_room(self._evict_for(request, shards, chosen))
-        if whole and op == operations.PUT and has_room:
-            assert request.values is not None
-            versions = reply.versions = self.primary.next_versions(shards)
-            reply.values = None
-            self._replicate(
-                waits, request, request.indices, shards, versions, request.keys, request.values, None, request.expiries
-            )
-        elif whole and op == operations.GET:
-            self._read_entries(reply, request)
-            if state.storage.store.spilled_bytes:
-                _omit_spilled(reply)
-        elif whole and op == operations.DELETE and self._try_bulk_delete(waits, reply, request):
-            pass
-        elif whole and has_room and _is_unordered(request):
-            self._execute_gets_and_puts(waits, reply, request)
-        elif op == operations.SCAN:
-            self._execute_scans(waits, reply, request, chosen)
-        elif op in operations.DUMP_CONTROL:
-            self.scans.dumps.execute(reply, request, chosen)
-            self.primary.depend_on_groups(waits, shards)
-        elif op == operations.WATCH:
-            self._begin_watches(waits, reply, request, chosen)
-        else:
+        if not (whole and self._try_bulk(waits, reply, request, has_room=has_room)):
             state.timer.request()
             self._execute_each(waits, reply, request, chosen)
         if request.early_ack:
@@ -123,29 +113,45 @@ class Executor:
                 group.early_acked = counter
             waits = {}
             self._depend_on_versions(waits, reply.shards, reply.seen.items())
-        elif (
-            self.primary.has_uncommitted
-            and op not in operations.SHARD_READS
-            and not (op in (operations.PUT, operations.DELETE) and whole and reply.statuses is None)
-        ):
-            self._depend_on_versions(waits, reply.shards, enumerate(reply.versions))
+        elif self.primary.has_uncommitted:
+            shows_only_own_writes = whole and request.op in _PLAIN_WRITES and reply.statuses is None
+            if not shows_only_own_writes:
+                self._depend_on_versions(waits, reply.shards, enumerate(reply.versions))
         return waits
 
-    def flush_after(self, request_bytes: int) -> None:
-        """Count the size of an executed request, and send the pending batches if they have grown large."""
-        self._unflushed_bytes += request_bytes
-        if self._unflushed_bytes > FLUSH_BYTES:
-            self._unflushed_bytes = 0
-            self.primary.flush()
+    # --- in bulk ------------------------------------------------------------------------------------------------------
 
-    def _read_entries(self, reply: Reply, request: Request) -> list[StoredEntry]:
+    def _try_bulk(
+        self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest, *, has_room: bool
+    ) -> bool:
+        """Execute a whole request in bulk if its operations allow it. Otherwise do nothing and return False."""
+        op, shards = request.op, reply.shards
+        if op == operations.PUT and has_room:
+            assert request.values is not None
+            versions = reply.versions = self.primary.next_versions(shards)
+            reply.values = None
+            self._write(
+                waits, request, request.indices, shards, versions, request.keys, request.values, None, request.expiries
+            )
+        elif op == operations.GET:
+            self._read_entries(reply, request)
+            if self.state.storage.store.spilled_bytes:
+                _omit_spilled(reply)
+        elif op == operations.DELETE:
+            return self._try_bulk_delete(waits, reply, request)
+        elif has_room and _is_unordered(request):
+            self._execute_gets_and_puts(waits, reply, request)
+        else:
+            return False
+        return True
+
+    def _read_entries(self, reply: PendingReply, request: ClientRequest) -> list[StoredEntry]:
         """Put the entries stored under the request's keys into the reply, and return them."""
-        tables = map(self.state.storage.store.tables.__getitem__, reply.shards)
-        reply.entries = [table.get(key, ABSENT) for table, key in zip(tables, request.keys, strict=True)]
+        reply.entries = self.state.storage.store.entries(reply.shards, request.keys)
         reply.versions, reply.values = versions_of(reply.entries), None
         return reply.entries
 
-    def _execute_gets_and_puts(self, waits: dict[Group, int], reply: Reply, request: Request) -> None:
+    def _execute_gets_and_puts(self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest) -> None:
         """Execute a pipeline of gets and puts on distinct keys in bulk: first all gets, then all puts."""
         state, ops, shards, keys, values = self.state, request.op, reply.shards, request.keys, request.values
         assert isinstance(ops, bytes)
@@ -164,7 +170,7 @@ class Executor:
         versions = self.primary.next_versions(of_puts)
         for at, version in zip(puts, versions, strict=True):
             reply.versions[at], entries[at] = version, ABSENT  # a put returns only its version
-        self._replicate(
+        self._write(
             waits,
             request,
             puts if request.indices is None else [request.indices[at] for at in puts],
@@ -176,107 +182,97 @@ class Executor:
             None if expiries is None else [expiries[at] for at in puts],
         )
 
-    def _try_bulk_delete(self, waits: dict[Group, int], reply: Reply, request: Request) -> bool:
+    def _try_bulk_delete(self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest) -> bool:
         """Delete the keys in bulk if they are distinct and all exist. Otherwise do nothing and return False."""
         shards, keys = reply.shards, request.keys
-        tables = map(self.state.storage.store.tables.__getitem__, shards)
-        entries = [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=True)]
+        entries = self.state.storage.store.entries(shards, keys)
         if any(map(is_tombstone, entries)) or len(set(keys)) < len(keys):
             return False
         if request.early_ack:
             reply.seen = dict(enumerate(versions_of(entries)))
         reply.versions = self.primary.next_versions(shards)
         nothing = [None] * len(keys)
-        self._replicate(waits, request, request.indices, shards, reply.versions, keys, nothing, None, None)
+        self._write(waits, request, request.indices, shards, reply.versions, keys, nothing, None, None)
         return True
 
-    def _execute_each(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
+    # --- one at a time ------------------------------------------------------------------------------------------------
+
+    def _execute_each(
+        self, waits: dict[Group, int], reply: PendingReply, request: ClientRequest, chosen: Iterable[int]
+    ) -> None:
         """Execute the chosen operations one at a time. Each sees the effects of those before it."""
-        state, locks = self.state, self.state.storage.store.locks
-        count, limit_bytes, cluster_ms = len(reply.shards), state.settings.value_limit_bytes, state.cluster_ms
-        if not reply.versions:
-            reply.versions = [0] * count
-        if reply.values is None:
-            reply.values = [None] * count
-        given, operands, expiries = request.values, request.operands, request.expiries
-        done: list[int] = []
-        versions: list[int] = []
-        outcomes: list[Outcome] = []
-        fresh: dict[Any, Entry] = {}
-        suffixes: dict[int, tuple[int, Any]] = {}
-        """Index in `done` -> (version of the base, suffix), for the appends that have a short form."""
-        grown = handled = 0
+        (versions, values), shards, keys = reply.columns(), reply.shards, request.keys
+        effects = _Effects()
         busy: set[int] = set()
         """Shards on which an operation was refused as BUSY. Later operations on them are refused to preserve order."""
         failed: list[tuple[int, int]] = []
-        unchanged: dict[Any, list[int]] = defaultdict(list)
-        """Key -> the operations that have left it unchanged since it was last written."""
-        overtaken: list[int] = []
         for position in chosen:
-            op, shard, key = request.op_at(position), reply.shards[position], request.keys[position]
-            operand = 0 if operands is None else operands[position]
-            if shard in busy:
-                reply.set_status(position, wire.BUSY)
-                continue
-            entry = self._current_entry(shard, key, fresh)
-            version = entry[0]
-            if locks.by_shard and (
-                locks.blocks(shard, key, writes=op in operations.WRITES) or 0 < entry[2] <= cluster_ms
-            ):  # only a lock can have kept an expired entry (SAFETY 44, 45)
-                reply.set_status(position, wire.BUSY)
-                busy.add(shard)
-                continue
-            if op in operations.NEEDS_VALUE:
-                # The value is spilled and the disk queue is full, or this request has already copied too many bytes.
-                if entry[1] is SPILLED or handled > MAX_REPLY_BYTES:
-                    reply.set_status(position, wire.BUSY)
-                    busy.add(shard)
-                    continue
-                handled += size_of(entry[1])
-            until_ms = expiries[position] if expiries else 0
-            arguments = Arguments(given[position] if given else None, operand, until_ms, limit_bytes, cluster_ms)
-            outcome = operations.EVALUATIONS[op](*entry, arguments)
-            if op == operations.RENEW:
-                self.memory.evictor.protected.record_renewal(key, until_ms)
-            if op not in operations.BLIND_WRITES:
-                reply.seen[position] = version
-            if outcome.changes and self.memory.limited:
-                growth = self.memory.growth(shard, key, entry[1:], (outcome.value, outcome.expires_ms))
-                if refusal := self.memory.admit(growth, unapplied=grown):
-                    outcome, reply.busy_cause = Outcome(refusal), WAITS_FOR_ROOM
-                else:
-                    grown += growth
-            if outcome.changes:
-                if op == operations.APPEND and self._has_short_form(entry[1]):
-                    suffixes[len(done)] = version, arguments.value
-                (version,) = self.primary.next_versions((shard,))
-                fresh[key] = version, outcome.value, outcome.expires_ms
-                done.append(position)
-                versions.append(version)
-                outcomes.append(outcome)
-                overtaken += unchanged.pop(key, ())
-            elif outcome.status in wire.FINAL_STATUSES:
-                unchanged[key].append(position)
-            reply.versions[position] = version
-            reply.values[position] = limit_details(outcome.status, self.memory) if outcome.status else outcome.result
+            shard = shards[position]
+            version, outcome = _BUSY if shard in busy else self._evaluate(reply, request, position, effects)
+            versions[position], values[position] = version, outcome.result
             if outcome.status:
+                values[position] = limit_details(outcome.status, self.memory)
                 reply.set_status(position, outcome.status)
                 if outcome.status in wire.FAILED:
                     failed.append((position, outcome.status))
                 else:
                     busy.add(shard)
-        self._unflushed_bytes += handled
+        self.primary.unflushed_bytes += effects.copied_bytes
         if failed:
             self.deduplicator.remember_failures(reply, request, failed)
-        if done:
-            columns = [reply.shards[at] for at in done], versions, [request.keys[at] for at in done]
-            whole = request.indices is None and len(done) == count
+        if done := effects.positions:
+            columns = [shards[at] for at in done], [versions[at] for at in done], [keys[at] for at in done]
+            whole = request.indices is None and len(done) == len(shards)
             places = None if whole else [request.index_at(at) for at in done]
-            self._replicate(waits, request, places, *columns, *_columns_of(outcomes), suffixes)
-        if overtaken:
-            self.deduplicator.remember_overtaken(reply, request, overtaken)
-        if not any(value is not None for value in reply.values):
+            self._write(waits, request, places, *columns, *_columns_of(effects.outcomes), effects.suffixes)
+        if effects.overtaken:
+            self.deduplicator.remember_overtaken(reply, request, effects.overtaken)
+        if not any(value is not None for value in values):
             reply.values = None
+
+    def _evaluate(
+        self, reply: PendingReply, request: ClientRequest, position: int, effects: _Effects
+    ) -> tuple[int, Outcome]:
+        """Evaluate one operation and add it to `effects`. Return its key's version afterwards, and its outcome."""
+        state, locks = self.state, self.state.storage.store.locks
+        op, shard, key = request.op_at(position), reply.shards[position], request.keys[position]
+        entry = self._current_entry(shard, key, effects.entries)
+        version = entry[0]
+        if locks.by_shard and (
+            locks.blocks(shard, key, writes=op in operations.WRITES) or 0 < entry[2] <= state.cluster_ms
+        ):  # only a lock can have kept an expired entry (SAFETY 44, 45)
+            return _BUSY
+        if op in operations.NEEDS_VALUE:
+            # The value is spilled and the disk queue is full, or this request has already copied too many bytes.
+            if entry[1] is SPILLED or effects.copied_bytes > MAX_REPLY_BYTES:
+                return _BUSY
+            effects.copied_bytes += size_of(entry[1])
+        value = request.values[position] if request.values else None
+        operand = request.operands[position] if request.operands else 0
+        until_ms = request.expiries[position] if request.expiries else 0
+        arguments = value, operand, until_ms, state.settings.value_limit_bytes, state.cluster_ms
+        outcome = operations.EVALUATIONS[op](*entry, wire.new_tuple(Arguments, arguments))
+        if op == operations.RENEW:
+            self.memory.evictor.protected.record_renewal(key, until_ms)
+        if op not in operations.BLIND_WRITES:
+            reply.seen[position] = version
+        if outcome.changes and self.memory.limited:
+            growth = self.memory.growth(shard, key, entry[1:], (outcome.value, outcome.expires_ms))
+            if refusal := self.memory.admit(growth, unapplied=effects.grown_bytes):
+                outcome, reply.busy_cause = Outcome(refusal), WAITS_FOR_ROOM
+            else:
+                effects.grown_bytes += growth
+        if outcome.changes:
+            if op == operations.APPEND and self._has_short_form(entry[1]):
+                effects.suffixes[len(effects.positions)] = version, value
+            (version,) = self.primary.next_versions((shard,))
+            effects.entries[key] = version, outcome.value, outcome.expires_ms
+            effects.positions.append(position)
+            effects.outcomes.append(outcome)
+            effects.overtaken += effects.unchanged.pop(key, ())
+        elif outcome.status in wire.FINAL_STATUSES:
+            effects.unchanged[key].append(position)
+        return version, outcome
 
     def _has_short_form(self, base: str | bytes | None) -> bool:
         """Return whether an append to the value `base` is sent and logged as its suffix (SAFETY 41)."""
@@ -288,34 +284,13 @@ class Executor:
             return False
         return True
 
-    def _execute_scans(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
-        """Execute the chosen SCANs."""
-        budget, exclusive = Budget(), not self.deferred.has_other_clients(request.client)
-        prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
-        reply.versions, reply.values = reply.versions or [0] * len(prefixes), reply.values or [None] * len(prefixes)
-        for at in chosen:
-            shard = reply.shards[at]
-            if not self.expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
-                reply.values[at] = Page([], next=cursors[at])
-                continue
-            found = self.scans.scan(
-                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive
-            )
-            reply.versions[at], reply.values[at] = found
-            self.primary.depend_on_shard(waits, shard)
-
-    def _begin_watches(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
-        """Reply with tokens but no events. Used when some of the watched shards are not served here."""
-        reply.versions = reply.versions or [0] * len(reply.shards)
-        for at in chosen:
-            reply.versions[at] = self.watches.begin(waits, reply.shards[at], (request.operands or ())[at])
-        reply.values = None
-
     def _current_entry(self, shard: int, key: Any, fresh: dict[Any, Entry]) -> Entry:
         """Return the entry that an operation sees. `fresh` holds the entries written earlier in the same request."""
-        return fresh.get(key) or unpack_entry(self.state.storage.store.tables[shard].get(key, ABSENT))
+        return fresh.get(key) or unpack_entry(self.state.storage.store.entry(shard, key))
 
-    def _evict_for(self, request: Request, shards: Sequence[int], chosen: Sequence[int]) -> int:
+    # --- shared by both -----------------------------------------------------------------------------------------------
+
+    def _evict_for(self, request: ClientRequest, shards: Sequence[int], chosen: Sequence[int]) -> int:
         """Evict entries if the chosen operations need room. Return an upper bound on the growth of their puts."""
         keys, values, memory = request.keys, request.values, self.memory
         if not (chosen and request.writes) or (values is None and request.expiries is None):
@@ -332,10 +307,10 @@ class Executor:
         memory.evict_for(growths, keys)
         return sum(growth for growth in growths if growth > 0)
 
-    def _replicate(
+    def _write(
         self,
         waits: dict[Group, int],
-        request: Request,
+        request: ClientRequest,
         indices: Sequence[int] | None,
         shards: Sequence[int],
         versions: Sequence[int],
@@ -348,14 +323,7 @@ class Executor:
         """Apply writes to this node's state and queue them for replication. See `shorten` for `suffixes`."""
         client, batch, watermark = request.client, request.batch, request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
-        if suffixes:
-            short = shorten(part, suffixes)
-            self.state.storage.apply_appends(part, short)
-            self.primary.replicate(waits, part)
-            self.primary.send_as_suffixes(short)
-        else:
-            self.state.storage.apply(part)
-            self.primary.replicate(waits, part)
+        self.primary.write(waits, part, shorten(part, suffixes) if suffixes else None)
 
     def _depend_on_versions(
         self, waits: dict[Group, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
@@ -373,14 +341,14 @@ class Executor:
                         waits[group] = counter
 
 
-def _omit_spilled(reply: Reply) -> None:
+def _omit_spilled(reply: PendingReply) -> None:
     """Mark the values that are spilled to disk as BUSY, so that the client requests them again."""
     for index, entry in enumerate(reply.entries or ()):
         if location_of(entry) is not None:
             reply.set_status(index, wire.BUSY)
 
 
-def _is_unordered(request: Request) -> bool:
+def _is_unordered(request: ClientRequest) -> bool:
     """Return whether a request consists of gets and puts on distinct keys, so that their order is irrelevant."""
     ops = request.op
     return isinstance(ops, bytes) and GETS_AND_PUTS.issuperset(ops) and len(set(request.keys)) == len(request.keys)

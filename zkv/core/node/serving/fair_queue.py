@@ -128,17 +128,17 @@ class FairQueue:
     def _pop(self, lane: _Lane) -> QueuedFrame:
         sender = next(iter(lane.queues))
         queue = lane.queues.pop(sender)
-        one = queue.popleft()
+        queued = queue.popleft()
         if queue:
             lane.queues[sender] = queue  # move the sender to the back
         elif not lane.queues:
             self._busy.remove(lane)
-        size = len(one.frame) + FRAME_BYTES
+        size = len(queued.frame) + FRAME_BYTES
         self._bytes -= size
         self._sizes[sender] -= size
         if not self._sizes[sender]:
             del self._sizes[sender]
-        return one
+        return queued
 
 
 def _used_ms(lane: _Lane) -> float:

@@ -32,7 +32,7 @@ _ARRAY_OF_ONE: Final = b"\x91"
 """The MessagePack header of an array with one item."""
 
 
-class Reply:
+class PendingReply:
     """The result columns of one request, and the commits and activations that they wait for."""
 
     __slots__ = (
@@ -94,7 +94,8 @@ class Reply:
         versions, values = self.versions, self.values
         if statuses is not None and wire.BUSY in statuses:
             versions = [
-                self.busy_ms if one == wire.BUSY else version for one, version in zip(statuses, versions, strict=True)
+                self.busy_ms if status == wire.BUSY else version
+                for status, version in zip(statuses, versions, strict=True)
             ]
             if self.busy_cause and self.entries is None:
                 values = list(values or [None] * len(versions))
@@ -103,6 +104,12 @@ class Reply:
         # With `entries`, the values are None, so the body ends with a one-byte nil that can be replaced.
         assert self.entries is None or self.values is None
         return body if self.entries is None else body[:-1] + packed_values(self.entries)
+
+    def columns(self) -> tuple[list[int], list[Any]]:
+        """Return the versions and the values, with a place for each operation, for the caller to fill in."""
+        count = len(self.shards)
+        self.versions, self.values = self.versions or [0] * count, self.values or [None] * count
+        return self.versions, self.values
 
     def set_status(self, position: int, status: int) -> None:
         """Set the status of one operation, and clear its version and value unless the status is a failed condition."""
@@ -154,7 +161,7 @@ class Reply:
 def single_get_body(request: int, entry: StoredEntry, now_ms: float) -> bytes | None:
     """Return the REPLY body for the first attempt of one get, or None if the value is spilled or large.
 
-    It equals the result of `Reply.body`, but is faster to build.
+    It equals the result of `PendingReply.body`, but is faster to build.
     """
     if type(entry) is bytes:
         if entry[VALUE_OFFSET] == SPILLED_MARK:

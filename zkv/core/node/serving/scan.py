@@ -32,6 +32,7 @@ from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
 from zkv.core.node.storage.sizes import size_of_all
+from zkv.core.node.storage.store import TableView
 from zkv.core.node.transactions.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
@@ -102,7 +103,7 @@ class ShardScan:
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
-        table = table.copy() if frozen else table
+        table = TableView(table.copy()) if frozen else table
         self._members = DumpedMembers(table if frozen and not prefix else {})
         self._unsorted: Iterator[Any] | None = iter(table.items() if frozen else list(table))
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
@@ -112,7 +113,7 @@ class ShardScan:
         self._sorted: set[int] = set()
         self._counted = 0
 
-    def sort(self, table: dict[Key, StoredEntry], cluster_ms: int, max_keys: int) -> int:
+    def sort(self, table: TableView, cluster_ms: int, max_keys: int) -> int:
         """Distribute up to `max_keys` more keys into their parts. Return the number examined."""
         if self._unsorted is None:
             return 0
@@ -156,12 +157,7 @@ class ShardScan:
         return self._unsorted is None
 
     def page(
-        self,
-        table: dict[Key, StoredEntry],
-        cursor: int,
-        cluster_ms: int,
-        max_bytes: int,
-        max_keys: int = SORTED_AT_ONCE,
+        self, table: TableView, cursor: int, cluster_ms: int, max_bytes: int, max_keys: int = SORTED_AT_ONCE
     ) -> tuple[list[Key], list[StoredEntry], int | None, int]:
         """Return the page that starts at `cursor` as (keys, entries, next cursor, number of keys examined)."""
         keys: list[Key] = []
@@ -272,7 +268,7 @@ class Scans:
             scan.used_ms = state.now_ms
             self._scans[name] = scan
             return scan.position, retry_page
-        table, cluster_ms = state.storage.store.tables[shard], state.cluster_ms
+        table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
         if scan is None:
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page

@@ -378,7 +378,9 @@ class Sessions:
 
     def expire(self, now_ms: float) -> None:
         """Forget the clients that have been silent for `ttl_ms`, and pack the records of other silent clients."""
-        self.refused_attempts = {name: one for name, one in self.refused_attempts.items() if one[1] >= now_ms}
+        self.refused_attempts = {
+            name: refusal for name, refusal in self.refused_attempts.items() if refusal[1] >= now_ms
+        }
         for client, session in list(self._table.items()):
             silent_ms = now_ms - session.seen_ms
             if silent_ms < min(SILENT_MS, self.ttl_ms):

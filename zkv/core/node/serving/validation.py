@@ -1,25 +1,19 @@
-"""Validate a REQUEST before it is executed, so that a faulty client cannot harm other clients.
+"""Check a REQUEST before it is executed, so that a faulty client cannot harm other clients.
 
-The checks make a few passes in C over the request's columns and avoid a Python loop over its operations.
+`kind_of` applies to every request, and each handler calls those of the other checks that apply to its kind. All raise
+`Malformed`. They make a few passes in C over the request's columns and avoid a Python loop over its operations.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.keys import (
-    TRANSACTION_ID_BYTES,
-    any_special,
-    internal_key,
-    is_internal,
-    is_tuple,
-    mark_key,
-    split_internal,
-)
+from zkv.core.keys import any_special, is_internal
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.protocol import wire
@@ -32,127 +26,94 @@ OPS_LIMIT: Final = 16_384
 """Maximum number of operations in a request."""
 PAGES_LIMIT: Final = 64
 """Maximum number of SCAN or SURVEY operations in a request."""
-NONE: Final[frozenset[int]] = frozenset()
+_INVALID_SHARD: Final = "invalid shard: it does not exist, or the first key does not hash to it"
 
 
-class Request(NamedTuple):
-    """The columns of one request, except those that its `Reply` holds."""
-
-    client: int
-    routed_by: int
-    """The version of the map from which the client chose this node."""
-    batch: int
-    watermark: int
-    op: int | bytes
-    """One operation code for the whole request, or one byte per operation."""
-    indices: Sequence[int] | None
-    """The index of each operation in its batch. None stands for 0 to n-1."""
-    keys: Sequence[Any]
-    values: Sequence[Any] | None
-    """For `operations.PACKED`, `Admission` replaces each value with its `Step` or its operations."""
-    operands: Sequence[int] | None
-    """Depending on the operation: expected versions, cursors, watch tokens or scan modes."""
-    expiries: list[int] | None = None
-    """The expiry of each written entry in cluster time, with 0 for never. None if no entry expires."""
-    early_ack: bool = False
-    """Whether the reply is sent before the request's own writes are committed (SAFETY 27)."""
-    too_large: frozenset[int] = NONE
-    """The positions of the operations that exceed the cluster's size limits and are not executed."""
-
-    @property
-    def writes(self) -> bool:
-        """Whether any operation may modify data."""
-        return self.op in operations.WRITES if isinstance(self.op, int) else not operations.WRITES.isdisjoint(self.op)
-
-    def index_at(self, position: int) -> int:
-        """Return the index in the client's batch of the operation at `position` in this request."""
-        return position if self.indices is None else self.indices[position]
-
-    def op_at(self, position: int) -> int:
-        """Return the code of the operation at `position`."""
-        return self.op if isinstance(self.op, int) else self.op[position]
-
-
-def check_request(settings: ClusterSettings, request: Request, shards: Sequence[int]) -> None:
-    """Raise `Malformed` if the request is invalid."""
+def kind_of(request: ClientRequest) -> operations.Kind:
+    """Return the kind of a request's operations. Only operations on single keys may be mixed."""
     if request.client == SYSTEM:
         raise Malformed(f"invalid client id: {SYSTEM} is reserved")
-    count = len(shards)
-    op, keys, values, operands = request.op, request.keys, request.values, request.operands
+    op, count = request.op, len(request.shards)
     if not 0 < count <= OPS_LIMIT or (type(op) is bytes and len(op) != count):
         raise Malformed(f"a request must have 1 to {OPS_LIMIT} operations, each with an operation code; got {count}")
-    kinds = {op} if type(op) is int else set(op) if type(op) is bytes else {None}
-    if not kinds <= (operations.EVALUATIONS if type(op) is bytes else operations.TABLE).keys():
-        raise Malformed(f"operation {op!r} is unknown or cannot be combined with others")
-    if op in (operations.SCAN, operations.SURVEY) and count > PAGES_LIMIT:
-        raise Malformed(f"a request may ask for at most {PAGES_LIMIT} pages, not {count}")
-    if op == operations.AWAIT and count > 1:
-        raise Malformed(f"a request may wait for one key, not {count}")
-    if op == operations.WATCH and len(set(shards)) != count:
-        raise Malformed("invalid watch: a shard is listed more than once")
-    if op in operations.SHARD_READS and operands is None:
-        raise Malformed(
-            "missing operands: a scan needs cursors, a watch needs tokens, and a multi-shard scan needs modes"
-        )
-    if op == operations.SCAN and not all(type(value) is int and 0 <= value < 2**63 for value in values or (None,)):
-        raise Malformed("invalid scan id: expected an integer from 0 to 2**63 - 1")
+    if type(op) is int and op in operations.TABLE:
+        return operations.TABLE[op].kind
+    if type(op) is bytes and set(op) <= operations.EVALUATIONS.keys():
+        return "key"
+    raise Malformed(f"operation {op!r} is unknown or cannot be combined with others")
+
+
+def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
+    """Check that the shards exist, and that the keys belong to them."""
     # The first key shows whether the client hashes as nodes do. Checking all keys would cost more than the execution.
-    wrong_shard = op not in operations.SHARD_READS and shard_of(keys[0], settings.shards) != shards[0]
-    if max(shards) >= settings.shards or wrong_shard:
-        raise Malformed("invalid shard: it does not exist, or the first key does not hash to it")
-    if op in operations.STEPS:
-        if not all(
-            is_internal(key)
-            and key == internal_key(shard, split_internal(key)[1][:TRANSACTION_ID_BYTES])
-            and key != mark_key(shard)
-            for key, shard in zip(keys, shards, strict=True)
-        ):
-            raise Malformed(
-                f"invalid step: expected an internal key of its shard, with an id of up to {TRANSACTION_ID_BYTES} bytes"
-            )
-    elif any_special(keys) and any(map(is_internal, keys)):
+    if max(request.shards) >= settings.shards or shard_of(request.keys[0], settings.shards) != request.shards[0]:
+        raise Malformed(_INVALID_SHARD)
+
+
+def check_shard_read(settings: ClusterSettings, request: ClientRequest, needed_operands: str) -> None:
+    """Check a request that reads whole shards, whose keys are prefixes. `needed_operands` is a part of the error."""
+    if request.operands is None:
+        raise Malformed(f"missing operands: {needed_operands}")
+    if max(request.shards) >= settings.shards:
+        raise Malformed(_INVALID_SHARD)
+    check_user_keys(request)
+    check_key_lengths(settings, request)
+
+
+def check_page_count(request: ClientRequest) -> None:
+    """Check that a request asks for at most `PAGES_LIMIT` pages."""
+    if len(request.shards) > PAGES_LIMIT:
+        raise Malformed(f"a request may ask for at most {PAGES_LIMIT} pages, not {len(request.shards)}")
+
+
+def check_user_keys(request: ClientRequest) -> None:
+    """Check that no key is internal."""
+    if any_special(request.keys) and any(map(is_internal, request.keys)):
         raise Malformed("invalid key: internal keys are reserved for the steps of transactions")
-    if op == operations.RANGE and not (
-        all(map(is_tuple, keys)) and min(operands or (0,)) > 1 and set(map(type, values or (None,))) == {bytes}
-    ):
-        raise Malformed("invalid range: expected a tuple key, an upper bound and a positive limit")
-    if not kinds.isdisjoint(operations.TAKES_VALUE):
-        types = set(map(type, values or ()))
-        if values is None or list in types or dict in types:
-            raise Malformed("invalid values: expected one bytes, str, number, bool or extension value for each key")
-        if ExtType in types and any(map(is_header, values)):
-            raise Malformed(FORGED_HEADER)
-        if type(None) in types and any(
-            value is None and request.op_at(position) in operations.TAKES_VALUE for position, value in enumerate(values)
-        ):
-            raise Malformed("an operation that requires a value has none")
 
 
-def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int) -> frozenset[int]:
-    """Return the positions of the writes whose key or value exceeds this cluster's limits.
-
-    Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
-    larger than the value limit. A read or delete of an oversized key simply finds nothing. Raises `Malformed` if a key
-    exceeds the maximum that any cluster allows.
-    """
-    if request.op in operations.PACKED or request.op == operations.RANGE:
-        return NONE  # their values are not stored as they are; see `is_too_large` for the writes within a step
-    keys, values, key_limit, value_limit = (
-        request.keys,
-        request.values,
-        settings.key_limit_bytes,
-        settings.value_limit_bytes,
-    )
-    longest = _longest(keys, key_limit)
-    if longest <= key_limit and (values is None or frame_bytes <= value_limit):
-        return NONE
+def check_key_lengths(settings: ClusterSettings, request: ClientRequest) -> bool:
+    """Check that no key exceeds the maximum of any cluster. Return whether all are within this cluster's limit."""
+    longest = _longest(request.keys, settings.key_limit_bytes)
     if longest > MAX_KEY_BYTES:
         raise Malformed(f"a key of {longest} bytes exceeds the maximum of {MAX_KEY_BYTES} bytes")
+    return longest <= settings.key_limit_bytes
+
+
+def check_values(request: ClientRequest) -> None:
+    """Check that each operation that takes a value has one that may be stored."""
+    op, values = request.op, request.values
+    if operations.TAKES_VALUE.isdisjoint((op,) if isinstance(op, int) else op):
+        return
+    types = set(map(type, values or ()))
+    if values is None or list in types or dict in types:
+        raise Malformed("invalid values: expected one bytes, str, number, bool or extension value for each key")
+    if ExtType in types and any(map(is_header, values)):
+        raise Malformed(FORGED_HEADER)
+    if type(None) in types and any(
+        value is None and request.op_at(position) in operations.TAKES_VALUE for position, value in enumerate(values)
+    ):
+        raise Malformed("an operation that requires a value has none")
+
+
+def check_ack(request: ClientRequest) -> None:
+    """Check the ack mode of a request that is not a watch."""
+    if request.ack == wire.WATCH_IDLE_POLL:
+        raise Malformed("invalid ack mode: only a watch can be an idle long poll; use 0, 1 or 2")
+
+
+def find_too_large(settings: ClusterSettings, request: ClientRequest) -> frozenset[int]:
+    """Call `check_key_lengths`, and return the positions of the writes that exceed this cluster's limits.
+
+    Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
+    larger than the value limit. A read or delete of an oversized key simply finds nothing.
+    """
+    if check_key_lengths(settings, request) and len(request.arrival.frame) <= settings.value_limit_bytes:
+        return frozenset()
     return frozenset(
         at
-        for at, value in enumerate(values or ())
-        if request.op_at(at) in operations.TAKES_VALUE - operations.SHARD_READS
-        and is_too_large(settings, keys[at], value)
+        for at, value in enumerate(request.values or ())
+        if request.op_at(at) in operations.TAKES_VALUE and is_too_large(settings, request.keys[at], value)
     )
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from zkv.core.namespaces import hidden_from
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.watch_history import Event
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.sizes import size_of
@@ -49,7 +49,7 @@ class Poll:
 
     __slots__ = ("places", "prefixes", "reply", "tokens", "until_ms")
 
-    def __init__(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], until_ms: float) -> None:
+    def __init__(self, reply: PendingReply, prefixes: Sequence[Key], tokens: Sequence[int], until_ms: float) -> None:
         self.reply = reply
         self.prefixes = prefixes
         self.tokens = list(tokens)
@@ -72,7 +72,7 @@ class Watches:
         """The number of requests that are waiting for an event."""
         return len(self._polls)
 
-    def handle(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
+    def handle(self, reply: PendingReply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
         """Reply to a WATCH or let it wait for events. All of its shards must be served here.
 
         `ack` is the request's ack field, which for a watch selects the wait: none for `wire.WATCH_NO_WAIT`,

@@ -177,7 +177,7 @@ class History:
                 inherited.bytes += size
                 self._inherited_bytes += size
         while self._inherited_bytes > self._limit_bytes:
-            self._shorten(max(self._inherited, key=lambda one: self._inherited[one].bytes))
+            self._shorten(max(self._inherited, key=lambda shard: self._inherited[shard].bytes))
 
     def _shorten(self, shard: int) -> None:
         """Drop the older half of a shard's inherited events."""

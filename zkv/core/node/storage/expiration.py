@@ -22,7 +22,6 @@ from typing import Final
 
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import ABSENT, expires_ms_of
 from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.node.storage.tombstone_gc import TombstoneCollector
 from zkv.core.protocol import wire
@@ -87,7 +86,7 @@ class Expiration:
                 elif self._is_blocked(shard) or state.storage.store.locks.is_pinned(shard, key):
                     expiry.park(shard, key)
                     self._blocked.add(shard)
-                elif 0 < expires_ms_of(state.storage.store.tables[shard].get(key, ABSENT)) <= cluster_ms:
+                elif 0 < state.storage.store.expires_ms(shard, key) <= cluster_ms:
                     ours.append((shard, key))
             self._expire(ours, cluster_ms)
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
@@ -116,12 +115,11 @@ class Expiration:
         Return False if one of them remains, because a prepared transaction has locked it (SAFETY 44).
         """
         state, active = self.state, self.primary.active
-        cluster_ms, tables = state.cluster_ms, state.storage.store.tables
-        overdue = {}
-        for shard, key in zip(shards, keys, strict=True):
-            entry = tables[shard].get(key)
-            if entry is not None and 0 < expires_ms_of(entry) <= cluster_ms and shard in active:
-                overdue[key] = shard
+        cluster_ms, store = state.cluster_ms, state.storage.store
+        names = zip(shards, keys, strict=True)
+        overdue = {
+            key: shard for shard, key in names if 0 < store.expires_ms(shard, key) <= cluster_ms and shard in active
+        }
         if not overdue:
             return True
         state.counters["entries found expired on access"] += len(overdue)
@@ -132,8 +130,8 @@ class Expiration:
     def _expire(self, rows: list[tuple[int, Key]], cluster_ms: int) -> None:
         if not rows:
             return
-        state, tables = self.state, self.state.storage.store.tables
-        self._lags.update(cluster_ms - expires_ms_of(tables[shard][key]) for shard, key in rows)
+        state, store = self.state, self.state.storage.store
+        self._lags.update(cluster_ms - store.expires_ms(shard, key) for shard, key in rows)
         self.primary.remove(rows, wire.EXPIRE_EVENT)
         state.stats.expired += len(rows)
         self._tombstones.drop(now=True)  # drop earlier tombstones in the same batch

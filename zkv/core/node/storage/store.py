@@ -13,7 +13,8 @@ entries as computed by `sizes`, and is exact after every change. It includes the
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import repeat
+from itertools import islice, repeat
+from types import MappingProxyType
 from typing import Any, Final
 
 from zkv.core.keys import PREFIX, any_special, is_internal, is_member, is_tuple
@@ -48,6 +49,16 @@ MAX_MOVED_ORDERED_KEYS: Final = 2**15
 """`defragment` skips a shard with more tuple keys and members than this. They can all be in one table, which is copied
 in one piece: with two million keys, that would stop the node for half a second."""
 
+TableView = MappingProxyType[str | bytes, StoredEntry]
+
+
+def move_to_back(table: dict[str | bytes, Any], count: int) -> list[str | bytes]:
+    """Move the first `count` keys of a dict to its end, and return them."""
+    keys = list(islice(table, count))
+    for key in keys:
+        table[key] = table.pop(key)
+    return keys
+
 
 class Store:
     """The tables of all shards at one node. A shard without data is an empty dict of 64 bytes."""
@@ -67,6 +78,7 @@ class Store:
 
     def __init__(self, shards: int) -> None:
         self.tables: list[dict[str | bytes, StoredEntry]] = [{} for _ in range(shards)]
+        """Other modules use `entry` and the methods after it. Only the fast path and the simulator read this."""
         self.positions: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.committed: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.bytes = 0
@@ -74,17 +86,51 @@ class Store:
         """The total length of the values that are spilled to disk (see `overflow`)."""
         self.tombstone_bytes: dict[int, int] = {}
         """Shard -> the part of `bytes` that its tombstones use. Shards without any are not listed."""
-        self.expiry = TimingWheel(self._expiry_of)
+        self.expiry = TimingWheel(self.expires_ms)
         self.index = OrderedIndex()
-        self.collections = Registry(self._value_of)
+        self.collections = Registry(self.value)
         self.locks = Locks()
         """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
 
-    def _expiry_of(self, shard: int, key: str | bytes) -> int:
+    # --- reads --------------------------------------------------------------------------------------------------------
+
+    def entry(self, shard: int, key: str | bytes) -> StoredEntry:
+        """Return the entry under a key, or `ABSENT`, which is a tombstone of version 0."""
+        return self.tables[shard].get(key, ABSENT)
+
+    def entries(self, shards: Iterable[int], keys: Iterable[Any]) -> list[StoredEntry]:
+        """Return `entry` for columns of shards and keys."""
+        tables = map(self.tables.__getitem__, shards)
+        return [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=True)]
+
+    def entries_in(self, shard: int, keys: Iterable[Any]) -> list[StoredEntry]:
+        """Return `entry` for several keys of one shard."""
+        return list(map(self.tables[shard].get, keys, repeat(ABSENT)))
+
+    def value(self, shard: int, key: str | bytes) -> Any:
+        """Return the value under a key, None if it is missing, or `SPILLED`."""
+        return unpack_entry(self.tables[shard].get(key, ABSENT))[1]
+
+    def version(self, shard: int, key: str | bytes) -> int:
+        """Return the version of a key, or 0 if it is missing or deleted."""
+        entry = self.tables[shard].get(key, ABSENT)
+        return 0 if is_tombstone(entry) else version_of(entry)
+
+    def expires_ms(self, shard: int, key: str | bytes) -> int:
+        """Return the expiry of a key in cluster time, or 0 if it is missing or does not expire."""
         return expires_ms_of(self.tables[shard].get(key, ABSENT))
 
-    def _value_of(self, shard: int, key: str | bytes) -> Any:
-        return unpack_entry(self.tables[shard].get(key, ABSENT))[1]
+    def view(self, shard: int) -> TableView:
+        """Return all entries of a shard. This is not a copy, and it is valid only until the end of the step."""
+        return MappingProxyType(self.tables[shard])
+
+    def count_in(self, shard: int) -> int:
+        """Return the number of entries in a shard, including tombstones and internal ones."""
+        return len(self.tables[shard])
+
+    def counts_in(self, shards: Iterable[int]) -> Iterator[int]:
+        """Return `count_in` for each of `shards`."""
+        return map(len, map(self.tables.__getitem__, shards))
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -282,6 +328,10 @@ class Store:
                 self._set(shard, key, entry)
                 taken.append(index)
         return taken
+
+    def rotate(self, shard: int, count: int) -> list[str | bytes]:
+        """Return the first `count` keys of a shard and move them to its end, so that repeated calls visit all keys."""
+        return move_to_back(self.tables[shard], count)
 
     def clear(self, shard: int) -> None:
         """Clear a shard that this node no longer holds or that is about to be backfilled."""

@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.keys import mark_key
-from zkv.core.node.serving.replies import Reply
-from zkv.core.node.serving.validation import Request
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import StoredEntry
+from zkv.core.node.storage.store import TableView
 from zkv.core.protocol import wire
 
 MAX_BLOCK_MS: Final = 5000.0
@@ -39,7 +39,7 @@ OLD_DUMP: Final = (
 class Snapshot(NamedTuple):
     """A shard at one position."""
 
-    table: dict[str | bytes, StoredEntry]
+    table: TableView
     epoch: int
     position: int
     mark: int
@@ -68,11 +68,10 @@ class DumpBarrier:
 
     # --- dumps --------------------------------------------------------------------------------------------------------
 
-    def execute(self, reply: Reply, request: Request, chosen: Iterable[int]) -> None:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> None:
         """Execute the BARRIER or RELEASE operations at the positions `chosen`."""
         store, now_ms, operands = self.state.storage.store, self.state.now_ms, request.operands or ()
-        count = len(reply.shards)
-        reply.versions, reply.values = reply.versions or [0] * count, reply.values or [None] * count
+        versions, values = reply.columns()
         if not self._has_block():
             self._blocked_since_ms = now_ms
         dump = self._dumps.pop(request.client, None) or _Dump()
@@ -87,8 +86,8 @@ class DumpBarrier:
                 shard = reply.shards[at]
                 dump.pinned[shard] = None
                 self._unread.pop(shard, None)
-                reply.versions[at] = store.locks.marks.get(shard, 0)
-                reply.values[at] = [any(store.locks.prepared(shard)), self._needs_format_2(shard)]
+                versions[at] = store.locks.marks.get(shard, 0)
+                values[at] = [any(store.locks.prepared(shard)), self._needs_format_2(shard)]
         if dump.pinned:
             self._dumps[request.client] = dump
         if len(self._dumps) > MAX_DUMPS:
@@ -102,7 +101,7 @@ class DumpBarrier:
     def present(self, shard: int) -> Snapshot:
         """Return a shard as it is now. The table is not a copy."""
         store, epoch = self.state.storage.store, self.state.map.shards[shard].epoch
-        return Snapshot(store.tables[shard], epoch, store.positions[shard], store.locks.marks.get(shard, 0))
+        return Snapshot(store.view(shard), epoch, store.positions[shard], store.locks.marks.get(shard, 0))
 
     def drop_copy(self, client: int, shard: int) -> None:
         """Drop a copy that can no longer be read."""
@@ -114,15 +113,15 @@ class DumpBarrier:
         horizon_ms = self.state.now_ms - IDLE_MS
         self._dumps = {client: dump for client, dump in self._dumps.items() if dump.used_ms > horizon_ms}
 
-    def is_unsafe_dump(self, request: Request, shards: Iterable[int]) -> bool:
-        """Return whether a SCAN is from a dump of an older release, which would mishandle one of `shards`."""
+    def is_unsafe_dump(self, request: ClientRequest) -> bool:
+        """Return whether a SCAN is from a dump of an older release, which would mishandle one of its shards."""
         store, mode_bits = self.state.storage.store, wire.FOR_DUMP | (1 << wire.SCAN_MODE_BITS) - 1
         return any(
             not prefix
             and scan_id & mode_bits == wire.SCAN_FROZEN
             and self.state.map.shards[shard].primary == self.state.boot
             and (self._needs_format_2(shard) or shard in store.locks.marks)
-            for shard, prefix, scan_id in zip(shards, request.keys, request.values or (), strict=True)
+            for shard, prefix, scan_id in zip(request.shards, request.keys, request.values or (), strict=True)
         )
 
     def _needs_format_2(self, shard: int) -> bool:
@@ -148,7 +147,7 @@ class DumpBarrier:
         if waiting:
             self.state.counters["shards copied for dumps"] += 1
             present = self.present(shard)
-            copy = present._replace(table=present.table.copy())
+            copy = present._replace(table=TableView(present.table.copy()))
             for dump in waiting:
                 dump.pinned[shard] = copy
         return [(mark_key(shard), 0, 0)]

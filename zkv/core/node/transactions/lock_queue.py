@@ -15,13 +15,11 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving import ranges
 from zkv.core.node.serving.fair_queue import FairQueue, QueuedFrame
 from zkv.core.node.serving.replies import BUSY_MS
-from zkv.core.node.serving.validation import Request
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Claim
-from zkv.core.protocol import wire
 
 MAX_WAIT_MS: Final = 300.0
 """Maximum wait of a request. It is shorter than the client's retry timeout."""
@@ -29,20 +27,25 @@ MARGIN_MS: Final = 50.0
 """A wait ends this long before the request's deadline, so that the client learns that it was not executed."""
 MAX_WAITERS: Final = 1024
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
-CHECKED_RANGES: Final = 16
-"""A request waits only for its first ranges, because each check selects a page. The others are refused if locked."""
+
+
+class Blocker(NamedTuple):
+    """The locks for which a request may have to wait."""
+
+    is_blocking: Callable[[], bool]
+    claims: Sequence[tuple[int, Claim]] = ()
+    """(shard, locks) of each LOCK step of the request."""
+    is_strict: bool = False
+    """Whether the request is refused if it is still blocked when its wait ends, because its execution ignores locks."""
 
 
 class Waiter(NamedTuple):
     """A request that waits for a lock."""
 
     until_ms: float
-    is_blocked: Callable[[], bool]
-    op: int | bytes
+    blocker: Blocker
     writes: bool
-    claims: Sequence[tuple[int, Claim]]
-    """(shard, locks) of each of its LOCK steps."""
-    queued: QueuedFrame
+    arrival: QueuedFrame
 
 
 class LockQueue:
@@ -69,57 +72,24 @@ class LockQueue:
             return True
         if not self.waiting or op == operations.ATOMIC or locks.find(shard, key) is not None:
             return False
-        return any(
-            at == shard and claim.conflicts_with(other) for waiter in self.waiting for at, other in waiter.claims
-        )
+        waiting = (pair for waiter in self.waiting for pair in waiter.blocker.claims)
+        return any(at == shard and claim.conflicts_with(other) for at, other in waiting)
 
-    def waiter_for(
-        self, request: Request, shards: Sequence[int], deadline_ms: float, queued: QueuedFrame
-    ) -> Waiter | None:
-        """Return a request as a waiter, or None if it need not wait."""
-        op, store = request.op, self.state.storage.store
-        claims: list[tuple[int, Claim]] = []
-        is_blocked: Callable[[], bool]
-        if op in (operations.ATOMIC, operations.LOCK):
-            claims = list(zip(shards, map(Claim.of, request.values or ()), strict=True))
-            is_blocked = partial(self._blocks_steps, request, claims)
-        elif op in operations.STEPS or op == operations.WATCH or not store.locks.any_in(shards):
+    def blocker_of_keys(self, request: ClientRequest) -> Blocker | None:
+        """Return the locks on the keys of a request, or None if its shards have no locks."""
+        if not self.state.storage.store.locks.any_in(request.shards):
             return None
-        elif op in operations.DUMP_CONTROL or (op == operations.SCAN and min(request.values or ()) & wire.FOR_DUMP):
-            return None  # a dump does not read the state after a prepared transaction (SAFETY 49)
-        elif op in operations.SHARD_READS:
-            is_blocked = partial(self._any_open, self._writers_under(request.keys, shards))
-        elif op == operations.RANGE:
-            is_blocked = partial(self._blocks_ranges, request, shards)
-        else:
-            is_blocked = partial(self._blocks_operations, request, shards)
-        if not is_blocked():
-            return None
-        until_ms = min(self.state.now_ms + MAX_WAIT_MS, deadline_ms - MARGIN_MS)
-        return Waiter(until_ms, is_blocked, op, request.writes, claims if op == operations.LOCK else (), queued)
+        return Blocker(partial(self._blocks_operations, request))
 
-    def _blocks_steps(self, request: Request, claims: Sequence[tuple[int, Claim]]) -> bool:
-        return any(
-            shard in self.primary.active
-            and self.may_wait(request.op, shard, key)
-            and self.blocks_step(request.op, shard, key, claim)
-            for key, (shard, claim) in zip(request.keys, claims, strict=True)
-        )
+    def blocker_of_prefixes(self, prefixes: Sequence[Any], shards: Sequence[int]) -> Blocker:
+        """Return the transactions that have prepared a write under one of the prefixes. Later ones do not count."""
+        return Blocker(partial(self._any_open, self._writers_under(prefixes, shards)), is_strict=True)
 
-    def _blocks_operations(self, request: Request, shards: Sequence[int]) -> bool:
+    def _blocks_operations(self, request: ClientRequest) -> bool:
         blocks, active = self.state.storage.store.locks.blocks, self.primary.active
         return any(
             shard in active and blocks(shard, key, writes=request.op_at(at) in operations.WRITES)
-            for at, (shard, key) in enumerate(zip(shards, request.keys, strict=True))
-        )
-
-    def _blocks_ranges(self, request: Request, shards: Sequence[int]) -> bool:
-        store = self.state.storage.store
-        return any(
-            shard in self.primary.active
-            and store.locks.blocks_range(shard, *ranges.select(store, shard, request, at)[1:3])
-            for at, shard in enumerate(shards[:CHECKED_RANGES])
-            if shard in store.locks.by_shard
+            for at, (shard, key) in enumerate(zip(request.shards, request.keys, strict=True))
         )
 
     def _writers_under(self, prefixes: Sequence[Any], shards: Sequence[int]) -> list[tuple[int, bytes]]:
@@ -139,21 +109,22 @@ class LockQueue:
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
-    def add(self, waiter: Waiter) -> bool:
-        """Queue a waiter. Return False if there is no room."""
-        size = len(waiter.queued.frame)
+    def add(self, request: ClientRequest, blocker: Blocker, deadline_ms: float) -> bool:
+        """Queue a request. Return False if there is no room."""
+        size = len(request.arrival.frame)
         if len(self.waiting) >= MAX_WAITERS or self._bytes + size > MAX_WAITING_BYTES:
             return False
-        self.waiting.append(waiter)
+        until_ms = min(self.state.now_ms + MAX_WAIT_MS, deadline_ms - MARGIN_MS)
+        self.waiting.append(Waiter(until_ms, blocker, request.writes, request.arrival))
         self._bytes += size
-        self.state.timer.advance(waiter.until_ms)
+        self.state.timer.advance(until_ms)
         self.state.counters["requests that waited for a lock"] += 1
         return True
 
     def release_writes_of(self, client: int) -> None:
         """End the wait of a client's write, because a later request of the client must not overtake it (SAFETY 44)."""
         for waiter in self.waiting:
-            if waiter.writes and waiter.op != operations.LOCK and waiter.queued.header.sender == client:
+            if waiter.writes and not waiter.blocker.claims and waiter.arrival.header.sender == client:
                 self.waiting.remove(waiter)
                 self._release(waiter)
                 return  # it was the only one, since its own arrival released any other
@@ -165,13 +136,12 @@ class LockQueue:
             if not work_queue.has_time:
                 self.state.timer.request()
                 self.waiting.append(waiter)
-            elif self.state.now_ms < waiter.until_ms and waiter.is_blocked():
+            elif self.state.now_ms < waiter.until_ms and waiter.blocker.is_blocking():
                 self.waiting.append(waiter)
             else:
                 self._release(waiter)
         return min((waiter.until_ms for waiter in self.waiting), default=float("inf"))
 
     def _release(self, waiter: Waiter) -> None:
-        self._bytes -= len(waiter.queued.frame)
-        # The executors check the locks of all operations but scans.
-        self._execute(waiter.queued, BUSY_MS if waiter.op in operations.SHARD_READS and waiter.is_blocked() else 0)
+        self._bytes -= len(waiter.arrival.frame)
+        self._execute(waiter.arrival, BUSY_MS if waiter.blocker.is_strict and waiter.blocker.is_blocking() else 0)

@@ -19,7 +19,7 @@ from math import inf
 from typing import Final
 
 from zkv.core.keys import internal_key, split_internal
-from zkv.core.node.storage.entries import ABSENT, version_of
+from zkv.core.node.storage.entries import version_of
 from zkv.core.node.storage.locks import OpenTransaction
 from zkv.core.node.transactions.step_executor import RESOLVER, StepExecutor
 from zkv.core.protocol.messages import Resolve
@@ -138,7 +138,7 @@ class Resolver:
 
     def _is_committed(self, shard: int, key: bytes) -> bool:
         """Return whether the present entry of an internal key is committed. A tombstone stays until it is."""
-        version = version_of(self.state.storage.store.tables[shard].get(key, ABSENT))
+        version = version_of(self.state.storage.store.entry(shard, key))
         return self.primary.group_of_committed(shard, version) is not None
 
     def _send(self, shard: int, message: Resolve) -> None:

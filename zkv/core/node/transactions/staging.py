@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from zkv.core import operations
@@ -12,7 +13,7 @@ from zkv.core.node.collections import deques, hashes, queues, sorted_sets
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.validation import is_too_large, limit_details
-from zkv.core.node.storage.entries import ABSENT, SPILLED, Entry, unpack_entry
+from zkv.core.node.storage.entries import SPILLED, Entry, unpack_entry
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.memory_limit import MemoryLimit, ends_collection
 from zkv.core.node.storage.sizes import size_of
@@ -49,7 +50,7 @@ _FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
 
 
 class Failed(Exception):
-    """Nothing is applied. The arguments are the status and the result to reply with, and `Reply.busy_cause`."""
+    """Nothing is applied. The arguments are the status and the result to reply with, and `PendingReply.busy_cause`."""
 
     def __init__(self, status: int, result: Any = None, busy_cause: str = "") -> None:
         self.status, self.result, self.busy_cause = status, result, busy_cause
@@ -64,7 +65,7 @@ class Staging:
         self._primary = primary
         self._memory = memory
         self._shard = shard
-        self._table = self.state.storage.store.tables[shard]
+        self._stored = partial(self.state.storage.store.entry, shard)
         self.rows: list[Row] = []
         """The entries to write, in order."""
         self.pops = False
@@ -89,7 +90,7 @@ class Staging:
 
         Raises `Failed`, whose result is [index of the operation, details].
         """
-        entry = self._entries.get(step_op.key) or unpack_entry(self._table.get(step_op.key, ABSENT))
+        entry = self._entries.get(step_op.key) or unpack_entry(self._stored(step_op.key))
         outcome = self._call(step_op, entry) if step_op.op == operations.COLLECTION else self._operate(step_op, entry)
         if outcome.status and (step_op.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
             raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory)])
@@ -180,7 +181,7 @@ class Staging:
         if not self._memory.limited:
             return 0, 0
         writes = {key: (value, expires_ms) for key, value, expires_ms in self.rows}
-        olds = {key: unpack_entry(self._table.get(key, ABSENT))[1:] for key in writes}
+        olds = {key: unpack_entry(self._stored(key))[1:] for key in writes}
         # The growth of a header includes the members of a generation that it ends, so these must not count again.
         ended = tuple(
             member_prefix(self._shard, header.generation)

@@ -16,10 +16,10 @@ from zkv.core.limits import OPEN_TRANSACTION_BYTES, OPEN_TRANSACTIONS, TRANSACTI
 from zkv.core.node.collections.item_waits import ItemWaits
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
-from zkv.core.node.serving.validation import Request
+from zkv.core.node.serving.replies import MAX_REPLY_BYTES, PendingReply
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.watch_history import SYSTEM
-from zkv.core.node.storage.entries import ABSENT, is_tombstone, version_of
+from zkv.core.node.storage.entries import version_of
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
 from zkv.core.node.storage.memory_limit import MemoryLimit
@@ -63,10 +63,9 @@ class StepExecutor:
         self._handled_bytes = 0
         """The work of the current request that its size does not bound. Beyond a limit, its steps are refused."""
 
-    def execute(self, reply: Reply, request: Request, chosen: Iterable[int]) -> dict[Group, int]:
+    def execute(self, reply: PendingReply, request: ClientRequest, chosen: Iterable[int]) -> dict[Group, int]:
         """Execute the steps at the positions `chosen`, and return the commits that the reply must wait for."""
-        count, positions = len(reply.shards), self.state.storage.store.positions
-        reply.versions, reply.values = reply.versions or [0] * count, reply.values or [None] * count
+        (versions, values), positions = reply.columns(), self.state.storage.store.positions
         self._handled_bytes = 0
         for at in chosen:
             shard, writer = (
@@ -74,18 +73,18 @@ class StepExecutor:
                 Writer(request.client, request.batch, request.watermark, request.index_at(at)),
             )
             try:
-                reply.values[at] = self._execute(writer, shard, request, at)
-                reply.versions[at] = positions[shard]
+                values[at] = self._execute(writer, shard, request, at)
+                versions[at] = positions[shard]
             except Failed as failure:
                 self.state.stats.conflicts += failure.status == wire.CONFLICT
-                reply.values[at], reply.busy_cause = failure.result, failure.busy_cause or reply.busy_cause
+                values[at], reply.busy_cause = failure.result, failure.busy_cause or reply.busy_cause
                 reply.set_status(at, failure.status)
         waits: dict[Group, int] = {}
         for shard in reply.result_shards():
             self.primary.depend_on_shard(waits, shard)
         return waits
 
-    def _execute(self, writer: Writer, shard: int, request: Request, at: int) -> Any:
+    def _execute(self, writer: Writer, shard: int, request: ClientRequest, at: int) -> Any:
         """Execute one step and return its result. Raises `Failed`."""
         op, key = request.op, request.keys[at]
         own = self.state.storage.store.locks.find(shard, key)
@@ -170,14 +169,11 @@ class StepExecutor:
     def _reads_are_current(self, shard: int, step: TransactionStep) -> bool:
         """Return whether the keys and ranges that the transaction has read are unchanged (SAFETY 43)."""
         store = self.state.storage.store
-        table = store.tables[shard]
-        for key, version in step.reads:
-            entry = table.get(key, ABSENT)
-            if version != (0 if is_tombstone(entry) else version_of(entry)):
-                return False
+        if any(version != store.version(shard, key) for key, version in step.reads):
+            return False
         for low, high, length, digest in step.ranges:
             keys = store.index.select(shard, low, high, length + 1)
-            if range_digest(keys, [version_of(table[key]) for key in keys]) != digest:
+            if range_digest(keys, list(map(version_of, store.entries_in(shard, keys)))) != digest:
                 return False
         return True
 
@@ -248,8 +244,7 @@ class StepExecutor:
             None if result is None else [None] * (len(rows) - 1) + [result],
             expiries if any(expiries) else None,
         )
-        self.state.storage.apply(part)
-        self.primary.replicate({}, part)
+        self.primary.write({}, part)
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)
         if self.lock_queue.waiting:

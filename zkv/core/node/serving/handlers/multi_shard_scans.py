@@ -1,6 +1,6 @@
 """Scan many small shards in one request (the SURVEY operation).
 
-A paged scan (`scan`) needs at least one request per shard, even if the cluster holds a single key. A multi-shard scan
+A paged scan (`scans`) needs at least one request per shard, even if the cluster holds a single key. A multi-shard scan
 instead names all shards that the client's map assigns to this node. The reply contains the keys of the small shards and
 lists the shards that were omitted, which the client requests again or scans page by page. An empty shard costs only its
 number.
@@ -14,18 +14,22 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final
 
 from zkv.core.namespaces import hidden_from
 from zkv.core.node.replication.groups import Group
-from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
-from zkv.core.node.serving.deferred import DeferredRequests
-from zkv.core.node.serving.replies import Reply
+from zkv.core.node.replication.primary import REPLIES_LIMIT
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.scan import REPLY_BYTES, Scans, page_of
-from zkv.core.node.serving.validation import Request
 from zkv.core.node.storage.entries import StoredEntry, is_live, location_of, size_of_all_stored, size_of_stored
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.sizes import size_of, size_of_all
+from zkv.core.node.transactions.lock_queue import Blocker
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.wire import Malformed
@@ -39,7 +43,7 @@ Row = tuple[int, Key, StoredEntry]
 """(shard, key, stored entry)"""
 
 
-class MultiScanReply(Reply):
+class MultiScanReply(PendingReply):
     """The reply to a request of multi-shard scans. `shards` lists all the shards that it covers."""
 
     __slots__ = ("shard_lists",)
@@ -62,38 +66,56 @@ class MultiScanReply(Reply):
         return list(self.shards)
 
 
-def parse_shard_lists(modes: Sequence[int], values: Sequence[Any], shards: int) -> list[list[int]]:
-    """Return the shards that each scan of a request names. Raises Malformed if the request is invalid."""
-    if max(map(len, values)) > shards * wire.ONE_U16.size:
-        raise Malformed(f"invalid multi-shard scan: more than {shards} shards are listed")
-    shard_lists = list(map(wire.unpack_u16, values))
-    if not MODES.issuperset(modes) or not all(shard_lists) or max(map(max, shard_lists)) >= shards:
-        raise Malformed("invalid multi-shard scan: unknown mode, unknown shard or empty list of shards")
-    return shard_lists
+class MultiScanHandler(RequestHandler):
+    """Serves multi-shard scans. The keys of a request are prefixes, its values list shards, and its operands are modes.
 
+    A shard that is not served here is omitted instead of refused, so the handler checks the shards itself.
+    """
 
-class MultiScans:
-    """Executes the multi-shard scans of one node."""
-
-    def __init__(self, scans: Scans, primary: Primary, expiration: Expiration, deferred: DeferredRequests) -> None:
-        self.state = scans.state
+    def __init__(self, admission: Admission, scans: Scans, expiration: Expiration) -> None:
+        super().__init__(admission)
         self.scans = scans
-        self.primary = primary
         self.expiration = expiration
-        self.deferred = deferred
+        self.deferred = admission.deferred
 
-    def try_defer(self, reply: MultiScanReply, header: wire.Header, frame: bytes) -> bool:
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the prefixes and the modes, and unpack the lists of shards."""
+        validation.check_page_count(request)
+        validation.check_shard_read(self.state.settings, request, "a multi-shard scan needs modes")
+        validation.check_values(request)
+        validation.check_ack(request)
+        shards, values = self.state.settings.shards, request.values or ()
+        if max(map(len, values)) > shards * wire.ONE_U16.size:
+            raise Malformed(f"invalid multi-shard scan: more than {shards} shards are listed")
+        shard_lists = list(map(wire.unpack_u16, values))
+        if not MODES.issuperset(request.operands or ()) or not all(shard_lists) or max(map(max, shard_lists)) >= shards:
+            raise Malformed("invalid multi-shard scan: unknown mode, unknown shard or empty list of shards")
+        return request._replace(values=shard_lists)
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Execute a request, unless it must wait for a takeover, for its turn among other clients, or for a lock."""
+        pages = MultiScanReply(reply.route, reply.request, reply.attempt, request.values or (), reply.deadline_ms)
+        if request.may_wait and self._try_defer(request, pages.shards):
+            return
+        if not self.admission.waits_for_lock(request, reply, self._find_blocker):
+            self.execute(pages, request)
+
+    def _try_defer(self, request: ClientRequest, shards: Sequence[int]) -> bool:
         """Defer a scan during a takeover, or if it is large and other clients are active. Return whether it was."""
-        if not self.primary.covers(reply.shards) and self.deferred.defer(reply.shards, reply.route, header, frame):
+        if not self.primary.covers(shards) and self.deferred.defer(shards, request.arrival):
             return True
-        if not self.deferred.has_other_clients(header.sender) or self._is_small(reply.shards):
+        if not self.deferred.has_other_clients(request.client) or self._is_small(shards):
             return False
-        return self.deferred.throttle_scan(reply.shards, reply.route, header, frame)
+        return self.deferred.throttle_scan(shards, request.arrival)
+
+    def _find_blocker(self, request: ClientRequest) -> Blocker | None:
+        shards = list(chain.from_iterable(request.values or ()))
+        return self.admission.lock_queue.blocker_of_prefixes(request.keys, shards)
 
     def _is_small(self, shards: Sequence[int]) -> bool:
-        return sum(map(len, map(self.state.storage.store.tables.__getitem__, shards))) <= SMALL_SCAN_KEYS
+        return sum(self.state.storage.store.counts_in(shards)) <= SMALL_SCAN_KEYS
 
-    def execute(self, reply: MultiScanReply, request: Request) -> None:
+    def execute(self, reply: MultiScanReply, request: ClientRequest) -> None:
         """Scan the shards that are served here now, and list the others as omitted."""
         exclusive = not self.deferred.has_other_clients(request.client)
         if exclusive or not self._is_small(reply.shards):
@@ -110,7 +132,7 @@ class MultiScans:
             room -= examined
             omitted.update(left)
             if omitted:
-                result = result._replace(next=wire.pack_u16([one for one in shards if one in omitted]) or None)
+                result = result._replace(next=wire.pack_u16([shard for shard in shards if shard in omitted]) or None)
             reply.values.append(result)
         if omitted:
             reply.shards = [shard for shard in reply.shards if shard not in omitted]
@@ -134,20 +156,20 @@ class MultiScans:
 
     def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_keys: int) -> tuple[Page, list[int], int]:
         """Return the result of one scan, the omitted shards, and the number of keys examined (at most `max_keys`)."""
-        tables, cluster_ms, kind = self.state.storage.store.tables, self.state.cluster_ms, type(prefix)
+        store, cluster_ms, kind = self.state.storage.store, self.state.cluster_ms, type(prefix)
         chosen: list[int] = []
         left: list[int] = []
         examined = 0
-        for shard in [shard for shard in shards if tables[shard]]:
-            fits = examined + len(tables[shard]) <= max_keys
-            examined += len(tables[shard]) if fits else 0
+        for shard, count in filter(itemgetter(1), zip(shards, store.counts_in(shards), strict=True)):
+            fits = examined + count <= max_keys
+            examined += count if fits else 0
             (chosen if fits else left).append(shard)
         selected: Any = prefix
         hidden = hidden_from(prefix)
         rows = [
             (shard, key, entry)
             for shard in chosen
-            for key, entry in tables[shard].items()
+            for key, entry in store.view(shard).items()
             if type(key) is kind
             and key.startswith(selected)
             and not key.startswith(hidden)

@@ -1,0 +1,143 @@
+"""Pass each client request that does not take the fast path to the handler of its kind.
+
+The dispatcher does what is the same for all kinds: it parses the frame, and refuses a request that is forbidden, late
+or beyond the node's capacity (SAFETY 25, 26, 38). It also creates the components that only the handlers use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from zkv.core import operations
+from zkv.core.limits import TTL_LIMIT_MS
+from zkv.core.node.collections.executor import CollectionExecutor
+from zkv.core.node.latency_stats import REQUEST_ID_BYTES
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.deferred import DeferredRequests
+from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.fair_queue import QueuedFrame
+from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.serving.handlers.collections import CollectionHandler
+from zkv.core.node.serving.handlers.dump_control import DumpControlHandler
+from zkv.core.node.serving.handlers.keys import KeyHandler
+from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
+from zkv.core.node.serving.handlers.ranges import RangeHandler
+from zkv.core.node.serving.handlers.replica_reads import ReplicaReadHandler
+from zkv.core.node.serving.handlers.scans import ScanHandler
+from zkv.core.node.serving.handlers.steps import StepHandler
+from zkv.core.node.serving.handlers.waits import WaitHandler
+from zkv.core.node.serving.handlers.watches import WatchHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.serving.scan import Scans
+from zkv.core.node.serving.validation import kind_of
+from zkv.core.node.serving.watch import Watches
+from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.transactions.lock_queue import LockQueue
+from zkv.core.node.transactions.step_executor import StepExecutor
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.access import ONLY_READS
+from zkv.core.protocol.addresses import ReaderRoute
+from zkv.core.protocol.wire import Malformed
+
+
+class Dispatcher:
+    """Receives the client requests of one node."""
+
+    def __init__(
+        self,
+        primary: Primary,
+        read_leases: ReadLeases,
+        expiration: Expiration,
+        memory: MemoryLimit,
+        watches: Watches,
+        on_activity: Callable[[], None],
+    ) -> None:
+        """`on_activity` is called for each new request that needs the node to leave idle mode."""
+        state = self.state = primary.state
+        self._on_activity = on_activity
+        deferred = DeferredRequests(state, primary, self._handle_deferred)
+        lock_queue = LockQueue(state, primary, self._handle_after_lock)
+        admission = self.admission = Admission(primary, memory, deferred, lock_queue)
+        self.scans = Scans(state)
+        self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
+        self.collections = CollectionExecutor(self.steps)
+        keys = KeyHandler(admission, Executor(primary, expiration, memory, admission.deduplicator), read_leases)
+        self.handlers: dict[operations.Kind, RequestHandler] = {
+            "key": keys,
+            "replica read": ReplicaReadHandler(admission, keys, read_leases),
+            "range": RangeHandler(admission, expiration),
+            "scan": ScanHandler(admission, self.scans, expiration),
+            "multi-shard scan": MultiScanHandler(admission, self.scans, expiration),
+            "dump control": DumpControlHandler(admission, self.scans.dumps),
+            "watch": WatchHandler(admission, watches),
+            "wait": WaitHandler(admission, self.steps.item_waits),
+            "step": StepHandler(admission, self.steps),
+            "collection": CollectionHandler(admission, self.collections),
+        }
+
+    def handle(
+        self, arrival: QueuedFrame, *, may_wait: bool = True, may_wait_for_lock: bool = True, busy_ms: int = 0
+    ) -> None:
+        """Serve or refuse one REQUEST. Raises one of `wire.UNPARSABLE` if it is invalid.
+
+        If `busy_ms` is not 0, refuse the request as BUSY and tell the client to retry after that time.
+        """
+        state, (source, header, frame) = self.state, arrival
+        message = messages.read(messages.Request, frame)
+        if self.admission.lock_queue.waiting and may_wait_for_lock:
+            self.admission.lock_queue.release_writes_of(header.sender)
+        number, attempt, batch, watermark, deadline_ms, op, indices, shards, keys, values, ack, operands, ttls = message
+        expiries = None if ttls is None else self._expiries(ttls)
+        identity = arrival, header.sender, header.map_version, attempt, batch, watermark
+        columns = indices, shards, keys, values, operands, expiries
+        request = ClientRequest(*identity, op, ack, *columns, expiries is not None, may_wait, may_wait_for_lock)
+        handler = self.handlers[kind_of(request)]
+        request = handler.validate(request)
+        if may_wait and handler.ends_idle_mode(request):
+            self._on_activity()
+        reply = PendingReply(source, number, attempt, shards, deadline_ms, writes=request.writes)
+        reply.timing = op, keys[0], state.now_ms, frame[:REQUEST_ID_BYTES]
+        if not self._is_refused(request, reply, busy_ms):
+            handler.serve(request, reply)
+
+    def _is_refused(self, request: ClientRequest, reply: PendingReply, busy_ms: int) -> bool:
+        """Refuse a request if no handler may serve it. Return whether it was refused."""
+        state, admission = self.state, self.admission
+        if reply.writes and type(reply.route) is ReaderRoute:
+            state.stats.rejections.counts["read-only"] += 1  # a usage error, so the connection stays open
+            state.outbox.send(reply.route, messages.Refused(reply.request, wire.FORBIDDEN, ONLY_READS))
+        elif state.now_ms > reply.deadline_ms:
+            state.counters["late requests"] += 1
+            is_duplicate = admission.deduplicator.is_duplicate
+            is_unknown = reply.writes and is_duplicate(request.client, request.batch, request.attempt)
+            admission.refuse(reply, wire.MAYBE if is_unknown else wire.LATE)
+        elif reply.deadline_ms - state.now_ms > 2 * state.settings.timeout_limit_ms:
+            state.counters["deadlines too far away"] += 1
+            reply.deadline_ms = state.now_ms + state.settings.session_ttl_ms  # how long the refusal is remembered
+            admission.refuse_attempt(request, reply, wire.FAR)
+        elif busy_ms:
+            reply.busy_ms = busy_ms
+            admission.refuse_attempt(request, reply, wire.BUSY)
+        else:
+            return False
+        return True
+
+    def _expiries(self, ttls: Sequence[int]) -> list[int] | None:
+        """Convert TTLs to expiry times in cluster time. Raises `Malformed` if a TTL is too long."""
+        if max(ttls, default=0) > TTL_LIMIT_MS:
+            raise Malformed(f"TTL of {max(ttls)} ms exceeds the maximum of {TTL_LIMIT_MS} ms")
+        cluster_ms = self.state.cluster_ms
+        return [cluster_ms + ttl if ttl else 0 for ttl in ttls] if any(ttls) else None
+
+    def _handle_deferred(self, arrival: QueuedFrame) -> None:
+        try:
+            self.handle(arrival, may_wait=False)
+        except wire.UNPARSABLE:
+            self.state.counters["malformed frames"] += 1  # a client error that was detected late
+
+    def _handle_after_lock(self, arrival: QueuedFrame, busy_ms: int) -> None:
+        self.handle(arrival, may_wait=False, may_wait_for_lock=False, busy_ms=busy_ms)

@@ -1,0 +1,14 @@
+"""A handler for each kind of request (`zkv.core.operations.Kind`). `serving.dispatcher` chooses one from its table.
+
+- `base`: the interface of all handlers, and the course of a request that the primary executes.
+- `keys`: operations on single keys, such as get, put and incr.
+- `replica_reads`: gets that a backup may serve.
+- `ranges`: reads of tuple keys in order.
+- `scans`: pages of one shard.
+- `multi_shard_scans`: many small shards in one reply.
+- `dump_control`: the barrier that keeps transactions out of a dump.
+- `watches`: long polls for changes.
+- `waits`: long polls for an item of a deque or queue.
+- `steps`: the steps of transactions.
+- `collections`: calls on collections.
+"""

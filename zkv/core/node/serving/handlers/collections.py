@@ -1,0 +1,40 @@
+"""Serve COLLECTION, EVALUATE and DRAFT (SAFETY 50). `collections.executor` executes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from zkv.core.node.collections.executor import CollectionExecutor
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.protocol.steps import read_collection_ops
+
+
+class CollectionHandler(PrimaryHandler):
+    """Serves the calls on collections. Each value of a request holds the packed operations on its key."""
+
+    def __init__(self, admission: Admission, executor: CollectionExecutor) -> None:
+        super().__init__(admission)
+        self._executor = executor
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the keys, and unpack the calls."""
+        validation.check_routing(self.state.settings, request)
+        validation.check_user_keys(request)
+        validation.check_values(request)
+        calls = map(partial(read_collection_ops, request.op), request.keys, request.values or ())
+        return request._replace(values=list(calls))
+
+    def find_blocker(self, request: ClientRequest) -> Blocker | None:
+        """Return the locks on the collections."""
+        return self.admission.lock_queue.blocker_of_keys(request)
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Execute the chosen calls."""
+        return self._executor.execute(reply, request, chosen)

@@ -1,0 +1,39 @@
+"""Serve BARRIER and RELEASE, with which a dump keeps transactions out of its snapshot (SAFETY 49)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.transactions.dump_barrier import DumpBarrier
+
+
+class DumpControlHandler(PrimaryHandler):
+    """Passes the requests of dumps to `DumpBarrier`. They never wait for a lock."""
+
+    def __init__(self, admission: Admission, dumps: DumpBarrier) -> None:
+        super().__init__(admission)
+        self._dumps = dumps
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check that the request has its operands."""
+        validation.check_shard_read(self.state.settings, request, "a barrier needs times, and a release needs shards")
+        validation.check_ack(request)
+        return request
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Execute a request, unless it must wait for a takeover."""
+        if not self.admission.waits_for_takeover(request):
+            self.admission.execute(request, reply, self.execute, throttles_scans=False)
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Execute the chosen operations. The reply waits for everything that was written to their shards."""
+        self._dumps.execute(reply, request, chosen)
+        waits: dict[Group, int] = {}
+        self.primary.depend_on_groups(waits, request.shards)
+        return waits

@@ -1,0 +1,78 @@
+"""Serve the operations on single keys, which one request may mix. `serving.executor` evaluates them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core import operations
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.protocol import wire
+
+
+class KeyHandler(PrimaryHandler):
+    """Serves the operations that have an evaluation function in `zkv.core.operations`."""
+
+    def __init__(self, admission: Admission, executor: Executor, read_leases: ReadLeases) -> None:
+        super().__init__(admission)
+        self._executor = executor
+        self._read_leases = read_leases
+        self._default_ack = wire.ACK_LEVELS[self.state.settings.ack]
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the keys and values, and mark the writes that exceed the cluster's limits."""
+        settings, op = self.state.settings, request.op
+        validation.check_routing(settings, request)
+        validation.check_user_keys(request)
+        validation.check_values(request)
+        validation.check_ack(request)
+        if too_large := validation.find_too_large(settings, request):
+            # Blank the oversized values, so that nothing is evicted to make room for them.
+            values = [b"" if at in too_large else value for at, value in enumerate(request.values or ())]
+            request = request._replace(values=values, too_large=too_large)
+        if op == operations.TTL or (isinstance(op, bytes) and operations.TTL in op):
+            request = request._replace(uses_clock=True)
+        return request
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Execute a request, unless it must wait for the disk, a takeover, a lock or the recall of read leases."""
+        admission = self.admission
+        if (
+            self.waits_for_values(request)
+            or admission.waits_for_takeover(request)
+            or admission.waits_for_lock(request, reply, self.find_blocker)
+        ):
+            return
+        if reply.writes and (request.ack or self._default_ack) == wire.ACK_PRIMARY:
+            # A backup with a read lease would not show a write that was acknowledged before it arrived (SAFETY 27).
+            self._read_leases.early_ack_ms = self.state.now_ms
+            has_readers = self._read_leases.has_backup_readers
+            if not has_readers(request.shards):
+                request = request._replace(early_ack=True)
+            elif request.may_wait and admission.deferred.defer(request.shards, request.arrival, has_readers):
+                self._read_leases.recall(request.shards)
+                return
+        admission.execute(request, reply, self.execute)
+
+    def waits_for_values(self, request: ClientRequest) -> bool:
+        """Queue a request if it needs values that are spilled to disk. Return whether it was queued."""
+        storage, op, needed = self.state.storage, request.op, operations.NEEDS_VALUE
+        if not storage.store.spilled_bytes or (isinstance(op, int) and op not in needed):
+            return False
+        names = enumerate(zip(request.shards, request.keys, strict=True))
+        return storage.overflow.wait((name for at, name in names if request.op_at(at) in needed), request.arrival)
+
+    def find_blocker(self, request: ClientRequest) -> Blocker | None:
+        """Return the locks on the request's keys."""
+        return self.admission.lock_queue.blocker_of_keys(request)
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Execute the chosen operations."""
+        return self._executor.execute(reply, request, chosen)

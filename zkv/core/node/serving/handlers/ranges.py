@@ -1,0 +1,121 @@
+"""Read tuple keys in order (the RANGE operation).
+
+A page shows an interval of keys as of one moment, including which keys are absent. Its reply therefore waits for the
+commit of everything written to the shard (SAFETY 42). If the page ends before the requested interval does, `Page.next`
+is the bound at which it ends, without the partition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate, repeat
+from typing import Any, Final, NamedTuple
+
+from zkv.core.keys import is_tuple, partition_prefix
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.serving.scan import REPLY_BYTES, page_of
+from zkv.core.node.storage.entries import is_tombstone, size_of_stored, spilled_length
+from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.storage.store import Store
+from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Page
+from zkv.core.protocol.wire import Malformed
+
+PAGE_KEYS: Final = 1024
+CHECKED_RANGES: Final = 16
+"""A request waits only for its first ranges, because each check selects a page. The others are refused if locked."""
+
+
+class Selection(NamedTuple):
+    """The keys of a page, and the interval in which they are the only ones."""
+
+    keys: list[Any]
+    low: bytes
+    high: bytes
+    next: bytes | None
+    """The bound at which the next page starts, or None if the page covers the whole request."""
+    size: int
+
+
+def select(store: Store, shard: int, request: ClientRequest, position: int) -> Selection:
+    """Return the first page of the RANGE at `position` in the request."""
+    assert request.values is not None and request.operands is not None
+    low = request.keys[position]
+    partition = partition_prefix(low)
+    high, (limit, reverse) = partition + request.values[position], divmod(request.operands[position], 2)
+    limit = min(limit, PAGE_KEYS)
+    keys = store.index.select(shard, low, high, limit, reverse=bool(reverse))
+    entries = zip(keys, store.entries_in(shard, keys), strict=True)
+    sizes = list(accumulate(len(key) + size_of_stored(entry) + spilled_length(entry) for key, entry in entries))
+    count = max(1, sum(size <= REPLY_BYTES for size in sizes))
+    if count >= len(keys) < limit:
+        return Selection(keys, low, high, None, max(sizes, default=0))
+    last = keys[count - 1]
+    low, high = (last, high) if reverse else (low, last + b"\0")
+    return Selection(keys[:count], low, high, (low if reverse else high)[len(partition) :], sizes[count - 1])
+
+
+class RangeHandler(PrimaryHandler):
+    """Serves ranges. The keys of a request are lower bounds, its values upper bounds, and its operands limits."""
+
+    def __init__(self, admission: Admission, expiration: Expiration) -> None:
+        super().__init__(admission)
+        self._expiration = expiration
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the bounds and the limits."""
+        validation.check_routing(self.state.settings, request)
+        validation.check_user_keys(request)
+        validation.check_ack(request)
+        has_bounds = all(map(is_tuple, request.keys)) and set(map(type, request.values or (None,))) == {bytes}
+        if not (has_bounds and min(request.operands or (0,)) > 1):
+            raise Malformed("invalid range: expected a tuple key, an upper bound and a positive limit")
+        return request
+
+    def find_blocker(self, request: ClientRequest) -> Blocker | None:
+        """Return the locks within the first pages of the request."""
+        return Blocker(partial(self._is_blocked, request))
+
+    def _is_blocked(self, request: ClientRequest) -> bool:
+        store = self.state.storage.store
+        return any(
+            shard in self.primary.active and store.locks.blocks_range(shard, *select(store, shard, request, at)[1:3])
+            for at, shard in enumerate(request.shards[:CHECKED_RANGES])
+            if shard in store.locks.by_shard
+        )
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Read a page for each of the chosen ranges, while the reply has room."""
+        _, values = reply.columns()
+        waits: dict[Group, int] = {}
+        room = REPLY_BYTES
+        for position in chosen:
+            shard, page = request.shards[position], None
+            if room > 0:
+                selection = select(self.state.storage.store, shard, request, position)
+                room -= selection.size
+                page = self._read(shard, selection)
+            if page is None:
+                reply.set_status(position, wire.BUSY)
+            else:
+                values[position] = page
+                self.primary.depend_on_shard(waits, shard)
+        return waits
+
+    def _read(self, shard: int, selection: Selection) -> Page | None:
+        """Return the page of a selection, or None if a key is locked or values are being read from disk."""
+        store, keys = self.state.storage.store, selection.keys
+        if store.locks.blocks_range(shard, selection.low, selection.high):
+            return None
+        if self._expiration.is_behind and not self._expiration.expire_on_access(repeat(shard, len(keys)), keys):
+            return None
+        keys = [key for key in keys if not is_tombstone(store.entry(shard, key))]
+        entries = self.state.storage.overflow.load_values(store.entries_in(shard, keys))
+        return None if entries is None else page_of(keys, entries)._replace(next=selection.next)

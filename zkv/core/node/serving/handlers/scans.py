@@ -1,0 +1,74 @@
+"""Serve SCAN, which reads a page of one shard. `serving.scan` keeps the open scans."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.serving.scan import Budget, Scans
+from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.transactions.dump_barrier import OLD_DUMP
+from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.messages import Page
+from zkv.core.protocol.wire import Malformed
+
+
+class ScanHandler(PrimaryHandler):
+    """Serves scans. The keys of a request are prefixes, its values are scan ids, and its operands are cursors."""
+
+    def __init__(self, admission: Admission, scans: Scans, expiration: Expiration) -> None:
+        super().__init__(admission)
+        self._scans = scans
+        self._expiration = expiration
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the prefixes, the cursors and the scan ids."""
+        validation.check_page_count(request)
+        validation.check_shard_read(self.state.settings, request, "a scan needs cursors")
+        validation.check_ack(request)
+        if not all(type(scan_id) is int and 0 <= scan_id < 2**63 for scan_id in request.values or (None,)):
+            raise Malformed("invalid scan id: expected an integer from 0 to 2**63 - 1")
+        return request
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Execute a request, unless it must wait for a takeover, for its turn among other clients, or for a lock."""
+        admission = self.admission
+        if admission.waits_for_takeover(request):
+            return
+        if self._scans.dumps.is_unsafe_dump(request):
+            self.state.outbox.send(reply.route, messages.Refused(reply.request, wire.BAD_REQUEST, OLD_DUMP))
+            return
+        if request.may_wait and admission.deferred.throttle_scan(request.shards, request.arrival):
+            return
+        admission.deferred.record_scan()
+        if not admission.waits_for_lock(request, reply, self.find_blocker):
+            admission.execute(request, reply, self.execute, throttles_scans=False)
+
+    def find_blocker(self, request: ClientRequest) -> Blocker | None:
+        """Return the prepared writes under the request's prefixes."""
+        if min(request.values or ()) & wire.FOR_DUMP:
+            return None  # a dump does not read the state after a prepared transaction (SAFETY 49)
+        return self.admission.lock_queue.blocker_of_prefixes(request.keys, request.shards)
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Read a page for each of the chosen scans."""
+        budget, exclusive = Budget(), not self.admission.deferred.has_other_clients(request.client)
+        prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
+        versions, values = reply.columns()
+        waits: dict[Group, int] = {}
+        for at in chosen:
+            shard = request.shards[at]
+            if not self._expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
+                values[at] = Page([], next=cursors[at])
+                continue
+            versions[at], values[at] = self._scans.scan(
+                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive
+            )
+            self.primary.depend_on_shard(waits, shard)
+        return waits

@@ -1,0 +1,91 @@
+"""Serve the steps of transactions (SAFETY 42 to 48). `transactions.step_executor` executes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from zkv.core import operations
+from zkv.core.keys import TRANSACTION_ID_BYTES, internal_key, is_internal, mark_key, split_internal
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.storage.locks import Claim
+from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.step_executor import StepExecutor
+from zkv.core.protocol.steps import read_step
+from zkv.core.protocol.wire import Malformed
+
+_EVALUATING: Final = (operations.ATOMIC, operations.PREPARE)
+"""The steps that evaluate their operations."""
+
+
+class StepHandler(PrimaryHandler):
+    """Serves steps. Each key of a request names a transaction in one shard, and each value is a packed `Step`."""
+
+    def __init__(self, admission: Admission, steps: StepExecutor) -> None:
+        super().__init__(admission)
+        self._steps = steps
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the transactions' ids, and unpack the steps."""
+        settings, shards = self.state.settings, request.shards
+        validation.check_routing(settings, request)
+        if not all(map(_names_transaction, request.keys, shards)):
+            raise Malformed(
+                f"invalid step: expected an internal key of its shard, with an id of up to {TRANSACTION_ID_BYTES} bytes"
+            )
+        if request.op not in operations.TAKES_VALUE:
+            return request
+        validation.check_values(request)
+        steps = [read_step(*pair, settings.shards) for pair in zip(request.values or (), shards, strict=True)]
+        if request.op not in _EVALUATING:
+            return request._replace(values=steps)
+        uses_clock = any(op.ttl_ms or op.op == operations.TTL for step in steps for op in step.ops)
+        return request._replace(values=steps, uses_clock=uses_clock)
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Execute a request, unless it must wait for the disk, a takeover or a lock."""
+        if not self._waits_for_values(request):
+            super().serve(request, reply)
+
+    def _waits_for_values(self, request: ClientRequest) -> bool:
+        storage = self.state.storage
+        if not storage.store.spilled_bytes or request.op not in _EVALUATING:
+            return False
+        steps = zip(request.shards, request.values or (), strict=True)
+        names = ((shard, op.key) for shard, step in steps for op in step.ops if op.op in operations.NEEDS_VALUE)
+        return storage.overflow.wait(names, request.arrival)
+
+    def find_blocker(self, request: ClientRequest) -> Blocker | None:
+        """Return the locks that an ATOMIC or a LOCK needs. The other steps must not wait (SAFETY 44)."""
+        if request.op not in (operations.ATOMIC, operations.LOCK):
+            return None
+        claims = list(zip(request.shards, map(Claim.of, request.values or ()), strict=True))
+        return Blocker(partial(self._is_blocked, request, claims), claims if request.op == operations.LOCK else ())
+
+    def _is_blocked(self, request: ClientRequest, claims: Sequence[tuple[int, Claim]]) -> bool:
+        lock_queue = self.admission.lock_queue
+        return any(
+            shard in self.primary.active
+            and lock_queue.may_wait(request.op, shard, key)
+            and lock_queue.blocks_step(request.op, shard, key, claim)
+            for key, (shard, claim) in zip(request.keys, claims, strict=True)
+        )
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Execute the chosen steps."""
+        return self._steps.execute(reply, request, chosen)
+
+
+def _names_transaction(key: Any, shard: int) -> bool:
+    """Return whether `key` is the internal key of a transaction's record or intent in `shard`."""
+    return (
+        is_internal(key)
+        and key == internal_key(shard, split_internal(key)[1][:TRANSACTION_ID_BYTES])
+        and key != mark_key(shard)
+    )

@@ -1,0 +1,70 @@
+"""Serve WATCH, a long poll for the changes in some shards. `serving.watch` holds the polls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.serving.watch import Watches
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed
+
+
+class WatchHandler(PrimaryHandler):
+    """Serves watches. The keys of a request are prefixes, its operands are tokens, and `ack` selects how it waits."""
+
+    def __init__(self, admission: Admission, watches: Watches) -> None:
+        super().__init__(admission)
+        self._watches = watches
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check the prefixes and the tokens."""
+        if len(set(request.shards)) != len(request.shards):
+            raise Malformed("invalid watch: a shard is listed more than once")
+        validation.check_shard_read(self.state.settings, request, "a watch needs tokens")
+        return request
+
+    def ends_idle_mode(self, request: ClientRequest) -> bool:
+        """Return False for an idle long poll that this node can continue from its history.
+
+        Starting a watch needs leases, and so does a retry, whose first attempt may have gone to a former primary.
+        """
+        return not (
+            request.ack == wire.WATCH_IDLE_POLL
+            and request.attempt == 1
+            and request.routed_by == self.state.map.version
+            and self.primary.active.issuperset(request.shards)
+            and wire.NOW not in (request.operands or ())
+        )
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Let a request wait for events if all of its shards are served here, and otherwise say which are not."""
+        admission, is_immediate = self.admission, request.ack == wire.WATCH_NO_WAIT
+        if not self.ends_idle_mode(request):
+            self._poll(request, reply, wire.WATCH_IDLE_POLL)
+        elif admission.waits_for_takeover(request):
+            return
+        elif admission.is_served(request):
+            self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
+        elif is_immediate:
+            admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
+        else:
+            admission.execute(request, reply, self.execute)
+
+    def _poll(self, request: ClientRequest, reply: PendingReply, wait: int) -> None:
+        self.state.timer.request()
+        self._watches.handle(reply, request.keys, request.operands or (), wait)
+
+    def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
+        """Reply with the tokens of the chosen shards, and with no events."""
+        (versions, _), tokens = reply.columns(), request.operands or ()
+        waits: dict[Group, int] = {}
+        for at in chosen:
+            versions[at] = self._watches.begin(waits, request.shards[at], tokens[at])
+        reply.values = None
+        return waits
