@@ -78,6 +78,16 @@ def test_node_runtime_neither_reads_the_state_of_its_core_nor_assigns_to_the_cor
     assert offences == []
 
 
+def test_only_the_store_and_the_fast_path_touch_the_tables():
+    users = {
+        path.name
+        for path in (PACKAGE / "core").rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Attribute) and node.attr == "tables"
+    }
+    assert users == {"store.py", "fast_path.py"}
+
+
 @pytest.mark.parametrize("old", MOVED)
 def test_old_module_path_provides_the_same_classes(old):
     current, moved = importlib.import_module(MOVED[old]), importlib.import_module(old)

@@ -30,7 +30,7 @@ def check_node(node: Node) -> None:
         elif shard in node.wal.recovered.shards:
             assert node.wal.recovered.is_assigned(entry), f"recovered shard {shard} belongs to no former boot"
         else:
-            assert not store.tables[shard], f"shard {shard} has data on a node that is not a replica"
+            assert not store.count_in(shard), f"shard {shard} has data on a node that is not a replica"
     ours = {shard for shard, entry in enumerate(shards) if node.boot in (*entry.replicas, *entry.learners)}
     assert ours == set(node.installer.held), "the set of held shards does not match the map"
     for group in primary.groups:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from zkv.core import namespaces
 from zkv.core.keys import is_internal, is_tuple, member_prefix, split_member, tuple_text
-from zkv.core.node.storage.entries import is_tombstone, unpack_entry
+from zkv.core.node.storage.entries import is_tombstone
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol.messages import NEARLY_FULL, REPORTED_KEY_CHARS, REPORTED_SHARDS, MemoryReport
@@ -69,22 +69,22 @@ class MemorySurvey:
             if now_ms - self._finished_ms < (URGENT_PAUSE_MS if is_urgent else PAUSE_MS):
                 return
             self._refused = refused
-            held = (shard for shard, table in enumerate(store.tables) if table or shard in self._sizes)
-            self._unvisited = sorted(held, key=lambda shard: len(store.tables[shard]))
+            held = (shard for shard in store.positions if store.count_in(shard) or shard in self._sizes)
+            self._unvisited = sorted(held, key=store.count_in)
         elif is_urgent and self._sizes:
             # A pass over many shards takes a while, during which the shard that causes the refusals may have grown.
-            longest = max(self._sizes, key=lambda shard: len(store.tables[shard]))
+            longest = max(self._sizes, key=store.count_in)
             self._sizes[longest] = measure_shard(store, longest)
         entries = 0
         while self._unvisited and entries < STEP_ENTRIES:
             shard = self._unvisited.pop()
             self._sizes[shard] = measure_shard(store, shard)
-            entries += SHARD_COST + min(SAMPLED_ENTRIES, len(store.tables[shard]))
+            entries += SHARD_COST + min(SAMPLED_ENTRIES, store.count_in(shard))
         self._finished_ms = now_ms
 
     def report(self, store: Store) -> MemoryReport | None:
         """Return what is known so far, or None if the node is not nearly full."""
-        sizes = {shard: size for shard, size in self._sizes.items() if store.tables[shard]}
+        sizes = {shard: size for shard, size in self._sizes.items() if store.count_in(shard)}
         if not sizes:
             return None
         shards = nlargest(REPORTED_SHARDS, sizes, key=lambda shard: sizes[shard].bytes)
@@ -95,9 +95,9 @@ class MemorySurvey:
 
 def measure_shard(store: Store, shard: int) -> ShardSize:
     """Estimate the memory of a shard, from a bounded number of its entries."""
-    table, names = store.tables[shard], store.collections.anchors.get(shard, {})
+    table, names = store.view(shard), store.collections.anchors.get(shard, {})
     sample = dict(islice(table.items(), SAMPLED_ENTRIES // 2))
-    sample.update(islice(reversed(table.items()), SAMPLED_ENTRIES // 2))
+    sample.update(islice(reversed(table.items()), SAMPLED_ENTRIES // 2))  # type: ignore[call-overload]
     plain = {
         key: store.size_of_entry(key, entry)
         for key, entry in sample.items()
@@ -133,9 +133,8 @@ def _probe_collections(store: Store, shard: int) -> list[Key]:
     members, names = store.collections.members, []
     for probe in range(PROBES):
         generation, _ = split_member(members.at(shard, members.count_in(shard) * probe // PROBES))
-        anchor = store.tables[shard].get(member_prefix(shard, generation))
-        if anchor is not None and not is_tombstone(anchor):
-            names.append(unpack_entry(anchor)[1])
+        if (name := store.value(shard, member_prefix(shard, generation))) is not None:
+            names.append(name)
     return names
 
 

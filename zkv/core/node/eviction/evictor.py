@@ -21,7 +21,7 @@ from zkv.core.node.eviction.key_filter import KeyFilter
 from zkv.core.node.eviction.protected import ProtectedKeys
 from zkv.core.node.eviction.sweep import Sweep
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.storage.entries import ABSENT, expires_ms_of, is_tombstone
+from zkv.core.node.storage.entries import expires_ms_of, is_tombstone
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
 
@@ -84,7 +84,7 @@ class Evictor:
     def _is_evictable(self, shard: int, key: Key) -> bool:
         if is_internal(key):
             return False
-        entry = self.state.storage.store.tables[shard].get(key, ABSENT)
+        entry = self.state.storage.store.entry(shard, key)
         if is_tombstone(entry) or (self.state.settings.eviction == "ttl" and not expires_ms_of(entry)):
             return False
         return not self.protected.includes(shard, key)

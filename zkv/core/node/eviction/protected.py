@@ -10,7 +10,6 @@ from typing import Final
 
 from zkv.core import namespaces
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import unpack_entry
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol.collections import QUEUE, header_of
 
@@ -64,5 +63,5 @@ class ProtectedKeys:
             return True
         if key not in store.collections.anchors.get(shard, ()):
             return False
-        header = header_of(unpack_entry(store.tables[shard][key])[1])
+        header = header_of(store.value(shard, key))
         return header is not None and header.kind == QUEUE

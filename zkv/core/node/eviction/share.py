@@ -54,7 +54,7 @@ class Share:
         others: list[int] = []
         for shard, entry in enumerate(state.map.shards):
             if state.boot in entry.replicas:
-                keys = len(store.tables[shard]) - store.collections.members.count_in(shard)
+                keys = store.count_in(shard) - store.collections.members.count_in(shard)
                 (own if entry.primary == state.boot else others).append(keys)
         self._of_shards = len(own) / (len(own) + len(others)) if own else 0.0
         self._of_keys = sum(own) / max(1, sum(own) + sum(others))

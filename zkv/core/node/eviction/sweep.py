@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import islice, repeat
-from typing import Any, Final
+from itertools import repeat
+from typing import Final
 
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
+from zkv.core.node.storage.store import move_to_back
 
 SLICES: Final = 64
 """A sweep divides a shard into this many slices, unless they would exceed `MAX_SLICE_KEYS`."""
@@ -74,24 +75,16 @@ class Sweep:
         """Yield the keys of a shard that one sweep looks at. The store may change between two slices."""
         state = self._primary.state
         registry = state.storage.store.collections
-        entries, collections = len(state.storage.store.tables[shard]), len(registry.anchors.get(shard, ()))
+        entries, collections = state.storage.store.count_in(shard), len(registry.anchors.get(shard, ()))
         share = ENTRIES_PER_KEY * (entries - collections - registry.members.count_in(shard))
         if may_skip and share < entries:
             self._is_complete, entries = False, share
             for size in _slice_sizes(collections):
-                yield _move_to_back(state.storage.store.collections.anchors.get(shard, {}), size)
+                yield move_to_back(state.storage.store.collections.anchors.get(shard, {}), size)
         for size in _slice_sizes(entries):
-            yield _move_to_back(state.storage.store.tables[shard], size)
+            yield state.storage.store.rotate(shard, size)
 
 
 def _slice_sizes(count: int) -> Iterator[int]:
     size = min(1 + count // SLICES, MAX_SLICE_KEYS)
     return (min(left, size) for left in range(count, 0, -size))
-
-
-def _move_to_back(table: dict[Key, Any], count: int) -> list[Key]:
-    """Move the first `count` keys of a table to its end, and return them."""
-    keys = list(islice(table, count))
-    for key in keys:
-        table[key] = table.pop(key)
-    return keys

@@ -22,7 +22,6 @@ from zkv.core.keys import is_anchor, is_internal, is_member
 from zkv.core.node.serving.fair_queue import FairQueue, QueuedFrame
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES
 from zkv.core.node.storage.entries import (
-    ABSENT,
     StoredEntry,
     WalLocation,
     expires_ms_of,
@@ -136,12 +135,12 @@ class Overflow:
         """Record the WAL locations of the values in `records`, whose packed `body` is at `begin` in `segment`."""
         if not self.was_on:
             return
-        tables, spillable, at = self.store.tables, self._spillable, 0
+        store, spillable, at = self.store, self._spillable, 0
         for record in records:
             for shard, key, version, value in entry_rows(record):
                 if not _may_spill(key, value):
                     continue
-                entry = tables[shard].get(key, ABSENT)
+                entry = store.entry(shard, key)
                 if version_of(entry) != version:
                     continue
                 packed = wire.pack(value)
@@ -156,7 +155,7 @@ class Overflow:
                 else:
                     self.store.exchange(shard, key, stub)  # compaction has moved the spilled value
         if len(spillable) > 2 * self._checked + 1024:
-            for name in [name for name in spillable if not isinstance(tables[name[0]].get(name[1]), tuple)]:
+            for name in [name for name in spillable if not isinstance(store.entry(*name), tuple)]:
                 self.spillable_bytes -= spilled_length(spillable.pop(name))
             self._checked = len(spillable)
         self.spill()
@@ -177,7 +176,7 @@ class Overflow:
                 pinned.append((name, stub))
                 continue
             self.spillable_bytes -= spilled_length(stub)
-            entry = store.tables[name[0]].get(name[1])
+            entry = store.entry(*name)
             if isinstance(entry, tuple) and entry[0] == version_of(stub):
                 store.exchange(*name, stub)
         spillable.update(pinned)
@@ -214,7 +213,7 @@ class Overflow:
         left = MAX_REPLY_BYTES
         for name in names:
             needed.append(name)
-            entry = self.store.tables[name[0]].get(name[1], ABSENT)
+            entry = self.store.entry(*name)
             left -= spilled_length(entry) or size_of_stored(entry)
             if left < 0:
                 break
@@ -222,7 +221,7 @@ class Overflow:
 
     def _lacking(self, names: Iterable[Name]) -> dict[bytes, Name]:
         """Return the spilled entries among these keys."""
-        found = ((self.store.tables[name[0]].get(name[1], ABSENT), name) for name in names)
+        found = ((self.store.entry(*name), name) for name in names)
         return {entry: name for entry, name in found if isinstance(entry, bytes) and location_of(entry) is not None}
 
     def _start_reads(self) -> None:
@@ -296,7 +295,7 @@ class Overflow:
     def _store_value(self, entry: bytes, whole: StoredEntry, reading: _Reading) -> None:
         self.fetched += 1
         for shard, key in {request.lacking[entry] for request in reading.requests}:
-            if self.store.tables[shard].get(key) == entry:
+            if self.store.entry(shard, key) == entry:
                 self.store.exchange(shard, key, whole)
                 self._mark_spillable((shard, key), entry)
                 self._spillable.move_to_end((shard, key))

@@ -53,7 +53,7 @@ def stored_bases(store: Store, part: SuffixesPart) -> dict[Name, StoredEntry]:
     return {
         (shard, key): entry
         for shard, key, base in zip(part.shards, part.keys, part.bases, strict=True)
-        if base and version_of(entry := store.tables[shard].get(key, ABSENT)) == base
+        if base and version_of(entry := store.entry(shard, key)) == base
     }
 
 
@@ -100,7 +100,7 @@ class Chains:
 
     def take(self, shard: int, key: str | bytes) -> tuple[int, Any, int] | None:
         """Return the entry of a key if it is a chain, and forget the chain. The caller must log the entry whole."""
-        tip, entry = self._tips.pop((shard, key), None), self._store.tables[shard].get(key)
+        tip, entry = self._tips.pop((shard, key), None), self._store.entry(shard, key)
         # A value is spilled only after it was logged whole, so a spilled entry is no longer a chain.
         return entry if isinstance(entry, tuple) and entry[0] == tip else None
 
@@ -110,5 +110,5 @@ class Chains:
 
     def take_broken(self) -> list[Name]:
         """Return the keys whose newest write replay could not rebuild. Call this once, after the last record."""
-        broken, self._broken, tables = self._broken, {}, self._store.tables
-        return [name for name, version in broken.items() if version_of(tables[name[0]].get(name[1], ABSENT)) < version]
+        broken, self._broken = self._broken, {}
+        return [name for name, version in broken.items() if version_of(self._store.entry(*name)) < version]

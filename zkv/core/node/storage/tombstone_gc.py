@@ -108,8 +108,8 @@ class TombstoneCollector:
         needed: dict[int, list[tuple[int, int, Any]]] = defaultdict(list)
         for row in zip(*columns, strict=True):
             shard, version, key = row
-            entry = store.tables[shard].get(key)
-            if entry is None or not is_tombstone(entry) or version_of(entry) != version:
+            entry = store.entry(shard, key)
+            if not is_tombstone(entry) or version_of(entry) != version:
                 continue  # the tombstone has been dropped, or the key has been written since
             if not self._may_drop(shard, version, by_client=by_client):
                 needed[shard].append(row)

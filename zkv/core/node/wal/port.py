@@ -114,9 +114,9 @@ class WalPort:
 
     def recovered_keys(self) -> dict[int, int]:
         """Return the number of keys in each recovered shard. This visits every entry."""
-        tables = self.state.storage.store.tables
+        store = self.state.storage.store
         return {
-            shard: sum(not is_tombstone(entry) and not is_internal(key) for key, entry in tables[shard].items())
+            shard: sum(not is_tombstone(entry) and not is_internal(key) for key, entry in store.view(shard).items())
             for shard in self.recovered.shards
         }
 

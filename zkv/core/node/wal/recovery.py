@@ -97,7 +97,7 @@ class RecoveredShards:
         for shard in self.shards:
             state.storage.store.committed[shard] = 0  # the next activation sets this again (SAFETY 17)
             state.storage.history.begin(shard, state.storage.store.positions[shard])
-            state.storage.reusable.keep(shard, state.storage.store.tables[shard].values())
+            state.storage.reusable.keep(shard, state.storage.store.view(shard).values())
 
     def on_first_map(self, shards: Sequence[Shard]) -> None:
         """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import ABSENT, columns_of, expires_ms_of, version_of
+from zkv.core.node.storage.entries import columns_of, expires_ms_of, version_of
 from zkv.core.node.wal.records import (
     AT_ONCE,
     AT_ONCE_BYTES,
@@ -68,12 +68,12 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
 
     An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41).
     """
-    tables, chains = state.storage.store.tables, state.storage.chains
+    store, chains = state.storage.store, state.storage.chains
     old = list(old)
     alive = [
         (shard, version, key, value, expires_ms_of(entry))
         for shard, key, version, value in old
-        if version_of(entry := tables[shard].get(key, ABSENT)) == version
+        if version_of(entry := store.entry(shard, key)) == version
     ]
     if chains:
         for shard, key, version, _ in old:
@@ -90,10 +90,10 @@ def rewrite(state: NodeState) -> Iterator[None]:
 
     After each yield, the caller must append the records before the node's next step.
     """
-    for shard in range(len(state.storage.store.tables)):
-        keys, done = list(state.storage.store.tables[shard]), 0
+    for shard in range(len(state.storage.store.positions)):
+        keys, done = list(state.storage.store.view(shard)), 0
         while done < len(keys):
-            table, chosen, size, end = state.storage.store.tables[shard], {}, 0, done
+            table, chosen, size, end = state.storage.store.view(shard), {}, 0, done
             while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
                 if (entry := table.get(keys[end])) is not None:
                     chosen[keys[end]] = entry
