@@ -21,10 +21,10 @@ from zkv.core.units import as_bytes
 from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
 from zkv.launcher.control.channel import call
 from zkv.launcher.detached import DetachedLauncher, start_in_background
-from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
-from zkv.launcher.files.resume import Options, resume
+from zkv.launcher.files.resume import Options
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, web_flags
+from zkv.launcher.files.spec_builder import build_spec
+from zkv.launcher.spec import MANAGER, Autoscale, web_flags
 from zkv.runtime.clock import now_ms
 from zkv.runtime.partition_file import Partition
 from zkv.text.notebook import progress_bar, status_table, table
@@ -125,8 +125,6 @@ class LocalCluster:
                 if "memory_limit_bytes" in settings:
                     raise SettingError("memory_limit and memory_limit_bytes are the same setting: give only one")
                 settings["memory_limit_bytes"] = as_bytes(memory_limit)
-            stored = None if data_path is None else previous_cluster(data_path)
-            previous = None if fresh else stored
             flags = web_flags(bool(web), allow_changes, allow_faults)
             options = Options(
                 nodes=None if shard_map else nodes,
@@ -137,26 +135,20 @@ class LocalCluster:
                 autoscale=Autoscale(*autoscale) if isinstance(autoscale, tuple) else autoscale,
                 shard_map=os.fspath(shard_map) if isinstance(shard_map, os.PathLike) else shard_map,
                 web=False if flags is None and web is not None else flags,
-            )
-            resumed = resume(options, previous, data_path, default_port=0)
-            shape = merge_spec_fields(
-                previous or security_of(stored),
-                settings,
-                nodes=resumed.nodes,
-                replicas=resumed.replicas,
+                zones=zones,
+                weights=weights,
                 durability=durability,
                 secure=secure,
                 secret=secret,
-                zones=tuple(zones) or None,
-                weights=tuple(weights) or None,
-            )
-            spec = ClusterSpec(
-                run_dir=str(self._run_dir.path),
-                **shape,
-                **resumed.fields,
-                data_dir=data_path,
-                restore=restore,
+                settings=settings,
                 fresh=fresh,
+                restore=restore,
+            )
+            built = build_spec(
+                options,
+                run_dir=str(self._run_dir.path),
+                data_dir=data_path,
+                default_port=0,
                 bound_to_parent=True,
                 ephemeral=self._temporary,
                 start_timeout_s=start_timeout_s,
@@ -166,7 +158,7 @@ class LocalCluster:
                 self._run_dir.remove()
             raise
         try:
-            launcher = start_in_background(spec)
+            launcher = start_in_background(built.spec)
         except LaunchError:
             if self._temporary and not self._run_dir.log(MANAGER).exists():  # there are no logs to keep
                 self._run_dir.remove()
@@ -176,12 +168,12 @@ class LocalCluster:
         self.launcher_pid: int = launcher.process.pid
         self.manager: str = launcher.status["manager"]["endpoint"]
         """Endpoint of the manager. It stays the same when the manager is restarted."""
-        self.secret: str = spec.secret_file
+        self.secret: str = built.spec.secret_file
         """Path of the cluster's secret file; "" if it has none."""
         self.dashboard: str | None = launcher.status.get("web", {}).get("address")
         """Address of the web page; None without `web`."""
         self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
-        notes = [*resumed.notes, *(f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items())]
+        notes = [*built.notes, *(f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items())]
         try:
             for note in notes:
                 warnings.warn(note, RuntimeWarning, stacklevel=2)

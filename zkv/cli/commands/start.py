@@ -6,8 +6,9 @@ import json
 import os
 import shlex
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -19,11 +20,14 @@ from zkv.cli.common.spelling import as_typed
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
-from zkv.launcher.files.resume import DEFAULT_PORT, Options, resume
+from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
 from zkv.launcher.spec import Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.files.atomic import write_atomically
 from zkv.text.render import counted
+
+if TYPE_CHECKING:
+    from zkv.launcher.files.spec_builder import BuiltSpec
 
 _LAST_START: Final = "last-start.json"
 
@@ -245,7 +249,7 @@ def start(
     **settings: Any,
 ) -> None:
     """Start a manager and N storage nodes."""
-    from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
+    from zkv.launcher.files.spec_builder import build_spec
 
     given = {
         name: value for name, value in select_settings(ClusterSettings, settings).items() if was_given(context, name)
@@ -278,15 +282,7 @@ def start(
         remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
         nodes, secure, respawn = size if nodes is None else nodes, True, True
         default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # Slurm machines are shared with other users
-    previous = previous_cluster(kept or local_dir)
-    saved = None if fresh or kept is None else previous
-    if settings["mem"] and "memory_limit_bytes" not in given:
-        wanted = dict((saved or {}).get("settings", {})) | given
-        given = memory_limit_for(settings["mem"], wanted.get("history_bytes", ClusterSettings().history_bytes)) | given
     times = {"hold_s": hold_s, "cooldown_s": cooldown_s}
-    last = (saved or {}).get("options", {})
-    if last.get("autoscale"):
-        times = {name: s if was_given(context, name) else getattr(last["autoscale"], name) for name, s in times.items()}
     options = Options(
         nodes=nodes,
         replicas=replicas,
@@ -294,45 +290,33 @@ def start(
         manager_restart=manager_restart,
         respawn=respawn,
         autoscale=False if no_autoscale else None if autoscale is None else Autoscale.parse(autoscale, **times),
-        autoscale_times=times,
+        autoscale_times={name: seconds for name, seconds in times.items() if was_given(context, name)},
         shard_map=False if no_shard_map else shard_map,
         web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
-    )
-    resumed = resume(options, saved, None if remote else kept, default_port)
-    shape = merge_spec_fields(
-        saved or security_of(previous),
-        given,
-        nodes=resumed.nodes,
-        replicas=resumed.replicas,
+        zones=zones.split(",") if zones else (),
+        weights=_parse_weights(weights),
+        durability=durability if durability != "none" and was_given(context, "durability") else None,
         secure=secure,
         secret=secret,
-        durability=durability if durability != "none" and was_given(context, "durability") else None,
-        zones=tuple(zones.split(",")) if zones else None,
-        weights=_parse_weights(weights) or None,
-    )
-    spec = ClusterSpec(
-        run_dir=str(resolve_run_dir(run_dir).path),
-        **shape,
-        **resumed.fields,
-        data_dir=kept,
+        settings=given,
         fresh=fresh,
         restore=restore,
-        no_direct=no_direct,
-        remote=remote,
     )
-    notes = [f"Kept from the last start: {' '.join(resumed.kept)}"] if resumed.kept else []
-    notes += [f"Note: {note}." for note in resumed.notes]
-    if options.port is None and last.get("port") == 0 and spec.port:
-        notes.append(f"Note: --port 0 is not kept, and the manager listens on port {spec.port}.")
-    if saved and "options" not in saved:
-        notes.append(
-            "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
-            "Only those given now apply, and they are kept from now on."
-        )
+    built = build_spec(
+        options,
+        run_dir=str(resolve_run_dir(run_dir).path),
+        data_dir=kept,
+        default_port=default_port,
+        unused_data_dir=local_dir,
+        remote=remote,
+        memory_settings=partial(memory_limit_for, settings["mem"]) if settings["mem"] else None,
+        no_direct=no_direct,
+    )
+    spec, notes = built.spec, _inheritance_notes(built, options)
 
     def ready(status: dict[str, Any]) -> None:
         lines = notes + _note_data_dir(spec, was_chosen=bool(data_dir or fresh or was_given(context, "durability")))
-        _print_ready(spec, status, lines, detached=detach, has_old_data=saved is not None)
+        _print_ready(spec, status, lines, detached=detach, has_old_data=built.previous is not None)
 
     try:
         if detach:
@@ -345,6 +329,21 @@ def start(
             create_supervisor(spec, on_ready=ready, say=echo).run()
     except LaunchError as error:
         raise CommandFailure(str(error), error.exit_status) from None
+
+
+def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
+    """Return the lines that say which options of the last start are kept, and which are not."""
+    notes = [f"Kept from the last start: {' '.join(built.kept)}"] if built.kept else []
+    notes += [f"Note: {note}." for note in built.notes]
+    previous = built.previous or {}
+    if options.port is None and previous.get("options", {}).get("port") == 0 and built.spec.port:
+        notes.append(f"Note: --port 0 is not kept, and the manager listens on port {built.spec.port}.")
+    if previous and "options" not in previous:
+        notes.append(
+            "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
+            "Only those given now apply, and they are kept from now on."
+        )
+    return notes
 
 
 def _note_data_dir(spec: ClusterSpec, *, was_chosen: bool) -> list[str]:

@@ -2,6 +2,7 @@
 
 rundir          the run directory: lock, `cluster.json`, logs
 datadir         the data directory and `plan.json`, from which the next start resumes
+spec_builder    builds the spec of a start from its options and the data directory
 resume          which options the next start inherits
 data_check      refuses a start that could serve none of the stored data
 spec_recovery   rebuilds a lost `plan.json` from the other files

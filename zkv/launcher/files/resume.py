@@ -6,6 +6,7 @@ possible, a note tells the user.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
@@ -30,10 +31,19 @@ class Options:
     manager_restart: bool | None = None
     respawn: bool | None = None
     autoscale: Autoscale | Literal[False] | None = None
-    autoscale_times: Mapping[str, float] = field(default_factory=dict)
-    """`hold_s` and `cooldown_s`, if they were given separately."""
+    autoscale_times: Mapping[str, float] | None = None
+    """If set, `hold_s` and `cooldown_s` are separate options, which are inherited unless they are in this mapping."""
     shard_map: str | Literal[False] | None = None
     web: Sequence[str] | Literal[False] | None = None
+    zones: Sequence[str] = ()
+    weights: Sequence[float] = ()
+    durability: str | None = None
+    secure: bool | None = None
+    secret: str | os.PathLike[str] | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """The cluster settings that were given, by name."""
+    fresh: bool = False
+    restore: bool = False
 
 
 @dataclass(slots=True)
@@ -123,7 +133,10 @@ def _autoscale(given: Options, last: Autoscale | None, result: Resumed) -> Autos
             bounds = last
     if not isinstance(bounds, Autoscale):
         return bounds or None  # ClusterSpec rejects a value of another type
-    times: dict[str, Any] = dict(given.autoscale_times)
+    if given.autoscale_times is None:
+        return bounds
+    times: dict[str, Any] = {"hold_s": last.hold_s, "cooldown_s": last.cooldown_s} if last else {}
+    times.update(given.autoscale_times)
     return replace(bounds, **times)
 
 

@@ -1,0 +1,156 @@
+"""`zkv start` and `LocalCluster` build the same spec from the same options. No process is started."""
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+
+from zkv import LocalCluster, SettingError
+from zkv.cli.commands.start import start
+from zkv.core.limits import MIB
+from zkv.launcher.files.datadir import spec_files
+from zkv.launcher.files.resume import Options
+from zkv.launcher.files.spec_builder import build_spec
+from zkv.launcher.spec import Autoscale, ClusterSpec, NodeTraits
+
+SAME_OPTIONS = [
+    ("", {}),
+    ("--nodes 2", {"nodes": 2}),
+    ("--nodes 4 --rep 1", {"nodes": 4, "replicas": 1}),
+    ("--zones a,b --weights 1,2.5", {"zones": ["a", "b"], "weights": [1, 2.5]}),
+    ("--no-respawn --no-manager-restart", {"respawn": False, "manager_restart": False}),
+    ("--autoscale 2:7 --autoscale-hold 1 --autoscale-cooldown 2", {"autoscale": Autoscale(2, 7, 1.0, 2.0)}),
+    ("--no-autoscale --no-web --no-shard-map", {"autoscale": False, "web": False, "shard_map": False}),
+    ("--durability disk", {"durability": "disk"}),
+    ("--secure", {"secure": True}),
+    ("--no-secure", {"secure": False}),
+    ("--shards 8 --memory-limit 64MiB --eviction lru", {"shards": 8, "memory_limit": "64MiB", "eviction": "lru"}),
+    ("--fresh", {"fresh": True}),
+    ("--restore", {"restore": True}),
+]
+SAME_MISTAKES = [
+    ("--nodes 2 --rep 3", {"nodes": 2, "replicas": 3}),
+    ("--nodes 9 --autoscale 2:4", {"nodes": 9, "autoscale": (2, 4)}),
+    ("--fresh --restore", {"fresh": True, "restore": True}),
+    ("--zones a,,b", {"zones": ["a", "", "b"]}),
+    ("--overflow disk", {"overflow": "disk"}),
+    ("--shard-map missing.json", {"shard_map": "missing.json"}),
+]
+
+
+class Launched(BaseException):
+    """Carries the spec out of the code under test, in place of starting a launcher."""
+
+
+@pytest.fixture(autouse=True)
+def no_launcher(monkeypatch, tmp_path):
+    def launch(spec, *arguments):
+        raise Launched(spec)
+
+    monkeypatch.setattr("zkv.launcher.detached.start_in_background", launch)
+    monkeypatch.setattr("zkv.launcher.local_cluster.start_in_background", launch)
+    monkeypatch.chdir(tmp_path)
+    for parameter in start.params:
+        if parameter.envvar:
+            monkeypatch.delenv(parameter.envvar, raising=False)
+
+
+def store_cluster(run_dir):
+    """Leave the files of a stopped cluster, most of whose options differ from the defaults."""
+    data = run_dir / "data"
+    members = {name: NodeTraits("rack") for name in ("server1", "server2", "server3")}
+    for name in members:
+        (data / name).mkdir(parents=True)
+        (data / name / "00000001.log").touch()
+    fields = {"zones": ("rack",), "respawn": True, "secure": True, "autoscale": Autoscale(2, 6, 3.0, 4.0)}
+    spec = ClusterSpec(str(run_dir), 3, 2, data_dir=str(data), settings={"history_bytes": 3 * MIB}, **fields)
+    for path, content in spec_files(spec, members, formed=True).items():
+        path.write_bytes(content.data)
+    return spec
+
+
+def words_of(message):
+    """Split a message so that an option, such as `--data-dir`, equals its argument, `data_dir`."""
+    return re.findall(r"[A-Za-z0-9]+", message)
+
+
+def run_start(run_dir, flags):
+    return CliRunner().invoke(start, ["--detach", "--port", "0", "--run-dir", str(run_dir), *flags.split()])
+
+
+def spec_of_command(run_dir, flags):
+    with pytest.raises(Launched) as launched:
+        run_start(run_dir, flags)
+    return launched.value.args[0]
+
+
+def spec_of_local_cluster(run_dir, **options):
+    with pytest.raises(Launched) as launched:
+        LocalCluster(run_dir=run_dir, **{"data_dir": run_dir / "data", **options})
+    assert launched.value.args[0].bound_to_parent
+    return replace(launched.value.args[0], bound_to_parent=False)
+
+
+@pytest.mark.parametrize("has_data", [False, True], ids=["empty", "resumed"])
+@pytest.mark.parametrize(("flags", "options"), SAME_OPTIONS, ids=[flags for flags, _ in SAME_OPTIONS])
+def test_same_options_give_the_same_spec(tmp_path, flags, options, has_data):
+    if has_data:
+        store_cluster(tmp_path)
+    assert spec_of_command(tmp_path, flags) == spec_of_local_cluster(tmp_path, **options)
+
+
+@pytest.mark.parametrize(("flags", "options"), SAME_MISTAKES, ids=[flags for flags, _ in SAME_MISTAKES])
+def test_same_mistake_gives_the_same_error(tmp_path, flags, options):
+    with pytest.raises(SettingError) as from_python:
+        spec_of_local_cluster(tmp_path, **options)
+    result = run_start(tmp_path, flags)
+    assert result.exit_code == 2
+    assert words_of(result.stderr) == ["Error", *words_of(str(from_python.value))]
+
+
+def test_shard_map_gives_the_same_spec(tmp_path):
+    names = ["server1", "server2"]
+    (tmp_path / "map.json").write_text(json.dumps({"nodes": names, "shards": {"0-7": names, "8-15": names[::-1]}}))
+    spec = spec_of_command(tmp_path, "--shard-map map.json")
+    assert spec == spec_of_local_cluster(tmp_path, shard_map="map.json")
+    assert (spec.nodes, spec.replicas) == (2, 2)
+
+
+def test_cluster_in_memory_gives_the_same_spec(tmp_path):
+    assert spec_of_command(tmp_path, "--durability none") == spec_of_local_cluster(tmp_path, data_dir=None)
+
+
+def test_start_without_options_resumes_the_stored_spec(tmp_path):
+    stored = store_cluster(tmp_path)
+    assert spec_of_command(tmp_path, "") == replace(stored, resumes=True)
+
+
+@pytest.mark.parametrize("flags", ["--fresh", "--durability none"])
+def test_start_that_does_not_use_the_data_inherits_only_encryption(tmp_path, flags):
+    store_cluster(tmp_path)
+    spec = spec_of_command(tmp_path, flags)
+    assert (spec.secure, spec.nodes, spec.settings, spec.autoscale, spec.resumes) == (True, 5, {}, None, False)
+
+
+def test_command_inherits_each_autoscale_time_separately_but_local_cluster_does_not(tmp_path):
+    store_cluster(tmp_path)
+    assert spec_of_command(tmp_path, "--autoscale 1:9").autoscale == Autoscale(1, 9, 3.0, 4.0)
+    assert spec_of_command(tmp_path, "--autoscale-hold 7").autoscale == Autoscale(2, 6, 7.0, 4.0)
+    assert spec_of_local_cluster(tmp_path, autoscale=(1, 9)).autoscale == Autoscale(1, 9)
+
+
+def test_memory_limit_is_derived_from_the_history_size_unless_it_is_given(tmp_path):
+    def limit_of(**settings):
+        built = build_spec(
+            Options(settings=settings),
+            run_dir=str(tmp_path),
+            data_dir=str(tmp_path / "data"),
+            default_port=0,
+            memory_settings=lambda history_bytes: {"memory_limit_bytes": 4 * history_bytes},
+        )
+        return built.spec.settings["memory_limit_bytes"] // MIB
+
+    store_cluster(tmp_path)
+    assert (limit_of(), limit_of(history_bytes=5 * MIB), limit_of(memory_limit_bytes=64 * MIB)) == (12, 20, 64)

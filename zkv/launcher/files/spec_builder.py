@@ -1,0 +1,77 @@
+"""Builds the spec of a cluster from the user's options and the data directory, for `zkv start` and `LocalCluster`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from zkv.core.settings import ClusterSettings
+from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
+from zkv.launcher.files.resume import Options, resume
+from zkv.launcher.spec import ClusterSpec, Remote
+
+
+class BuiltSpec(NamedTuple):
+    """The result of `build_spec`."""
+
+    spec: ClusterSpec
+    previous: Mapping[str, Any] | None
+    """The cluster that is resumed, as `previous_cluster` describes it; None if the new one starts empty."""
+    kept: list[str]
+    """The flags that were inherited."""
+    notes: list[str]
+    """Messages about the options that could not be inherited."""
+
+
+def build_spec(
+    options: Options,
+    *,
+    run_dir: str,
+    data_dir: str | None,
+    default_port: int,
+    unused_data_dir: str | None = None,
+    remote: Remote | None = None,
+    memory_settings: Callable[[int], Mapping[str, int]] | None = None,
+    **launcher_fields: Any,
+) -> BuiltSpec:
+    """Return the spec for these options. Those that are not given keep the values of the last start on `data_dir`.
+
+    A cluster without a `data_dir` inherits only the encryption of the cluster in `unused_data_dir`. `memory_settings`
+    derives the memory limit from `history_bytes`, and is called only if the options have no limit. `launcher_fields`
+    are the fields of the spec that are never inherited, such as `start_timeout_s`.
+
+    Raises SettingError for invalid or conflicting options.
+    """
+    directory = data_dir or unused_data_dir
+    stored = None if directory is None else previous_cluster(directory)
+    previous = None if options.fresh or data_dir is None else stored
+
+    settings = options.settings
+    if memory_settings is not None and "memory_limit_bytes" not in settings:
+        combined = {**(previous or {}).get("settings", {}), **settings}
+        settings = {**memory_settings(combined.get("history_bytes", ClusterSettings().history_bytes)), **settings}
+
+    # The data directory of a remote cluster has no manager's state, in which `resume` would look for a placement.
+    resumed = resume(options, previous, None if remote else data_dir, default_port)
+    stored_fields = merge_spec_fields(
+        previous or security_of(stored),
+        settings,
+        nodes=resumed.nodes,
+        replicas=resumed.replicas,
+        durability=options.durability,
+        secure=options.secure,
+        secret=options.secret,
+        zones=tuple(options.zones) or None,
+        weights=tuple(options.weights) or None,
+    )
+    spec = ClusterSpec(
+        run_dir=run_dir,
+        data_dir=data_dir,
+        remote=remote,
+        fresh=options.fresh,
+        restore=options.restore,
+        **stored_fields,
+        **resumed.fields,
+        **launcher_fields,
+    )
+    return BuiltSpec(spec, previous, resumed.kept, resumed.notes)
