@@ -1,20 +1,7 @@
 """The table of operations: each operation's number, arguments, effect on an entry, and result.
 
-To add an operation on a single key:
-
-1. Write its evaluation function here, and call `add` for it at the end of this module with an unused number. The
-   fields of `Operation` explain the arguments.
-2. Name a new feature in `zkv.core.features` and pass it to `add`, so that clients do not send the operation to nodes
-   of an older release.
-3. Add a client method in zkv/client/operations.py, and run `make reference`.
-4. Add a command in zkv/cli/commands/keys.py, and list it in `COMMANDS` there.
-5. Have the simulator's clients issue it (zkv/sim/run.py). If none of the existing effects describes it, also extend
-   the model in zkv/checkers/linearizability.py.
-6. Run `make reference`, and describe the new rows in the tables of docs/internals/protocol.md.
-
-The node needs no change: request validation, replication, deduplication of retries and the loading of spilled values
-all follow from the table. Only replica reads, shard reads, RANGE and the steps of transactions have code of their own,
-in `zkv.core.node`.
+docs/internals/extending.md explains how to add one. For an operation on a single key, the node needs no change: request
+validation, the limits, replication, deduplication of retries and the loading of spilled values follow from the table.
 
 Evaluation functions are pure. Only the primary calls them, and it replicates their outcomes, so backups never see a
 condition or an increment (SAFETY 9). A reply whose status, version or result depends on the previous state waits until
@@ -153,14 +140,11 @@ def _incr_if_present(version: int, value: Any, expires_ms: int, args: Arguments)
 
 
 def _append(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
-    given, limit_bytes = args.value, args.limit_bytes
+    given = args.value
     if type(given) not in (str, bytes) or (value is not None and type(value) is not type(given)):
         return WRONG_TYPE
     combined = given if value is None else value + given
-    length = len(combined)
-    if length > limit_bytes or (type(combined) is str and 4 * length > limit_bytes < len(combined.encode())):
-        return TOO_LARGE
-    return Outcome(changes=True, value=combined, result=length, expires_ms=expires_ms)
+    return Outcome(changes=True, value=combined, result=len(combined), expires_ms=expires_ms)
 
 
 def _getset(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -184,6 +168,24 @@ def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     if value is None:
         return Outcome()
     return Outcome(result=max(0, expires_ms - args.now_ms) if expires_ms else NO_EXPIRY)
+
+
+def _within_limit(evaluate: Evaluation) -> Evaluation:
+    """Return an evaluation that fails as TOO_LARGE where `evaluate` would compute a value above the limit."""
+
+    def checked(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+        outcome = evaluate(version, value, expires_ms, args)
+        return TOO_LARGE if outcome.value is not value and exceeds(outcome.value, args.limit_bytes) else outcome
+
+    return checked
+
+
+def exceeds(item: Any, limit_bytes: int) -> bool:
+    """Return whether a key or an encoded value exceeds a limit. Text counts in UTF-8, and a number as nothing."""
+    if isinstance(item, str):  # a character takes 1 to 4 bytes, so most text need not be encoded
+        return len(item) > limit_bytes or 4 * len(item) > limit_bytes < len(item.encode())
+    data = item.data if isinstance(item, ExtType) else item
+    return isinstance(data, bytes) and len(data) > limit_bytes
 
 
 Dependency = Literal["value", "metadata", "nothing"]
@@ -237,6 +239,8 @@ NEEDS_VALUE: Final[set[int]] = set()
 """Operations on one entry that read its value. They wait until a spilled value has been loaded from disk."""
 BLIND_WRITES: Final[set[int]] = set()
 """Writes whose outcome does not depend on the previous state, so that their reply reveals nothing about it."""
+FAST_WRITES: Final[set[int]] = set()
+"""Writes that a node may execute on its fast path (`zkv.core.node.fast_path`)."""
 TAKES_VALUE: Final[set[int]] = set()
 TAKES_TTL: Final[set[int]] = set()
 REPLICA_READS: Final[set[int]] = set()
@@ -259,15 +263,21 @@ def add(
     compares: bool = False,
     value: bool = False,
     ttl: bool = False,
+    fast: bool = False,
     feature: str = "",
 ) -> int:
-    """Add an operation to the table and its indexes, and return its number."""
+    """Add an operation to the table and its indexes, and return its number. `Operation` explains most arguments.
+
+    `fast` admits a write to the fast path, which does not measure the outcome against the limits on values and memory.
+    The new value must then be the given one, the existing one, a number or None, and the write must have no other
+    effect on the node.
+    """
     assert number not in TABLE and 0 < number < 256, f"operation number {number} is taken or not in 1..255"
     assert (kind == "key") == (evaluate is not None), "operations on single keys, and only they, have an evaluation"
     operation = TABLE[number] = Operation(number, name, kind, effect, result, reads, compares, value, ttl)
     shard_read = kind in _SHARD_READ_KINDS
     if evaluate is not None:
-        EVALUATIONS[number] = evaluate
+        EVALUATIONS[number] = _within_limit(evaluate) if operation.writes and not fast else evaluate
     if feature:
         FEATURE_OF[number] = feature
     for belongs, members in (
@@ -275,6 +285,7 @@ def add(
         (operation.writes and result, RETURNING),
         (reads == "value" and not shard_read, NEEDS_VALUE),
         (reads == "nothing" and operation.writes, BLIND_WRITES),
+        (fast, FAST_WRITES),
         (compares, COMPARING),
         (value, TAKES_VALUE),
         (ttl, TAKES_TTL),
@@ -289,29 +300,33 @@ def add(
 PREVIOUS_VALUE: Final = "the previous value"
 
 GET: Final = add(1, "get", _get, result="the value")
-PUT: Final = add(2, "put", _put, effect="put", reads="nothing", value=True, ttl=True)
-DELETE: Final = add(3, "delete", _delete, effect="delete", reads="metadata")
+PUT: Final = add(2, "put", _put, effect="put", reads="nothing", value=True, ttl=True, fast=True)
+DELETE: Final = add(3, "delete", _delete, effect="delete", reads="metadata", fast=True)
 EXISTS: Final = add(4, "exists", _exists, reads="metadata", result="whether it exists")
 GET_ANY: Final = add(5, "get any", kind="replica read", result="the value")
 """A get that any in-sync replica may serve. A backup that cannot guarantee its value replies MOVED (SAFETY 13, 14)."""
 GET_STALE: Final = add(6, "get stale", kind="replica read", result="the value")
 """A get that any in-sync replica may serve with a committed value, which need not be the newest."""
-PUT_IF_ABSENT: Final = add(7, "put if absent", _put_if_absent, effect="put", reads="metadata", value=True, ttl=True)
-PUT_IF_PRESENT: Final = add(8, "put if present", _put_if_present, effect="put", reads="metadata", value=True, ttl=True)
+PUT_IF_ABSENT: Final = add(
+    7, "put if absent", _put_if_absent, effect="put", reads="metadata", value=True, ttl=True, fast=True
+)
+PUT_IF_PRESENT: Final = add(
+    8, "put if present", _put_if_present, effect="put", reads="metadata", value=True, ttl=True, fast=True
+)
 PUT_IF_VERSION: Final = add(
-    9, "put if version", _put_if_version, effect="put", reads="metadata", compares=True, value=True, ttl=True
+    9, "put if version", _put_if_version, effect="put", reads="metadata", compares=True, value=True, ttl=True, fast=True
 )
 DELETE_IF_VERSION: Final = add(
-    10, "delete if version", _delete_if_version, effect="delete", reads="metadata", compares=True
+    10, "delete if version", _delete_if_version, effect="delete", reads="metadata", compares=True, fast=True
 )
-INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum")
+INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum", fast=True)
 APPEND: Final = add(12, "append", _append, effect="append", value=True, result="the new length")
-GETSET: Final = add(13, "getset", _getset, effect="put", value=True, ttl=True, result=PREVIOUS_VALUE)
+GETSET: Final = add(13, "getset", _getset, effect="put", value=True, ttl=True, result=PREVIOUS_VALUE, fast=True)
 SCAN: Final = add(14, "scan", kind="scan", value=True, result="a page")
 """Read one page of a shard's keys that have a prefix, in hash order."""
 WATCH: Final = add(15, "watch", kind="watch", result="events")
 """Long poll for the changes that a shard committed after a version, to keys that have a prefix."""
-TOUCH: Final = add(16, "touch", _touch, effect="touch", ttl=True)
+TOUCH: Final = add(16, "touch", _touch, effect="touch", ttl=True, fast=True)
 """Set or clear the time to live of an existing entry."""
 TTL: Final = add(17, "ttl", _ttl, reads="metadata", result="the remaining time to live")
 SURVEY: Final = add(18, "survey", kind="multi-shard scan", value=True, result="pages, or counts")
@@ -324,11 +339,19 @@ INCR_WITH_TTL: Final = add(
     value=True,
     ttl=True,
     result="the sum",
+    fast=True,
     feature=features.INCR_OPTIONS,
 )
 """An increment that sets the time to live if it creates the entry. An existing entry keeps its expiry."""
 INCR_IF_PRESENT: Final = add(
-    20, "incr if present", _incr_if_present, effect="incr", value=True, result="the sum", feature=features.INCR_OPTIONS
+    20,
+    "incr if present",
+    _incr_if_present,
+    effect="incr",
+    value=True,
+    result="the sum",
+    fast=True,
+    feature=features.INCR_OPTIONS,
 )
 """An increment that never creates the entry."""
 PUT_KEEPING_TTL: Final = add(
@@ -339,6 +362,7 @@ PUT_KEEPING_TTL: Final = add(
     reads="metadata",
     compares=True,
     value=True,
+    fast=True,
     feature=features.KEEP_TTL,
 )
 """PUT_IF_VERSION that leaves the entry's expiry as it is."""

@@ -66,7 +66,7 @@ CASES = {
     },
     "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
     "try_write": {
-        "_WRITES": {"op": ops.APPEND},
+        "FAST_WRITES": {"op": ops.APPEND},
         "watermark": {"watermark": 10},
         "_acks": {"ack": wire.ACK_PRIMARY},
         "type(values)": {"values": "v"},

@@ -37,8 +37,6 @@ from zkv.core.shardmap import shard_of
 
 _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
-_WRITES: Final = operations.WRITES - {operations.APPEND, operations.RENEW} - operations.PACKED
-"""The writes of the fast path. None of them makes an entry larger than its request, or protects it from eviction."""
 
 
 class FastPath:
@@ -157,7 +155,7 @@ class FastPath:
             return False
         session = storage.sessions.find(client)
         if (
-            op not in _WRITES
+            op not in operations.FAST_WRITES
             or not (type(batch) is type(watermark) is int and 0 <= watermark <= batch < _ID_LIMIT)
             or ack not in self._acks
             or (values is not None and type(values) is not list)

@@ -119,22 +119,15 @@ def find_too_large(settings: ClusterSettings, request: ClientRequest) -> frozens
 
 def is_too_large(settings: ClusterSettings, key: str | bytes, value: Any) -> bool:
     """Return whether the key or the value of a write exceeds this cluster's limit."""
-    return _size(key) > settings.key_limit_bytes or _size(value) > settings.value_limit_bytes
-
-
-def _size(item: Any) -> int:
-    """Return the size of a key or value in bytes, as the limits count it."""
-    if isinstance(item, str):
-        return len(item.encode())
-    if isinstance(item, bytes):
-        return len(item)
-    return len(item.data) if isinstance(item, ExtType) else 0
+    return operations.exceeds(key, settings.key_limit_bytes) or operations.exceeds(value, settings.value_limit_bytes)
 
 
 def _longest(keys: Sequence[str | bytes], limit_bytes: int) -> int:
     """Return the longest key's size in bytes, or in characters if it fits even at four bytes per character."""
     longest = max(map(len, keys))
-    return longest if 4 * longest <= limit_bytes else max(map(_size, keys))
+    if 4 * longest <= limit_bytes:
+        return longest
+    return max(len(key.encode() if isinstance(key, str) else key) for key in keys)
 
 
 def limit_details(status: int, memory: MemoryLimit) -> list[int] | None:

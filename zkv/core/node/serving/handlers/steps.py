@@ -25,7 +25,7 @@ _EVALUATING: Final = (operations.ATOMIC, operations.PREPARE)
 
 
 class StepHandler(PrimaryHandler):
-    """Serves steps. Each key of a request names a transaction in one shard, and each value is a packed `Step`."""
+    """Serves steps. Each key of a request names a transaction in one shard, and each value is its packed step."""
 
     def __init__(self, admission: Admission, steps: StepExecutor) -> None:
         super().__init__(admission)
