@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from zkv.core import features, operations, shardmap
 from zkv.core.protocol import messages, wire
+from zkv.core.protocol.collections import VERBS
 from zkv.values import codes
 
 PAGE: Final = Path(__file__).parent / "internals" / "protocol.md"
@@ -99,6 +100,7 @@ def _operation_name(number: int) -> str:
 def _features() -> Iterator[Row]:
     for feature in sorted(features.SUPPORTED):
         guarded = [_operation_name(number) for number, needed in operations.FEATURE_OF.items() if needed == feature]
+        guarded += [f"`{name}`" for name, verb in VERBS.items() if verb.feature == feature]
         yield ", ".join(guarded) or "none", f"`{feature}`"
 
 

@@ -5,8 +5,8 @@ Every node announces the features that it supports. The manager enables a featur
 releases can therefore share a cluster during an upgrade.
 
 To add a feature, name it here, list it in `SUPPORTED` and in docs/internals/protocol.md, and guard its use: a node
-checks the `features` of its link to the manager, and an operation names its feature in the table of
-`zkv.core.operations`. The names are stored and sent, so their meaning must never change.
+checks the `features` of its link to the manager, and an operation or a verb names its feature in its table
+(docs/internals/extending.md). The names are stored and sent, so their meaning must never change.
 """
 
 from __future__ import annotations

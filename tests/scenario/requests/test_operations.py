@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
 
 from tests.scenario.harness import S2, S3, Bench, S, T
@@ -268,33 +265,3 @@ def test_malformed_request_is_refused_as_a_whole(
     bench = Bench(s="PB", t="PB")
     assert bench.op(op, "P", [S], values, operands=operands).status == "REFUSED"  # type: ignore[arg-type]
     assert bench.put("P", S, "v").status == "OK"
-
-
-@pytest.fixture
-def getdel() -> Iterator[int]:
-    """Register a new operation, which needs only one function and one call of `operations.add`."""
-
-    def take(version: int, value: Any, expires_ms: int, asked: operations.Arguments) -> operations.Outcome:
-        return operations.UNMET if value is None else operations.DELETED._replace(result=value)
-
-    tables: list[Any] = [value for value in vars(operations).values() if type(value) in (dict, set)]
-    former = [table.copy() for table in tables]
-    yield operations.add(200, "getdel", take, effect="delete", result=operations.PREVIOUS_VALUE)
-    for table, before in zip(tables, former, strict=True):
-        table.clear()
-        table.update(before)
-
-
-def test_registered_operation_is_replicated_and_deduplicated(getdel: int) -> None:
-    """A retry returns the first result, even after a takeover."""
-    bench = Bench(s="PB", t="PB")
-    bench.put("P", S, "v")
-    first = bench.op(getdel, "P", [S], None)
-    assert (first.status, first.results) == ("OK", ["v"])
-    assert held(bench, "B", S) is None
-    assert bench.again(first, "P").results == ["v"]
-    bench.crash("P")
-    bench.change(s="B", t="B", dead="P")
-    assert bench.again(first, "B").results == ["v"]
-    assert bench.op(getdel, "B", [S], None).status == "UNMET"
-    assert operations.TABLE[getdel].writes

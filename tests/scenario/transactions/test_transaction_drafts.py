@@ -9,6 +9,7 @@ from tests.scenario.collection_calls import C, call, evaluation, fill
 from tests.scenario.transaction_calls import Runner, cluster
 from zkv.client.transactions import collection_writes
 from zkv.core import features
+from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.node.collections import drafts
 from zkv.core.node.transactions.staging import Staging
 from zkv.core.operations import DRAFT
@@ -201,8 +202,7 @@ def test_transaction_at_the_limit_of_calls_commits_and_one_more_call_is_refused(
 def test_cluster_without_drafts_gets_every_write_with_each_call():
     bench = cluster()
     runner = Runner(bench)
-    gate = runner.core.state.gate
-    gate.closed_ops = frozenset([DRAFT])
+    gate = runner.core.state.gate = FeatureGate()
     runner.before = lambda op: gate.learn(features.SUPPORTED - {features.DRAFTS}, runner.clock_ms() + 1)
     assert runner.transact(count_up) == list(range(1, 41))
     assert runner.sent.count(DRAFT) == 1

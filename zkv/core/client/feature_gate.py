@@ -2,6 +2,9 @@
 
 An enabled feature stays enabled, so a client needs to learn of it only once. A missing feature may have been enabled
 since, so a call fails only if a WELCOME that arrived during that call still lacks it.
+
+The steps of transactions and the calls on collections carry further operations and verbs in their values. The gate
+unpacks these values only while the cluster lacks a feature that one of them could need.
 """
 
 from __future__ import annotations
@@ -9,14 +12,17 @@ from __future__ import annotations
 from zkv.core import features, operations
 from zkv.core.client.calls import UNSUPPORTED, Call, Failure
 from zkv.core.keys import any_special
+from zkv.core.protocol.collections import VERBS
+from zkv.core.protocol.steps import features_within
 
 
 class FeatureGate:
     """The operations that one client may not send yet."""
 
     def __init__(self) -> None:
+        self._enabled: frozenset[str] = frozenset()
         self.closed_ops = frozenset(operations.FEATURE_OF)
-        """The operations whose feature is not known to be enabled."""
+        """The operations that need, or can carry, a feature that is not known to be enabled."""
         self.holds_tuples = True
         """Whether tuple keys may not be sent yet. Older nodes would compute other shards for them."""
         self._learned_ms = float("-inf")
@@ -27,16 +33,21 @@ class FeatureGate:
 
         A manager that has lost its state lists none for a while. It is then `undecided`, and calls keep waiting.
         """
-        self.closed_ops = frozenset(op for op in self.closed_ops if operations.FEATURE_OF[op] not in enabled)
+        if not enabled <= self._enabled:
+            self._enabled |= enabled
+            self.closed_ops = frozenset(op for op in self.closed_ops if not _may_need(op) <= self._enabled)
         self.holds_tuples &= features.TRANSACTIONS not in enabled
         if not undecided:
             self._learned_ms = now_ms
 
     def missing(self, call: Call) -> str | None:
         """Return a feature that the call needs and that is not known to be enabled, or None."""
-        closed = self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)
-        if closed:
-            return operations.FEATURE_OF[min(closed)]
+        for op in sorted(self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)):
+            if operations.FEATURE_OF[op] not in self._enabled:
+                return operations.FEATURE_OF[op]
+            for packed in call.values or ():
+                if lacking := features_within(op, packed) - self._enabled:
+                    return min(lacking)
         # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.
         return features.TRANSACTIONS if self.holds_tuples and call.shards is None and any_special(call.keys) else None
 
@@ -49,3 +60,12 @@ class FeatureGate:
             "processes (`zkv status` shows their versions)"
         )
         return Failure(UNSUPPORTED, text, unknown=False)
+
+
+def _may_need(op: int) -> set[str]:
+    """Return the feature of an operation, and those of everything that its values can carry."""
+    needed = {operations.FEATURE_OF[op]}
+    if op in operations.PACKED and op in operations.TAKES_VALUE:
+        needed.update(operations.FEATURE_OF.get(inner, "") for inner in operations.EVALUATIONS)
+        needed.update(verb.feature for verb in VERBS.values())
+    return needed - {""}

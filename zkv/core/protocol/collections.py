@@ -145,6 +145,8 @@ class Verb(NamedTuple):
     kind: int
     effect: int
     arguments: tuple[Check, ...] = ()
+    feature: str = ""
+    """The feature that a client waits for before it sends the verb. The verbs of release 0.2 need none of their own."""
 
 
 VERBS: Final = {

@@ -16,7 +16,7 @@ from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition
 from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import FieldCodec, Number, Numbers, Octets, array_of, as_array, number_up_to
-from zkv.core.protocol.collections import FORGED_HEADER, is_header, read_call
+from zkv.core.protocol.collections import FORGED_HEADER, VERBS, is_header, read_call
 from zkv.core.protocol.messages import CODECS
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import shard_of
@@ -139,6 +139,21 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
     if not all(is_tuple(span.low) and span.high.startswith(partition_prefix(span.low)) for span in ranges):
         raise Malformed("invalid step: a range must lie within one partition")
     return step._replace(ops=list(map(_checked, ops)))
+
+
+def features_within(op: int, packed: bytes) -> set[str]:
+    """Return the features of the operations and verbs in the value that this client has packed for `op`."""
+    rows: list[tuple[int, Any]]
+    if op == operations.COLLECTION:
+        rows = [(op, packed)]
+    elif op in operations.STEPS:
+        rows = [(inner.op, inner.value) for inner in CODECS[TransactionStep].decode(wire.unpack(packed)).ops]
+    else:
+        value = wire.unpack(packed)
+        rows = [(inner, call) for inner, call, _ in (value[2] if op == operations.DRAFT else value)]
+    verbs = {wire.unpack(call)[0] for inner, call in rows if inner == operations.COLLECTION}
+    needed = {operations.FEATURE_OF.get(inner, "") for inner, _ in rows} | {VERBS[verb].feature for verb in verbs}
+    return needed - {""}
 
 
 def read_collection_ops(op: int | bytes, key: Any, packed: Any) -> list[Op] | DraftCall:
