@@ -50,6 +50,7 @@ NAVIGATION: Final = {
             "docs/internals/protocol",
             "docs/internals/formats",
             "docs/internals/simulator",
+            "docs/internals/extending",
             "docs/REPORT",
             "experiments/README",
             "CONTRIBUTING",
