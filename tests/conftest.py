@@ -18,14 +18,18 @@ separate_stderr()
 pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.stalls"]
 
 EXTENDED = (
-    "tests/compat/test_transactions_with_release.py",
+    "tests/compat/test_manager_state.py",
+    "tests/compat/test_recipes_with_release.py",
+    "tests/compat/test_refused_start.py",
     "tests/compat/test_stored_data.py::test_run_directory",
+    "tests/compat/test_transactions_with_release.py",
     "tests/docs/test_documentation.py",
     "tests/docs/test_examples.py",
     "tests/docs/test_site.py",
     "tests/docs/test_traces.py",
     "tests/experiments/test_full_cache.py::test_short_run",
     "tests/experiments/test_notebooks.py",
+    "tests/experiments/test_overload.py",
     "tests/process/bench/",
     "tests/process/cli/",
     "tests/process/client/connections/",
@@ -34,21 +38,36 @@ EXTENDED = (
     "tests/process/client/test_batches.py",
     "tests/process/client/test_namespaces.py",
     "tests/process/client/test_scans.py",
+    "tests/process/client/test_tuple_keys.py",
     "tests/process/client/test_watch.py",
     "tests/process/dump/",
     "tests/process/integrations/",
     "tests/process/launcher/",
     "tests/process/runtime/",
+    "tests/process/transfer/",
     "tests/scenario/memory/test_full_node.py::test_under_every_policy",
+    "tests/scenario/schedules/test_at_random.py",
+    "tests/sim/test_power.py",
+    "tests/sim/test_seeds.py::test_disk_variant",
+    "tests/sim/test_seeds.py::test_dump_variant",
+    "tests/sim/test_seeds.py::test_limiter_variant",
+    "tests/sim/test_seeds.py::test_standby_variant",
+    "tests/sim/test_seeds.py::test_transaction_variant",
     "tests/sim/test_step_work.py::test_steps_stay_within_their_bound_with_much_data",
+    "tests/unit/core/manager/shards/test_memory_pressure.py",
 )
 """Longer tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
 FIRST = (
     "tests/docs/test_documentation.py",
+    "tests/process/client/interruptions/",
+    "tests/process/launcher/",
+    "tests/process/bench/",
     "tests/sim/test_seeds.py",
     "tests/process/",
     "tests/compat/",
     "tests/docs/",
+    "tests/experiments/",
+    "tests/sim/",
 )
 """The order in which files start. The longest come first, so that no core idles while the last one finishes."""
 
