@@ -7,6 +7,7 @@ date or a row has no description.
 
 from __future__ import annotations
 
+import inspect
 import re
 import struct
 from collections.abc import Iterable, Iterator
@@ -16,7 +17,8 @@ from types import ModuleType
 from typing import Any, Final
 
 from zkv.core import features, operations, shardmap
-from zkv.core.protocol import messages, wire
+from zkv.core.node.transactions.staging import _FUNCTIONS
+from zkv.core.protocol import collections, messages, wire
 from zkv.core.protocol.collections import VERBS
 from zkv.values import codes
 
@@ -104,6 +106,14 @@ def _features() -> Iterator[Row]:
         yield ", ".join(guarded) or "none", f"`{feature}`"
 
 
+def _verbs() -> Iterator[Row]:
+    """Yield each verb with its effect, and with the names that its function gives to the arguments."""
+    effects = {code: name.lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
+    for name, verb in sorted(VERBS.items(), key=lambda item: item[1].kind):
+        _, *arguments = inspect.signature(_FUNCTIONS[name]).parameters
+        yield effects[verb.effect], name, ", ".join(arguments)
+
+
 def _limits() -> Iterator[Row]:
     for module, names in _LIMITS.items():
         for name in names.split():
@@ -122,6 +132,7 @@ def _tables() -> dict[str, Iterable[Row]]:
         "statuses": _statuses(),
         "scans": _matching(wire, "SCAN_[A-Z]+"),
         "events": _matching(wire, "[A-Z]+_EVENT"),
+        "verbs": _verbs(),
         "parts": [(number, part.__name__, f"`{_fields(part)[1:-1]}`") for number, part in messages.PART_TYPES.items()],
         "limits": _limits(),
         "features": _features(),
