@@ -81,6 +81,10 @@ A pipeline has the single-key methods `get`, `entry`, `exists`, `put`, `cas`, `g
 """
 
 LOCAL_CLUSTER: Final = """\
+The arguments work like the [flags of `zkv start`](settings.md), but the default `port` is any free one, and the data is
+in memory only unless `data_dir` is given. `settings` are cluster settings by name, such as `shards=64` or
+`eviction="lru"`. `help(zkv.LocalCluster)` describes each argument.
+
 The attribute `manager` is the manager's endpoint, which stays the same after a restart. For the pytest fixtures, see
 [the testing guide](../guide/testing.md).
 """
@@ -162,7 +166,7 @@ def to_markdown() -> str:
         ],
         "Errors": _errors(),
         "LocalCluster": [
-            *_class(LocalCluster, _doc(LocalCluster), _doc(LocalCluster.__init__)[1:], [LOCAL_CLUSTER]),
+            *_class(LocalCluster, _doc(LocalCluster), [LOCAL_CLUSTER]),
             *_methods(LocalCluster, _public(LocalCluster)),
         ],
     }

@@ -328,7 +328,10 @@ class WatchEvents(NamedTuple):
 
 @_body(wire.JOIN, as_map)
 class Join(NamedTuple):
-    """A node's request to become or remain a member. It is sent as a map, so the field names must not change."""
+    """A node's request to become or remain a member. It is sent as a map, so the field names must not change.
+
+    It is repeated until the node is in the map, and again after the manager has restarted or fallen silent.
+    """
 
     name: Text
     endpoint: Text
@@ -393,7 +396,7 @@ class Announcement(NamedTuple):
     version: _ShortText
     features: Texts
     disk_error: _ShortText
-    """The problem with the node's disk, or "" if there is none."""
+    """The problem with the node's disk: "full", "failed" or "rewriting", or "" if there is none."""
     enabled: Texts
     """The features that a manager of this cluster has told the node are enabled."""
     memory: Annotated[MemoryReport, nested(MemoryReport)] | None = None
@@ -434,7 +437,9 @@ class Load(NamedTuple):
     limit_bytes: _Count = 0
     """The limit on `bytes`, or 0 for none."""
     cluster_ms: _Count = 0
-    """The node's cluster time, or 0 if not yet known."""
+    """The node's cluster time, or 0 if not yet known. A restarted manager takes the largest that it receives in its
+    first `suspect_ms`.
+    """
     durability: _Count = 0
     """What acknowledged writes survive: 0 for nothing, 1 for a crash of all processes, 2 for a power failure."""
     log_bytes: _Count = 0
@@ -518,14 +523,17 @@ class AdminReply(NamedTuple):
 
 @_body(wire.ACCUSE)
 class Accuse(NamedTuple):
-    """A peer report or client report: these members do not reply to the sender."""
+    """A peer report or client report: these members do not reply to the sender.
+
+    A node sends it with each heartbeat while peers have not answered for `dead_ms`.
+    """
 
     boots: Numbers
 
 
 @_body(wire.DEAD, as_single_field)
 class Dead(NamedTuple):
-    """Reports that the sender has seen these processes exit."""
+    """Reports that the sender has seen these processes exit. Only the process that reaped them may send it."""
 
     boots: Numbers
 
@@ -792,7 +800,7 @@ class Ack(NamedTuple):
 
 @_body(wire.LEASE)
 class Lease(NamedTuple):
-    """A primary's request for a lease."""
+    """A primary's request for a lease, sent every `lease_ms` / 5. It also carries the commit point."""
 
     token: Number
     committed: Number
@@ -883,7 +891,11 @@ class ReadReturn(_Token):
 
 @_body(wire.OFFER)
 class Offer(NamedTuple):
-    """Digests of the values that a learner kept from before a restart, which the backfill under `epoch` can reuse."""
+    """Digests of the values that a learner kept from before a restart, which the backfill under `epoch` can reuse.
+
+    A digest is the XXH3-64 of a value's MessagePack, with its version as the seed. The primary may send `[digest]` in
+    place of the value.
+    """
 
     shard: Number
     epoch: Number
