@@ -5,7 +5,7 @@ half are gets. It uses mput and mget (`batched`), pipelines of alternating puts 
 with one operation in flight each (`asyncio`). Every value read is checked.
 
 A *round* measures each number of replicas once, on a new cluster, and starts with another one than the round before.
-Rounds are repeated until all numbers of replicas can be told apart for every client (`shared/ordering.py`), or until
+Rounds are repeated until all numbers of replicas can be told apart for every client (`ordering.py`), or until
 --runs or --seconds is reached. The script reports medians and ranges.
 
 \b
