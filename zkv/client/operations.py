@@ -429,7 +429,10 @@ class KeyOperations(_MethodHints):
 class Operations(KeyOperations):
     """The operations on a single key, and the batch operations on many keys."""
 
+    manager: str
     namespace: str | None
+    timeout_s: float
+    _run: Callable[[Any], Any]
     _timeout_ms: Callable[[Duration | None], float]
 
     @operation

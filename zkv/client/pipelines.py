@@ -13,7 +13,7 @@ from typing import Any, Self, cast
 
 from zkv.client.arguments import ack_level, check_atomic_options
 from zkv.client.operations import KeyOperations
-from zkv.client.plans import Handle, Many, One, Plan, Queueing, Step, bind_operations
+from zkv.client.plans import FullClient, Handle, Many, One, Plan, Queueing, Step, bind_operations
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.translate import replies_of
 from zkv.core import operations
@@ -34,7 +34,12 @@ class PipelineOperations(KeyOperations, Queueing):
     """
 
     def __init__(
-        self, client: Any, timeout_s: Duration | None, ack: str | None, return_exceptions: bool, atomic: bool = False
+        self,
+        client: FullClient,
+        timeout_s: Duration | None,
+        ack: str | None,
+        return_exceptions: bool,
+        atomic: bool = False,
     ) -> None:
         if atomic:
             check_atomic_options(ack=ack)

@@ -13,15 +13,17 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import wraps
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
 
 if TYPE_CHECKING:
+    from zkv.client.results import StoredKey
     from zkv.core.client.calls import Call, OpResult
     from zkv.core.shardmap import ShardMap
+    from zkv.values import Encoding
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -220,6 +222,39 @@ Step = (
 Procedure = Generator[Step, Any, T]
 """The third kind of plan: a generator that yields steps and is sent the result of each."""
 Plan = One[T] | Many[T] | Generator[Step, Any, T]
+
+
+class ClientIdentity(Protocol):
+    """What a plan needs of its client to name keys, to limit waits and to describe failures."""
+
+    manager: str
+    namespace: str | None
+    timeout_s: float
+
+
+class PlanRunner(ClientIdentity, Protocol):
+    """What a transaction or a background task needs of its client."""
+
+    _codec: Encoding
+
+    def _run(self, plan: Any, /) -> Any:
+        """Execute a plan, and return its result. An asyncio client returns a coroutine."""
+
+
+class FullClient(PlanRunner, Protocol):
+    """What pipelines, watches and recipes need of their client, which is a `Client` or an `AsyncClient`."""
+
+    _ack: int
+    _numbers: Encoding
+    _subscribe: bool
+
+    def _timeout_ms(self, timeout_s: Duration | None) -> float: ...
+    def _get_connection(self) -> object: ...
+    def _wait_steps(self, wanted: Sequence[StoredKey], limit_s: float) -> Procedure[None]: ...
+    def _call_collection(
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ..., ack: int = ...
+    ) -> Procedure[Any]: ...
+    def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...
 
 
 class Blocking:

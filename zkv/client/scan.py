@@ -14,11 +14,11 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import repeat, zip_longest
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.namespaces import partition_shard, strip_namespace, user_key
-from zkv.client.plans import FetchMap, Many, Step, operation
+from zkv.client.plans import ClientIdentity, FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.translate import call_error, listed_values
 from zkv.core import operations
@@ -78,6 +78,7 @@ class ScanOperations:
 
     manager: str
     namespace: str | None
+    timeout_s: float
     _codec: Encoding
     _may_have_old_nodes: Callable[[], bool]
 
@@ -218,13 +219,6 @@ class ScanOperations:
         return sum(status == wire.OK for status in call.columns()[2])
 
 
-class ScanningClient(Protocol):
-    """What a scan needs of a client."""
-
-    manager: str
-    namespace: str | None
-
-
 class Scan:
     """The progress of one scan over all shards."""
 
@@ -252,7 +246,7 @@ class Scan:
         """Whether all shards have been scanned completely."""
         return self.position is not None and not self.position and not self._later
 
-    def steps(self, client: ScanningClient) -> Generator[Step, Any, list[ShardPage]]:
+    def steps(self, client: ClientIdentity) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages. A failure leaves the position unchanged, so the scan can be resumed."""
         shard_map: ShardMap = yield FetchMap(self.timeout_s)
         manager, namespace = client.manager, client.namespace  # only now, because connecting may set them

@@ -29,6 +29,7 @@ from zkv.client.plans import (
     Blocking,
     Cancel,
     FetchMap,
+    FullClient,
     Pause,
     Step,
     WaitAny,
@@ -92,7 +93,7 @@ class _Fetched(NamedTuple):
 class WatchOperations:
     """The implementation that `Watch` and `AsyncWatch` share."""
 
-    def __init__(self, client: Any, prefix: Key, since: Mapping[str, Any] | None) -> None:
+    def __init__(self, client: FullClient, prefix: Key, since: Mapping[str, Any] | None) -> None:
         self._prefix = checked_prefix(prefix)
         warn_if_pattern(self._prefix)
         self._client = client

@@ -419,7 +419,7 @@ class RecordingAsyncClient(AsyncClient):
         return _recording_connection(RecordingAsyncConnection, self, loop=asyncio.get_running_loop())
 
 
-def _recording_connection(kind: type[C], client: Any, **options: Any) -> C:
+def _recording_connection(kind: type[C], client: RecordingClient | RecordingAsyncClient, **options: Any) -> C:
     """Return a new recording connection for the exclusive use of `client`."""
     connection: Any = open_connection(kind, client.manager, **client._connection_options(), **options)
     connection.recorder = client.recorder

@@ -9,7 +9,7 @@ from typing import Any
 from msgpack import ExtType
 
 from zkv.client.namespaces import stored_key, user_key
-from zkv.client.plans import FetchMap, Many, One, Procedure, Protected, Step
+from zkv.client.plans import ClientIdentity, FetchMap, Many, One, Procedure, Protected, Step
 from zkv.client.results import StoredKey
 from zkv.client.translate import call_error, rejection_of
 from zkv.core import operations
@@ -56,7 +56,7 @@ def has_item(poll: Call) -> bool:
     return bool(poll.columns()[0][0])
 
 
-def await_plan(client: Any, key: StoredKey, shards: int, wait_s: float) -> Many[bool]:
+def await_plan(client: ClientIdentity, key: StoredKey, shards: int, wait_s: float) -> Many[bool]:
     """Return a long poll whose result says whether a deque or queue may have an item.
 
     It ends with an item or after about `wait_s`, but lasts at most ten seconds.
@@ -76,6 +76,10 @@ def await_plan(client: Any, key: StoredKey, shards: int, wait_s: float) -> Many[
 
 class CollectionCalls:
     """How both clients execute the calls of their collections. Transactions have the same members."""
+
+    manager: str
+    namespace: str | None
+    timeout_s: float
 
     def _on_partial_failure(self, error: ZkvError) -> None:
         """Record that an operation fails after a part of it has been executed."""

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Generator
 from typing import Any, Final
 
-from zkv.client.plans import Blocking
+from zkv.client.plans import Blocking, PlanRunner
 from zkv.client.recipes.blocks import WithBlock
 from zkv.client.recipes.forks import this_process
 from zkv.errors import ClosedError, ZkvError
@@ -18,7 +18,7 @@ _TASKS: Final[set[Any]] = set()
 
 
 def repeat(
-    client: Any, every_s: float, plan: Callable[[], Any], block: WithBlock | None = None
+    client: PlanRunner, every_s: float, plan: Callable[[], Any], block: WithBlock | None = None
 ) -> Callable[[], object]:
     """Run `plan()` every `every_s` seconds until its result is false or the client is closed. Return a stop function.
 
@@ -47,7 +47,7 @@ def repeat(
     return lambda: this_process() == process and stop()  # in a forked child, the event's mutex may stay locked
 
 
-def _run_in_thread(client: Any, every_s: float, plan: Callable[[], Any], stopped: threading.Event) -> None:
+def _run_in_thread(client: PlanRunner, every_s: float, plan: Callable[[], Any], stopped: threading.Event) -> None:
     pause_s: float | None = every_s
     while pause_s is not None and not stopped.wait(pause_s):
         try:
@@ -56,7 +56,7 @@ def _run_in_thread(client: Any, every_s: float, plan: Callable[[], Any], stopped
             pause_s = _retry_delay_s(error)
 
 
-async def _run_in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None:
+async def _run_in_task(client: PlanRunner, every_s: float, plan: Callable[[], Any]) -> None:
     from zkv.runtime.timers import sleep
 
     pause_s: float | None = every_s

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from zkv.client.plans import Awaiting, Protected, Step
+from zkv.client.plans import Awaiting, FullClient, Protected, Step
 from zkv.client.recipes.background import repeat
 from zkv.client.recipes.blocks import WithBlock
 from zkv.client.recipes.cache_keys import cache_name, digest_of_arguments, digest_of_value
@@ -52,7 +52,7 @@ class _CachedCall:
     If `lookup_steps` finds no result, the caller must compute it and run `finish_steps`.
     """
 
-    def __init__(self, client: Any, key: str, ttl_ms: int, stale_ms: int) -> None:
+    def __init__(self, client: FullClient, key: str, ttl_ms: int, stale_ms: int) -> None:
         self._client, self._key, self._ttl_ms, self._stale_ms = client, key, ttl_ms, stale_ms
         self._claim = f"{key}:claim"
         self._token = ""
@@ -167,7 +167,7 @@ class _CachedCall:
 
 
 def cached(
-    client: Any, ttl_s: Duration, stale_s: Duration, key: Callable[..., Any] | None, name: str | None
+    client: FullClient, ttl_s: Duration, stale_s: Duration, key: Callable[..., Any] | None, name: str | None
 ) -> Callable[[Callable[P, T]], Cached[P, T]]:
     """Return the decorator that `Client.cached` describes."""
     if callable(ttl_s):

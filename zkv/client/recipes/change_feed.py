@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv.client.events import watch_plan
-from zkv.client.plans import FetchMap, Pause, Step
+from zkv.client.plans import FetchMap, FullClient, Pause, Step
 from zkv.client.scan import Scan
 from zkv.client.translate import call_error
 from zkv.client.watch import WatchOperations
@@ -45,7 +45,7 @@ class Changes(NamedTuple):
 class FeedWatch(WatchOperations):
     """A watch that uses idle long polls, and that can catch up without waiting."""
 
-    def __init__(self, client: Any, prefix: str) -> None:
+    def __init__(self, client: FullClient, prefix: str) -> None:
         super().__init__(client, prefix, None)
         self._allow_idle_polls = client._subscribe  # without map updates, only a timeout reveals a failed node
 
@@ -104,7 +104,7 @@ class FeedWatch(WatchOperations):
 class ChangeFeed:
     """A change feed for one caller at a time."""
 
-    def __init__(self, client: Any, prefix: str) -> None:
+    def __init__(self, client: FullClient, prefix: str) -> None:
         self._new_watch = partial(FeedWatch, client, prefix)
         self._watch: FeedWatch | None = None
         self._next_scan_s = 0.0

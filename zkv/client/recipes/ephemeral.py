@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, Self
 
 from zkv.client.arguments import checked_key, checked_ttl_ms
-from zkv.client.plans import Protected, Step
+from zkv.client.plans import PlanRunner, Protected, Step
 from zkv.client.recipes.background import repeat
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import this_process
@@ -31,7 +31,7 @@ CLEANUP_S: Final = 1.0
 class _EphemeralOperations:
     """The implementation that `Ephemeral` and `AsyncEphemeral` share."""
 
-    def __init__(self, client: Any, key: Key, value: Any, ttl_s: Duration) -> None:
+    def __init__(self, client: PlanRunner, key: Key, value: Any, ttl_s: Duration) -> None:
         self.key = key
         self._client, self._key, self._value = client, checked_key(key), client._codec.encode(value)
         self._ttl_ms = checked_ttl_ms(ttl_s, required=True)

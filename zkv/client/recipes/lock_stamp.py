@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
-from zkv.client.plans import Step
+from zkv.client.plans import ClientIdentity, Step
 from zkv.client.recipes.raw_ops import raw_plan
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
@@ -41,7 +41,7 @@ class StampReading(NamedTuple):
 class LockStamp:
     """The stamp of the lock `name`. The argument `state` of its methods comes from `LockRecord.state`."""
 
-    def __init__(self, client: Any, name: str) -> None:
+    def __init__(self, client: ClientIdentity, name: str) -> None:
         self._client = client
         self._key = STAMP_PREFIX + name
 

@@ -44,9 +44,9 @@ from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
+from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import PerProcess
 from zkv.client.recipes.lock_record import LockRecord
@@ -59,6 +59,8 @@ from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
     from asyncio import Task
+
+    from zkv.runtime.client.cleanups import Cleanups
 
 MAX_POLL_S: Final = 0.1
 """The longest delay between two attempts to acquire a lock. The delay starts at `POLL_S` and doubles."""
@@ -97,7 +99,7 @@ class _LockState:
 class LockOperations:
     """The implementation that `Lock` and `AsyncLock` share."""
 
-    def __init__(self, client: Any, name: str, ttl_s: Duration) -> None:
+    def __init__(self, client: FullClient, name: str, ttl_s: Duration) -> None:
         ttl_s = seconds(ttl_s)
         if not isinstance(name, str):
             raise UsageError(f"the name of a lock must be a str, not {name!r}")
@@ -489,6 +491,13 @@ class Lock(LockOperations, Blocking):
             self._end_block()
 
 
+class _AsyncClient(FullClient, Protocol):
+    """What an `AsyncLock` needs of its client."""
+
+    @property
+    def _cleanups(self) -> Cleanups: ...
+
+
 class AsyncLock(LockOperations, Awaiting):
     """A `Lock` for use with `async with`. Its methods are coroutines.
 
@@ -500,6 +509,7 @@ class AsyncLock(LockOperations, Awaiting):
     True
     """
 
+    _client: _AsyncClient
     _cleanup_task: Task[None] | None = None
     """The task that releases the lock on behalf of a cancelled task."""
 

@@ -14,7 +14,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Self
 
-from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
+from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.background import repeat
 from zkv.client.recipes.change_feed import ChangeFeed, Changes
 from zkv.client.recipes.forks import PerProcess, Process, this_process
@@ -34,7 +34,7 @@ CONFIRM_S: Final = 2.0
 class MirrorOperations(Mapping[str, Any]):
     """The implementation that `Mirror` and `AsyncMirror` share."""
 
-    def __init__(self, client: Any, prefix: str) -> None:
+    def __init__(self, client: FullClient, prefix: str) -> None:
         if not isinstance(prefix, str):
             raise UsageError(f"the prefix of a mirror must be a str, not {type(prefix).__name__}")
         self.prefix = prefix

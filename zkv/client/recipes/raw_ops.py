@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from zkv.client.plans import Many
+from zkv.client.plans import ClientIdentity, Many
 from zkv.client.translate import error_of, rejection_of
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
@@ -19,7 +19,7 @@ from zkv.errors import UsageError, ZkvError
 
 
 def raw_plan(
-    client: Any, op: int | bytes, keys: Sequence[str | bytes], **columns: Any
+    client: ClientIdentity, op: int | bytes, keys: Sequence[str | bytes], **columns: Any
 ) -> Many[list[OpResult | ZkvError]]:
     """Return a plan whose result is a list with a reply or an exception for each key."""
 

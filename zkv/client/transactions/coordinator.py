@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import FetchMap, Many, One, Pause, Step
+from zkv.client.plans import ClientIdentity, FetchMap, Many, One, Pause, Step
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.translate import call_error
@@ -127,7 +127,9 @@ class Coordinator:
         return Many(operations.EXISTS, list(footprint.reads), finish, timeout_s=self.left_s(), stored=True)
 
 
-def execute_atomically(client: Any, plans: Sequence[One[Any]], limit_ms: float) -> Generator[Step, Any, Committed]:
+def execute_atomically(
+    client: ClientIdentity, plans: Sequence[One[Any]], limit_ms: float
+) -> Generator[Step, Any, Committed]:
     """Execute the operations of `plans` as one transaction of `client`."""
 
     def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:

@@ -8,7 +8,7 @@ from collections.abc import Generator
 from contextvars import ContextVar
 from typing import Any, Final
 
-from zkv.client.plans import Invoke, Step
+from zkv.client.plans import Invoke, PlanRunner, Step
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Committed, Coordinator
@@ -39,7 +39,7 @@ def check_call(client: object, function: Any) -> None:
 
 
 def run_function(
-    client: Any, front_end: type[TransactionOperations], function: BoundFunction, coordinator: Coordinator
+    client: PlanRunner, front_end: type[TransactionOperations], function: BoundFunction, coordinator: Coordinator
 ) -> Generator[Step, Any, Any]:
     """Call `function` with a new `front_end` for each attempt, and return the result of the attempt that commits."""
 
@@ -91,7 +91,7 @@ def _call(function: BoundFunction, tx: TransactionOperations) -> Any:
         raise
 
 
-def run_blocking(client: Any, function: BoundFunction, coordinator: Coordinator) -> Any:
+def run_blocking(client: PlanRunner, function: BoundFunction, coordinator: Coordinator) -> Any:
     """Run a transaction of a blocking client, and return its result."""
     try:
         return client._run(run_function(client, Transaction, function, coordinator))

@@ -12,7 +12,18 @@ from typing import TYPE_CHECKING, Any
 from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms
 from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
 from zkv.client.namespaces import stored_key, user_key
-from zkv.client.plans import Awaiting, Blocking, Invoke, Many, One, Procedure, Step, bind_operations, operation
+from zkv.client.plans import (
+    Awaiting,
+    Blocking,
+    Invoke,
+    Many,
+    One,
+    PlanRunner,
+    Procedure,
+    Step,
+    bind_operations,
+    operation,
+)
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.transactions.collection_writes import CollectionWrites
@@ -42,7 +53,7 @@ class TransactionOperations:
     """The reads and writes of one attempt. Reads go to the primaries, and writes are buffered until the commit."""
 
     def __init__(
-        self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
+        self, client: PlanRunner, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
     ) -> None:
         self._client = client
         self._codec: Encoding = client._codec
@@ -390,7 +401,7 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
     """
 
     def __init__(
-        self, client: Any, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
+        self, client: PlanRunner, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
     ) -> None:
         from zkv.client.transactions.async_calls import AsyncCalls  # it imports asyncio
 
@@ -429,7 +440,7 @@ for _front_end in (Transaction, AsyncTransaction):
     bind_operations(_front_end, lambda tx, plan: tx._run(plan))
 
 
-def read_atomically(client: Any, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:
+def read_atomically(client: PlanRunner, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:
     """Return the encoded values that checked keys had at one moment."""
     coordinator = Coordinator(client.manager, limit_ms)
     committed = yield from coordinator.run(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kombu.transport import virtual
 
@@ -18,6 +18,9 @@ from zkv.integrations.kombu.keeper import Keeper
 from zkv.integrations.kombu.session import Session
 from zkv.integrations.kombu.topology import QUEUES, Topology
 
+if TYPE_CHECKING:
+    from kombu import Connection
+
 QUEUE_ORDERS: Final = ("round_robin", "priority", "sorted")
 
 
@@ -32,7 +35,7 @@ class Transport(virtual.Transport):
     )
     connection_errors = (*virtual.Transport.connection_errors, Unavailable, TimedOut)
 
-    def __init__(self, client: Any, **options: Any) -> None:
+    def __init__(self, client: Connection, **options: Any) -> None:
         super().__init__(client, **options)
         self._location = _location_of(client)
         self.kv = client_at(self._location)

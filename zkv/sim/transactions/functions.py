@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN, Append, Read, Transaction
 from zkv.checkers.violations import Violation
-from zkv.client.plans import Many, One, Pause, Procedure
+from zkv.client.plans import Many, One, Pause, PlanRunner, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Committed, Coordinator
@@ -56,7 +56,7 @@ class RecordingTransaction:
 
     namespace = None
     _codec = TYPED
-    """These two attributes are all that `TransactionOperations` needs of a client."""
+    """`TransactionOperations` needs only these two attributes of a client, because the simulator runs its plans."""
 
     def __init__(
         self, seen: Observation, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
@@ -66,7 +66,7 @@ class RecordingTransaction:
         self.conflicts = coordinator.conflicts
         self.bounds: list[Bounds] = []
         """The arguments of its calls of `range`."""
-        self.operations = TransactionOperations(self, coordinator, footprint, attempt)
+        self.operations = TransactionOperations(cast("PlanRunner", self), coordinator, footprint, attempt)
 
     def get(self, *keys: bytes) -> Procedure[list[Any]]:
         """Return the values of keys."""

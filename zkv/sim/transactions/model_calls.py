@@ -70,7 +70,8 @@ _PLAIN_OPS: Final = {
 class _Client(CollectionCalls):
     """All that a collection needs of a client."""
 
-    namespace, manager, timeout_s, _codec = None, MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
+    namespace: str | None = None
+    manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
 
 
 CLIENT: Final = _Client()

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from zkv.client.collections.calls import result_of
-from zkv.client.plans import Many
+from zkv.client.plans import Many, PlanRunner
 from zkv.client.recipes.queues.layout import new_rows
 from zkv.client.recipes.queues.work_queue import WorkQueue
 from zkv.client.translate import replies_of
@@ -32,7 +32,7 @@ def put_to_all(queues: Sequence[WorkQueue], value: Any, *, priority: int = 0) ->
         queue.put(value, priority=priority)
 
 
-def _plan(client: Any, keys: Sequence[str], value: Any, priority: int) -> Many[None]:
+def _plan(client: PlanRunner, keys: Sequence[str], value: Any, priority: int) -> Many[None]:
     def finish(call: Call, shard_map: ShardMap) -> None:
         for key, reply in zip(keys, replies_of(call, client.manager), strict=True):
             if isinstance(reply, ZkvError):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zkv.client.plans import FetchMap, Step
+from zkv.client.plans import FetchMap, FullClient, Step
 from zkv.client.recipes.queues.layout import JobRow, QueueKeys
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.scan import Scan
@@ -77,7 +77,7 @@ def _parse(key: str, version: int, stored: Any) -> OldJob | None:
 class OldJobs:
     """The jobs of one queue that are in the old format."""
 
-    def __init__(self, client: Any, keys: QueueKeys) -> None:
+    def __init__(self, client: FullClient, keys: QueueKeys) -> None:
         self.client, self.keys = client, keys
 
     def read_clock(self) -> Generator[Step, Any, int | None]:
@@ -186,7 +186,8 @@ class OldJobs:
 
     def clear(self) -> Generator[Step, Any, int]:
         """Delete all jobs and values, and return the number of jobs."""
-        client, front_end = self.client, type(self.client)
+        client = self.client
+        front_end: Any = type(client)  # its methods wrap the functions that return their plans
         values = yield from front_end.keys.__wrapped__(client, self.keys.old_values)  # first, to spare newer values
         count: int = yield from front_end.flush.__wrapped__(client, self.keys.old_jobs)
         if values:

@@ -10,7 +10,7 @@ from itertools import compress
 from typing import Any, Final
 
 from zkv.client.collections.base import parts_of
-from zkv.client.plans import Pause, Protected, Step, operation
+from zkv.client.plans import FullClient, Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues.job import Job, checked_jobs
 from zkv.client.recipes.queues.layout import QueueKeys, new_rows
@@ -33,7 +33,9 @@ STATES: Final = ("ready", "delayed", "taken", "dead")
 class QueueOperations:
     """The implementation that `WorkQueue` and `AsyncWorkQueue` share."""
 
-    def __init__(self, client: Any, name: str, hide_s: Duration, tries: int | None, backoff_s: Duration = 0.0) -> None:
+    def __init__(
+        self, client: FullClient, name: str, hide_s: Duration, tries: int | None, backoff_s: Duration = 0.0
+    ) -> None:
         self._keys = QueueKeys(name)
         if tries is not None and (type(tries) is not int or tries < 1):
             raise UsageError(f"tries must be a positive integer, or None for no limit, not {tries!r}")
