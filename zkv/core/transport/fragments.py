@@ -1,16 +1,23 @@
 """Send large frames in fragments, so that a large value does not delay the leases and heartbeats on its link.
 
-A window of fragments is in flight to each destination, and each acknowledgement releases the next (`fragment_window`
-chooses their number and size). Leases, grants and acknowledgements are sent in between. A batch of a replication stream
-never overtakes an earlier large one, because the receiver would refuse it as a gap.
+Each outgoing frame is sent *whole*, or becomes a *transfer*: a sequence of fragments, of which a window is in flight.
+Each acknowledgement releases the next fragment (`fragment_window` chooses their number and size). Frames that can be
+sent whole, such as leases, grants and acknowledgements, overtake the transfers. The exception is a batch of a
+replication stream: it queues behind them, because the receiver would refuse it as a gap.
 
-On a fast link, fragmenting costs more than the delay that it avoids, so batches, requests and replies of up to
-`FAST_WHOLE_FRAGMENTS` fragments are sent whole. On other links, requests and replies are fragmented at a smaller size
-than other frames, so that the waiting side sees progress.
+The size up to which a frame is sent whole depends on its kind and on the link:
 
-A peer whose address is `bytes` (a connection that it opened to this process) must also show that it reads its large
-replies. Once too many bytes are unconfirmed, the next large reply is fragmented on any link, so that the peer has to
-acknowledge it (see `slow_readers`).
+    kind              fast link                              other link
+    request, reply    FAST_WHOLE_FRAGMENTS * FRAGMENT_BYTES  ALWAYS_WHOLE_BYTES
+    batch             FAST_WHOLE_FRAGMENTS * FRAGMENT_BYTES  FRAGMENT_BYTES
+    any other         FRAGMENT_BYTES                         FRAGMENT_BYTES
+
+On a fast link, fragmenting costs more than the delay that it avoids. On other links, requests and replies are
+fragmented early, so that the waiting side sees progress.
+
+A *route* is the address (`bytes`) of a connection that a peer has opened to this process. Such a peer must also show
+that it reads its large replies. Once too many bytes are unconfirmed, the next large reply is fragmented on any link, so
+that the peer has to acknowledge it (see `slow_readers`).
 
 Fragments are not retransmitted. If one is lost, the transfer times out, and the frame is resent like any lost frame.
 """
@@ -50,31 +57,60 @@ CLIENT_KINDS: Final = frozenset((wire.REQUEST, wire.REPLY))
 FAST_WHOLE_KINDS: Final = CLIENT_KINDS | STREAM_KINDS
 """Kinds that are sent whole on a fast link, up to `FAST_WHOLE_FRAGMENTS` fragments."""
 
-_EMPTY: Final = wire.pack(b"")
-_BIN: Final = struct.Struct(">BI")
+_PACKED_EMPTY_BYTES: Final = wire.pack(b"")
+_BIN32_TAG: Final = 0xC6
+_BIN32_PREFIX: Final = struct.Struct(">BI")
 """The prefix of a MessagePack `bin 32`: its tag and its length."""
 
 
 class _Transfer:
-    """A large frame that is being sent in fragments."""
+    """A large frame that is being sent in fragments.
 
-    __slots__ = ("acked", "count", "fragment_bytes", "frame", "number", "progress_ms", "sent_ms", "stalled_ms")
+    Fragments are sent and acknowledged in order, so `acked <= len(sent_ms) <= count`.
+    """
 
-    def __init__(self, frame: bytes, number: int, fragment_bytes: int, now_ms: float, stalled_ms: float) -> None:
+    __slots__ = ("acked", "count", "fragment_bytes", "frame", "number", "progress_ms", "sent_ms", "timeout_ms")
+
+    def __init__(self, frame: bytes, number: int, fragment_bytes: int, now_ms: float, timeout_ms: float) -> None:
         self.frame = frame
         self.number = number
+        """Identifies the transfer among those of this process, in fragments and acknowledgements."""
         self.fragment_bytes = fragment_bytes
-        self.count = -(-len(frame) // fragment_bytes)
+        self.count = _divide_rounding_up(len(frame), fragment_bytes)
+        """Number of fragments in the frame."""
         self.acked = 0
+        """Number of fragments that the receiver has acknowledged."""
         self.sent_ms: list[float] = []
         """Send time of each fragment sent so far."""
         self.progress_ms = now_ms
         """Time of the last acknowledgement, or of the start of the transfer if there has been none."""
-        self.stalled_ms = stalled_ms
+        self.timeout_ms = timeout_ms
+        """Time without progress after which the transfer is stalled."""
+
+    def has_unsent_fragments(self) -> bool:
+        return len(self.sent_ms) < self.count
+
+    def is_stalled(self, now_ms: float) -> bool:
+        return now_ms - self.progress_ms > self.timeout_ms
+
+    def take_fragment(self, now_ms: float) -> bytes:
+        """Return the next FRAGMENT, and record it as sent. Its header has the addresses of the whole frame."""
+        index = len(self.sent_ms)
+        self.sent_ms.append(now_ms)
+        start = index * self.fragment_bytes
+        chunk = memoryview(self.frame)[start : start + self.fragment_bytes]
+        _, _, _, cluster, sender, target, map_version = HEADER.unpack_from(self.frame)
+        # Encoding the chunk normally would copy it four times (slice, buffer, body, frame). It is the last field, so
+        # encode an empty chunk instead, and replace that with the real one.
+        empty = encode(Fragment(self.number, index, self.count, b""), cluster, sender, target, map_version)
+        return b"".join((empty.removesuffix(_PACKED_EMPTY_BYTES), _BIN32_PREFIX.pack(_BIN32_TAG, len(chunk)), chunk))
 
 
 class _Outbox:
-    """The transfers in progress to one destination, and the frames queued behind them."""
+    """The transfers in progress to one destination, and the frames queued behind them.
+
+    `window.in_flight` is always the number of fragments of `transfers` that are sent but not acknowledged.
+    """
 
     __slots__ = ("bytes", "frames", "transfers", "window")
 
@@ -82,20 +118,27 @@ class _Outbox:
         self.frames: deque[bytes] = deque()
         """Frames whose sending has not begun, oldest first."""
         self.transfers: dict[int, _Transfer] = {}
-        """Transfers by number. Only the last one has unsent fragments."""
+        """Transfers by number, oldest first. Only the newest can have unsent fragments."""
         self.bytes = 0
         """Total size of the queued frames and the transfers."""
         self.window = FragmentWindow()
 
-    def holds(self, frame: bytes) -> bool:
-        """Return whether this frame object is queued or being sent."""
-        return any(frame is queued for queued in self.frames) or any(
-            frame is transfer.frame for transfer in self.transfers.values()
-        )
+    def enqueue(self, frame: bytes, limit_bytes: int) -> None:
+        """Queue a frame, or drop it if that would exceed `limit_bytes`. An empty outbox accepts any size."""
+        if self._holds(frame):
+            return  # a stream has resent it after a timeout, but it is still in flight
+        if not self.bytes or self.bytes + len(frame) <= limit_bytes:
+            self.frames.append(frame)
+            self.bytes += len(frame)
 
-    def remove(self, number: int) -> None:
+    def _holds(self, frame: bytes) -> bool:
+        """Return whether this frame object is queued or being sent."""
+        is_queued = any(frame is queued for queued in self.frames)
+        return is_queued or any(frame is transfer.frame for transfer in self.transfers.values())
+
+    def remove(self, transfer: _Transfer) -> None:
         """Remove a transfer that is complete or abandoned."""
-        transfer = self.transfers.pop(number)
+        del self.transfers[transfer.number]
         self.bytes -= len(transfer.frame)
         self.window.in_flight -= len(transfer.sent_ms) - transfer.acked
 
@@ -103,33 +146,28 @@ class _Outbox:
 class Fragments:
     """Fragments the outgoing frames of a process and reassembles its incoming ones.
 
-    `stalled_ms` overrides `STALLED_MS`.
+    The caller passes each received frame through `receive`, and the frames of each step through `outgoing`, which it
+    also calls by `next_wake_ms`. `stalled_ms` overrides `STALLED_MS`.
     """
 
-    __slots__ = ("_acks", "_outboxes", "_reassembler", "_slow_readers", "_speeds", "_stalled_ms", "_transfers")
+    __slots__ = ("_acks", "_last_number", "_outboxes", "_reassembler", "_slow_readers", "_speeds", "_stalled_ms")
 
     def __init__(self, stalled_ms: float = STALLED_MS) -> None:
         self._stalled_ms = stalled_ms
         self._speeds = LinkSpeeds()
-        self._outboxes: dict[Address, _Outbox] = {}
-        self._reassembler = Reassembler()
         self._slow_readers = SlowReaders()
+        self._outboxes: dict[Address, _Outbox] = {}
+        """When `outgoing` returns, exactly the destinations with a transfer in progress have an outbox."""
+        self._last_number = 0
+        """The number of the newest transfer."""
+        self._reassembler = Reassembler()
         self._acks: list[tuple[Address, bytes]] = []
-        self._transfers = 0
+        """Acknowledgements of received fragments that have yet to be sent."""
 
-    @property
-    def is_sending(self) -> bool:
-        """Whether any transfer is in progress, behind which frames may have to queue."""
-        return bool(self._outboxes)
-
-    def acknowledgements(self, now_ms: float) -> list[tuple[Address, bytes]]:
-        """Return the pending fragment acknowledgements. This is for callers that do not use `outgoing`."""
-        self._reassembler.drop_stalled(now_ms)
-        acks, self._acks = self._acks, []
-        return acks
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def outgoing(self, out: list[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
-        """Accept the frames in `out`, and return the frames and fragments to send now.
+        """Accept the frames in `out`, and return the frames, fragments and acknowledgements to send now.
 
         The remaining frames are queued, or silently dropped if the queue for their destination is full.
         """
@@ -144,28 +182,23 @@ class Fragments:
         to_send, self._acks = self._acks, []
         for to, frame in out:
             outbox = self._outboxes.get(to)
-            # A batch for the direct connection must not queue, because it
-            # would leave on the DEALER (SAFETY 7). The peer has already acknowledged any batches that are queued.
-            may_overtake = outbox is None or frame[wire.KIND_OFFSET] not in STREAM_KINDS or type(to) is DirectPeer
-            if may_overtake and self._admit_whole(to, frame, now_ms):
+            if (outbox is None or _may_overtake(to, frame)) and self._admit_whole(to, frame, now_ms):
                 to_send.append((to, frame))
                 continue
             if outbox is None:
                 outbox = self._outboxes[to] = _Outbox()
-            if outbox.holds(frame):
-                continue  # a stream has resent it after a timeout, but it is still in flight
-            if not outbox.bytes or outbox.bytes + len(frame) <= (QUEUE_BYTES if type(to) is int else REPLY_QUEUE_BYTES):
-                outbox.frames.append(frame)
-                outbox.bytes += len(frame)
+            outbox.enqueue(frame, QUEUE_BYTES if type(to) is int else REPLY_QUEUE_BYTES)
         for to in list(self._outboxes):
-            self._pump(to, to_send, now_ms)
+            self._abandon_stalled(to, now_ms)
+            if to in self._outboxes:
+                self._send_from_outbox(to, to_send, now_ms)
         return to_send
 
     def _admit_whole(self, to: Address, frame: bytes, now_ms: float) -> bool:
-        """Return whether a frame can be sent whole. If so, record a large reply with `SlowReaders`."""
+        """Return whether a frame can be sent whole. If so, and it is a large one for a route, count it as unread."""
         if len(frame) <= SHORT_BYTES:
             return True
-        if len(frame) > self._whole_bytes(to, frame, now_ms):
+        if len(frame) > self._max_whole_bytes(to, frame, now_ms):
             return False
         if isinstance(to, bytes):
             if not self._slow_readers.is_trusted(to):
@@ -173,37 +206,43 @@ class Fragments:
             self._slow_readers.on_sent(to, len(frame), now_ms)
         return True
 
-    def _whole_bytes(self, to: Address, frame: bytes, now_ms: float) -> int:
-        """Return the size up to which a frame of this kind is sent whole on this link."""
-        if len(frame) <= ALWAYS_WHOLE_BYTES or frame[wire.KIND_OFFSET] not in FAST_WHOLE_KINDS:
+    def _max_whole_bytes(self, to: Address, frame: bytes, now_ms: float) -> int:
+        """Return the size up to which this frame is sent whole on this link. The module's docstring has a table."""
+        kind = frame[wire.KIND_OFFSET]
+        if len(frame) <= ALWAYS_WHOLE_BYTES or kind not in FAST_WHOLE_KINDS:
             return FRAGMENT_BYTES
         if self._speeds.is_fast(to, now_ms):
             return FAST_WHOLE_FRAGMENTS * FRAGMENT_BYTES
-        return ALWAYS_WHOLE_BYTES if frame[wire.KIND_OFFSET] in CLIENT_KINDS else FRAGMENT_BYTES
+        return ALWAYS_WHOLE_BYTES if kind in CLIENT_KINDS else FRAGMENT_BYTES
 
-    def _pump(self, to: Address, to_send: list[tuple[Address, bytes]], now_ms: float) -> None:
-        """Abandon stalled transfers to `to`, and send as many fragments as its window allows."""
-        outbox, route = self._outboxes[to], to if isinstance(to, bytes) else None
-        window, last = outbox.window, None
-        for transfer in list(outbox.transfers.values()):
-            if now_ms - transfer.progress_ms <= transfer.stalled_ms:
-                last = transfer
-            elif route is None:
-                outbox.remove(transfer.number)
-            else:
-                del self._outboxes[to]  # the peer retries once it reads again
-                self._slow_readers.on_stalled(route, now_ms)
-                return
+    def _abandon_stalled(self, to: Address, now_ms: float) -> None:
+        """Remove the stalled transfers to `to`. A route loses its whole outbox, and is blocked as a slow reader."""
+        outbox = self._outboxes[to]
+        stalled = [transfer for transfer in outbox.transfers.values() if transfer.is_stalled(now_ms)]
+        if stalled and isinstance(to, bytes):
+            del self._outboxes[to]  # the peer retries once it reads again
+            self._slow_readers.on_stalled(to, now_ms)
+            return
+        for transfer in stalled:
+            outbox.remove(transfer)
+
+    def _send_from_outbox(self, to: Address, to_send: list[tuple[Address, bytes]], now_ms: float) -> None:
+        """Append fragments and queued frames to `to_send`, in order, until the window is full or none is left.
+
+        Unless the window is full, delete the outbox if it has no transfer left or its route is blocked.
+        """
+        outbox = self._outboxes[to]
+        window = outbox.window
+        newest = next(reversed(outbox.transfers.values()), None)
         while True:
-            if last is not None and len(last.sent_ms) < last.count:
+            if newest is not None and newest.has_unsent_fragments():
                 if window.in_flight >= window.size:
                     return
-                if route is not None:
-                    if self._slow_readers.is_blocked(route, now_ms):
+                if isinstance(to, bytes):
+                    if self._slow_readers.is_blocked(to, now_ms):
                         break
-                    self._slow_readers.on_sent(route, last.fragment_bytes, now_ms)
-                to_send.append((to, _encode_fragment(last, len(last.sent_ms))))
-                last.sent_ms.append(now_ms)
+                    self._slow_readers.on_sent(to, newest.fragment_bytes, now_ms)
+                to_send.append((to, newest.take_fragment(now_ms)))
                 window.in_flight += 1
             elif outbox.frames:
                 frame = outbox.frames.popleft()
@@ -211,39 +250,24 @@ class Fragments:
                     to_send.append((to, frame))
                     outbox.bytes -= len(frame)
                 else:
-                    last = self._begin(to, frame, now_ms)
-                    outbox.transfers[last.number] = last
+                    newest = self._new_transfer(to, frame, now_ms)
+                    outbox.transfers[newest.number] = newest
             else:
                 break
-        if not outbox.transfers or (route is not None and self._slow_readers.is_blocked(route, now_ms)):
+        if not outbox.transfers or (isinstance(to, bytes) and self._slow_readers.is_blocked(to, now_ms)):
             del self._outboxes[to]
 
-    def _begin(self, to: Address, frame: bytes, now_ms: float) -> _Transfer:
-        self._transfers += 1
+    def _new_transfer(self, to: Address, frame: bytes, now_ms: float) -> _Transfer:
+        """Return a transfer for `frame`, with the fragment size and the timeout for its kind and its link."""
         is_client_kind = frame[wire.KIND_OFFSET] in CLIENT_KINDS
         fragment_bytes = self._speeds.fragment_bytes(to, now_ms, assume_slow=is_client_kind)
         if len(frame) <= fragment_bytes:  # split it anyway: an acknowledgement shows that the receiver is reading
-            fragment_bytes = -(-len(frame) // 2)
-        stalled_ms = max(CLIENT_STALLED_MS, self._stalled_ms) if is_client_kind else self._stalled_ms
-        return _Transfer(frame, self._transfers, fragment_bytes, now_ms, stalled_ms)
+            fragment_bytes = _divide_rounding_up(len(frame), 2)
+        timeout_ms = max(CLIENT_STALLED_MS, self._stalled_ms) if is_client_kind else self._stalled_ms
+        self._last_number += 1
+        return _Transfer(frame, self._last_number, fragment_bytes, now_ms, timeout_ms)
 
-    def _on_ack(self, source: Address, number: int, received: int, now_ms: float) -> None:
-        """Record that the receiver has the first `received` fragments of a transfer."""
-        outbox = self._outboxes.get(source)
-        transfer = outbox.transfers.get(number) if outbox is not None else None
-        if outbox is None or transfer is None or not transfer.acked < received <= len(transfer.sent_ms):
-            return
-        for sent_ms in transfer.sent_ms[transfer.acked : received]:
-            outbox.window.on_ack(sent_ms, transfer.fragment_bytes, now_ms)
-        transfer.acked, transfer.progress_ms = received, now_ms
-        if received == transfer.count:
-            outbox.remove(number)
-            self._speeds.record_rtt(source, outbox.window.min_rtt_ms, now_ms)
-
-    def forget(self, peer: Address) -> None:
-        """Drop all transfers to and from a peer whose connection broke."""
-        self._outboxes.pop(peer, None)
-        self._reassembler.forget(peer)
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def receive(self, source: Address, frame: bytes, now_ms: float) -> tuple[wire.Header, bytes] | None:
         """Return (header, whole frame) if `frame` is a whole frame or completes one, or else None.
@@ -264,13 +288,40 @@ class Fragments:
             if isinstance(source, bytes):
                 self._slow_readers.on_ack(source)
             return None
-        taken = self._reassembler.add(source, header.sender, read(Fragment, frame), now_ms)
-        if taken is None:
+        accepted = self._reassembler.add(source, header.sender, read(Fragment, frame), now_ms)
+        if accepted is None:
             return None
-        ack, whole = taken
-        ack_frame = encode(ack, header.cluster, header.target, header.sender, 0)
-        self._acks.append((source, ack_frame))
+        ack, whole = accepted
+        self._acks.append((source, encode(ack, header.cluster, header.target, header.sender, 0)))
         return whole
+
+    def _on_ack(self, source: Address, number: int, received: int, now_ms: float) -> None:
+        """Record that the receiver has the first `received` fragments of a transfer."""
+        outbox = self._outboxes.get(source)
+        if outbox is None or number not in outbox.transfers:
+            return  # the transfer is complete or abandoned
+        transfer = outbox.transfers[number]
+        if not transfer.acked < received <= len(transfer.sent_ms):
+            return  # a duplicate, or an acknowledgement of fragments that were never sent
+        for sent_ms in transfer.sent_ms[transfer.acked : received]:
+            outbox.window.on_ack(sent_ms, transfer.fragment_bytes, now_ms)
+        transfer.acked, transfer.progress_ms = received, now_ms
+        if received == transfer.count:
+            outbox.remove(transfer)
+            self._speeds.record_rtt(source, outbox.window.min_rtt_ms, now_ms)
+
+    def acknowledgements(self, now_ms: float) -> list[tuple[Address, bytes]]:
+        """Return the pending fragment acknowledgements. This is for callers that do not use `outgoing`."""
+        self._reassembler.drop_stalled(now_ms)
+        acks, self._acks = self._acks, []
+        return acks
+
+    # --- the state of the links ---------------------------------------------------------------------------------------
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether any transfer is in progress, behind which frames may have to queue."""
+        return bool(self._outboxes)
 
     def is_backlogged(self, source: Address, now_ms: float) -> bool:
         """Return whether to stop producing replies for `source`, because it does not read or too many are queued."""
@@ -279,31 +330,37 @@ class Fragments:
         outbox = self._outboxes.get(source)
         if outbox is None or outbox.bytes < GUARANTEED_REPLY_BYTES:
             return self._slow_readers.is_blocked(source, now_ms)
-        waiting = sum(node_outbox.bytes for to, node_outbox in self._outboxes.items() if isinstance(to, bytes))
-        return outbox.bytes >= REPLY_QUEUE_BYTES // 2 or waiting >= UNREAD_TOTAL_BYTES // 2
+        all_routes_bytes = sum(queue.bytes for to, queue in self._outboxes.items() if isinstance(to, bytes))
+        return outbox.bytes >= REPLY_QUEUE_BYTES // 2 or all_routes_bytes >= UNREAD_TOTAL_BYTES // 2
 
     def is_progressing(self, peer: Address, now_ms: float) -> bool:
         """Return whether a transfer to or from `peer` has made progress recently."""
         progress_ms = self._reassembler.progress_ms(peer)
         if (outbox := self._outboxes.get(peer)) is not None:
-            progress_ms = max((progress_ms, *(transfer.progress_ms for transfer in outbox.transfers.values())))
+            for transfer in outbox.transfers.values():
+                progress_ms = max(progress_ms, transfer.progress_ms)
         return now_ms - progress_ms < CLIENT_STALLED_MS
 
     def next_wake_ms(self) -> float:
-        """Return the time at which the next transfer times out."""
+        """Return the time at which the next transfer, in either direction, times out."""
         wake_ms = self._reassembler.next_wake_ms()
         for outbox in self._outboxes.values():
             for transfer in outbox.transfers.values():
-                wake_ms = min(wake_ms, transfer.progress_ms + transfer.stalled_ms)
+                wake_ms = min(wake_ms, transfer.progress_ms + transfer.timeout_ms)
         return wake_ms
 
+    def forget(self, peer: Address) -> None:
+        """Drop all transfers to and from a peer whose connection broke."""
+        self._outboxes.pop(peer, None)
+        self._reassembler.forget(peer)
 
-def _encode_fragment(transfer: _Transfer, index: int) -> bytes:
-    """Return one FRAGMENT of a transfer. Its header has the addresses of the whole frame."""
-    frame, start = transfer.frame, index * transfer.fragment_bytes
-    _, _, _, cluster, sender, target, map_version = HEADER.unpack_from(frame)
-    chunk = memoryview(frame)[start : start + transfer.fragment_bytes]
-    # Encoding the chunk normally would copy it four times (slice, buffer, body, frame). Encode an empty chunk instead,
-    # and splice in the real one.
-    around = encode(Fragment(transfer.number, index, transfer.count, b""), cluster, sender, target, map_version)
-    return b"".join((around[: -len(_EMPTY)], _BIN.pack(0xC6, len(chunk)), chunk))
+
+def _may_overtake(to: Address, frame: bytes) -> bool:
+    """Return whether a frame may be sent ahead of the transfers and queued frames for its destination."""
+    # A batch for the direct connection must not queue, because it would then leave on the DEALER (SAFETY 7). The peer
+    # has already acknowledged any batches that are queued.
+    return frame[wire.KIND_OFFSET] not in STREAM_KINDS or type(to) is DirectPeer
+
+
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
