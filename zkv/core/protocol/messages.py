@@ -402,6 +402,10 @@ class Announcement(NamedTuple):
     memory: Annotated[MemoryReport, nested(MemoryReport)] | None = None
 
 
+DURABILITIES: Final = ("none", "process", "disk")
+"""Names of the durability levels, indexed by `Load.durability`."""
+
+
 @_body(wire.HEARTBEAT)
 class Load(NamedTuple):
     """A node's load report, sent as its heartbeat. Counters start at zero when the process starts."""

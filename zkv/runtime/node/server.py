@@ -25,12 +25,11 @@ import zmq
 from zkv.core import features
 from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import STEP_FRAMES
-from zkv.core.manager.admin.status import DURABILITIES
 from zkv.core.node.events import DirectChanged, Event, ManagerChanged, ProcessStats, ValuesRead
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, DirectRoute
-from zkv.core.protocol.messages import Load
+from zkv.core.protocol.messages import DURABILITIES, Load
 from zkv.core.settings import NodeConfig, is_loopback, split_endpoint
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.errors import AccessDenied, SettingError, ZkvError

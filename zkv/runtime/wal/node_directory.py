@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
@@ -153,6 +152,8 @@ def replay(directory: Path) -> ReplayedData:
 
 
 def _replay(wal: WalReader) -> ReplayedData:
+    from zkv.core.node.node import Node  # imported late: the launcher uses this module, and needs no node
+
     core = Node("offline", 2**32, "tcp://127.0.0.1:1", disk=True)
     whole = bool(_lock_matches(wal.path)) and not wal.is_incomplete
     try:

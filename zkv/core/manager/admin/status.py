@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.manager.admin.failure_impact import failure_impact
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.membership.disk_reports import NOT_DURABLE
-from zkv.core.protocol.messages import Load
+from zkv.core.protocol.messages import DURABILITIES, Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap
-
-DURABILITIES: Final = ("none", "process", "disk")
-"""Names of the durability levels, indexed by the number in a HEARTBEAT."""
 
 
 class NodeReports(NamedTuple):
