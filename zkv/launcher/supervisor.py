@@ -42,8 +42,8 @@ from zkv.runtime.wal.node_directory import needs_rewrite
 
 __all__ = ["Phase", "Supervisor"]
 
-# How long a child may take to exit after SIGTERM before it is killed.
-_TERM_TIMEOUT_S: Final = 2.0
+# How long a child may take to exit after SIGTERM before it is killed. A busy machine can stall it for seconds.
+_TERM_TIMEOUT_S: Final = 5.0
 # Interval between readiness checks during the start.
 _POLL_S: Final = 0.02
 # Interval at which deleted or unwritten files are written again.
@@ -87,6 +87,8 @@ class Supervisor(ABC):
         """Whether the phase has been "running"."""
         self._serves_nothing = False
         """Whether the manager's last status during the start had no active shard."""
+        self._last_ready_s = 0.0
+        """When a process last started listening, on the monotonic clock."""
         self._members: dict[str, NodeTraits] = {}
         """The nodes of the next start, as they were before a stop began."""
         self._data_lock = None if spec.data_dir is None else DirectoryLock(Path(spec.data_dir))
@@ -262,7 +264,7 @@ class Supervisor(ABC):
 
     def on_child_ready(self, child: Process) -> None:
         """Handle a node or manager that has started listening."""
-        self._changed = True
+        self._changed, self._last_ready_s = True, time.monotonic()
         self._log.write(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
         (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
 
@@ -330,6 +332,8 @@ class Supervisor(ABC):
         if self._is_resuming and reading:  # a node listens only after replaying its WAL, which may take long
             self._log.announce(f"waiting for WAL replay on {', '.join(reading)}")
             self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
+        elif self._is_resuming and (left_s := self._last_ready_s + self.spec.start_timeout_s - time.monotonic()) > 0:
+            self._loop.call_later(left_s, self._on_start_timeout)  # a node that has just replayed must still join
         elif self._is_resuming and self._serves_nothing:
             self._fail_without_data()
         elif self._is_resuming:  # the other shards are usable, and only a running manager can report what is missing
