@@ -33,10 +33,10 @@ def nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     monkeypatch.setenv("TMPDIR", str(temporary))
     monkeypatch.setattr(tempfile, "tempdir", str(temporary))
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    listeners = own_listeners()
+    listeners, shared = own_listeners(), marked_processes()  # a fixture of a wider scope may have started some
     yield
     # A process that has been told to die may take a moment.
-    left = {pid: command for pid, command in marked_processes().items() if not gone(pid, 10.0)}
+    left = {pid: command for pid, command in marked_processes().items() if pid not in shared and not gone(pid, 10.0)}
     for pid in left:
         os.kill(pid, signal.SIGKILL)
     assert not left, f"processes are left: {left}"

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from zkv import LocalCluster
 from zkv.launcher.processes import child_environment
@@ -35,6 +35,17 @@ STEADY = {"suspect_ms": 10_000, "dead_ms": 20_000}
 because the launcher reports its exit. A restarted manager needs `suspect_ms` to learn the cluster's time, so a test
 that restarts it should set only `dead_ms`.
 """
+
+NO_FAILOVER = {"dead_ms": STEADY["dead_ms"]}
+"""The part of `STEADY` for a cluster whose manager restarts, or which resumes from its data directory."""
+
+PAST_STALL_S = 3.5
+"""A timeout that a test waits for, but that must not pass merely because a process stalls for two seconds."""
+
+
+def as_flags(settings: dict[str, int]) -> tuple[str, ...]:
+    """Return the flags of `zkv-launch start` for settings such as `STEADY`."""
+    return tuple(f"--{name.replace('_', '-')}={value}" for name, value in settings.items())
 
 
 def eventually(holds: Callable[[], Any], what: str) -> Any:
@@ -117,21 +128,29 @@ def environment(**extra: str) -> dict[str, str]:
     return {name: value for name, value in child_environment().items() if not name.startswith("ZKV_")} | extra
 
 
-SHORT = ("admin", "client")
+SHORT = ("admin", "client", "launch")
 """Short-lived commands, which `run` calls in this process, because there are hundreds of calls and starting a process
 takes 0.3 s. Tests of signals, pipes and child processes start real processes.
 """
+WITH_CHILDREN = {"lock", "start"}
+"""The subcommands that `run` leaves to a real process. Their children need its file descriptors, or outlive it."""
+
+
+def invoke(name: str, *arguments: str, stdin: bytes | None = None, **extra: str) -> Result:
+    """Call `zkv-NAME` in this process, and check that it prints no traceback."""
+    main = import_module(f"zkv.cli.{name}").main
+    unset = dict.fromkeys(variable for variable in os.environ if variable.startswith("ZKV_"))
+    result = CliRunner(env=unset | extra).invoke(main, arguments, stdin, prog_name=f"zkv-{name}")
+    if not isinstance(result.exception, SystemExit | None):
+        raise result.exception
+    assert "Traceback" not in result.stderr
+    return result
 
 
 def run(name: str, *arguments: str, **extra: str) -> subprocess.CompletedProcess[str]:
     """Run `zkv-NAME`, and check that it prints no traceback."""
-    if name in SHORT and "lock" not in arguments:  # the child of `lock` needs real file descriptors
-        main = import_module(f"zkv.cli.{name}").main
-        unset = dict.fromkeys(variable for variable in os.environ if variable.startswith("ZKV_"))
-        result = CliRunner(env=unset | extra).invoke(main, arguments, prog_name=f"zkv-{name}")
-        if not isinstance(result.exception, SystemExit | None):
-            raise result.exception
-        assert "Traceback" not in result.stderr
+    if name in SHORT and WITH_CHILDREN.isdisjoint(arguments):
+        result = invoke(name, *arguments, stdin=None, **extra)
         return subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
     done = subprocess.run(
         command(name, *arguments),
