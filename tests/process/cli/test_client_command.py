@@ -15,15 +15,16 @@ from typing import Any
 
 import pytest
 
+from tests.process.client.conftest import long_lock_requests  # noqa: F401
 from tests.process.support import (
+    STEADY,
     WAIT_S,
     answering,
     cluster_of_module,
     command,
     environment,
     eventually,
-    gone,
-    marked_processes,
+    invoke,
     run,
     succeed,
 )
@@ -41,19 +42,8 @@ LOCK_KEY = "zkv:lock:job"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """One cluster for all tests of the module. The `kv` fixture empties it after each test."""
-    with cluster_of_module(tmp_path_factory, nodes=3, replicas=2, shards=16) as cluster:
+    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=16) as cluster:
         yield cluster
-
-
-@pytest.fixture(autouse=True)
-def nothing_is_left(cluster: LocalCluster) -> Iterator[None]:
-    """Override the leftover-process check of conftest.py, which would report the processes of `cluster`."""
-    before = set(marked_processes())
-    yield
-    left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 5.0)}
-    for pid in left:
-        os.kill(pid, signal.SIGKILL)
-    assert not left, f"processes are left: {left}"
 
 
 @pytest.fixture
@@ -105,15 +95,8 @@ class Shell:
 
     def piped(self, *arguments: str, given: bytes = b"") -> tuple[bytes, int]:
         """Run a command with `given` on stdin, and return its stdout as bytes and its exit status."""
-        done = subprocess.run(
-            command("client", *arguments),
-            env=environment(ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S)),
-            input=given,
-            stdout=subprocess.PIPE,
-            timeout=WAIT_S,
-            check=False,
-        )
-        return done.stdout, done.returncode
+        result = invoke("client", *arguments, stdin=given, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
+        return result.stdout_bytes, result.exit_code
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start a command with its output in pipes."""
@@ -227,6 +210,15 @@ def test_stdin_and_raw_round_trip_bytes_unchanged(shell: Shell, kv: Client, valu
     assert shell.piped("get", "key1", "--raw") == (value, 0)
     shell.piped("put", "key1", "-", "--type", "bytes", given=value)
     assert kv.get("key1") == value
+
+
+def test_bytes_pass_unchanged_through_real_pipes(shell: Shell) -> None:
+    def piped(*arguments: str, given: bytes = b"") -> bytes:
+        words, variables = command("client", *arguments), environment(ZKV_MANAGER=shell.manager)
+        return subprocess.run(words, env=variables, input=given, capture_output=True, timeout=WAIT_S, check=True).stdout
+
+    piped("put", "key1", "-", given=bytes(range(256)))
+    assert piped("get", "key1", "--raw") == bytes(range(256))
 
 
 def test_value_commands_read_dash_from_stdin(shell: Shell, kv: Client) -> None:
@@ -343,9 +335,14 @@ def test_wait_returns_when_all_keys_exist(shell: Shell, kv: Client) -> None:
     assert shell.json("wait", "a", "b") == {"keys": ["a", "b"], "ok": True}
 
 
-def test_wait_for_missing_key_times_out(shell: Shell) -> None:
-    shell.fails(4, "wait", "none", "--timeout", "1")
-    fields = shell.json_of_failure(4, "wait", "none", "--timeout", "1")
+def test_wait_for_missing_key_times_out(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    def wait_when_connected(self: Client, *arguments: Any, real: Any = Client.wait, **options: Any) -> Any:
+        self.exists("none", timeout_s=WAIT_S)  # a manager that is slow to reply would cause another error
+        return real(self, *arguments, **options)
+
+    monkeypatch.setattr(Client, "wait", wait_when_connected)
+    shell.fails(4, "wait", "none", "--timeout", "0.2")
+    fields = shell.json_of_failure(4, "wait", "none", "--timeout", "0.2")
     assert (fields["keys"], fields["ok"], fields["error"]) == (["none"], False, "TimedOut")
     assert not fields["outcome_unknown"]
 
@@ -481,7 +478,7 @@ def test_watch_with_closed_pipe_exits_silently(shell: Shell, kv: Client) -> None
 
 # --- locks --------------------------------------------------------------------------------------------------------
 
-PRINT_TOKEN = (sys.executable, "-c", "import os; print(os.environ['ZKV_LOCK_TOKEN'])")
+PRINT_TOKEN = ("printenv", "ZKV_LOCK_TOKEN")
 CAT = (sys.executable, "-c", "import sys; print('runs', flush=True); sys.stdin.read()")
 """A program that prints "runs", and exits when its standard input is closed."""
 
@@ -537,15 +534,24 @@ def test_lock_with_unrunnable_command_exits_126_or_127(shell: Shell, kv: Client,
     assert not kv.exists(LOCK_KEY)
 
 
+@pytest.mark.usefixtures("long_lock_requests")
 def test_lock_held_by_another_client_exits_75(shell: Shell, kv: Client, tmp_path: Path) -> None:
     trace = tmp_path / "trace"
+
+    def lock(*options: str) -> Any:
+        """Run the command in this process, where a single attempt may take long."""
+        return invoke("client", "lock", "job", *options, "--", "touch", str(trace), ZKV_MANAGER=shell.manager)
+
     with kv.lock("job", ttl_s=600):
-        assert "'job'" in shell.explains(75, "lock", "job", "--wait", "0", "--", "touch", str(trace))
-        fields = shell.json_of_failure(75, "lock", "job", "--wait", "0.01", "--", "touch", str(trace))
-        assert (fields["lock"], fields["ok"], fields["error"]) == ("job", False, "TimedOut")
+        refused = lock("--wait", "0")
+        assert (refused.exit_code, refused.stdout, "'job'" in refused.stderr) == (75, "", True)
+        check_wording(refused.stderr)
+        refused = lock("--wait", "0.01", "--json")
+        assert (refused.exit_code, refused.stderr.count("\n")) == (75, 1)
+        assert json.loads(refused.stdout).items() >= {"lock": "job", "ok": False, "error": "TimedOut"}.items()
         assert not trace.exists()
-    shell("lock", "job", "--wait", "0", "--", "touch", str(trace))
-    assert trace.exists()
+    granted = lock("--wait", "0")
+    assert (granted.exit_code, granted.stderr, trace.exists()) == (0, "", True)
     unreachable = ("--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
     assert shell.json_of_failure(75, "lock", "job", *unreachable, "--", "true")["error"] == "ManagerUnreachable"
 
@@ -576,7 +582,7 @@ def test_lock_is_renewed_while_command_runs(shell: Shell, kv: Client) -> None:
 
 
 def test_lock_lost_at_renewal_terminates_command(shell: Shell, kv: Client) -> None:
-    with hold(shell, "--ttl", "1.5", "--json") as process:
+    with hold(shell, "--ttl", "6", "--json") as process:
         kv.put(LOCK_KEY, ["another holder", 600.0])
         # Its standard input stays open, so only the signal can stop the command.
         assert process.wait(timeout=WAIT_S) == 76
@@ -598,13 +604,13 @@ def test_lock_lost_before_release_exits_76(shell: Shell, kv: Client) -> None:
 
 
 def test_lock_with_unreachable_node_expires_and_exits_76() -> None:
-    single = LocalCluster(nodes=1, replicas=1, shards=16)
-    with single, hold(Shell(single.manager), "--ttl", "2") as process:
+    single = LocalCluster(nodes=1, replicas=1, shards=16, **STEADY)
+    with single, hold(Shell(single.manager), "--ttl", "4") as process:
         single.kill("server1")
         assert process.wait(timeout=WAIT_S) == 76
         assert process.stderr is not None
         message = process.stderr.read().partition(": ")[0]  # the cause that follows depends on timing
-        assert "2" in message.split()
+        assert "4" in message.split()
         check_wording(message)
 
 

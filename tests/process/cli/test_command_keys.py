@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.process.cli.test_client_command import cluster, kv, nothing_is_left, shell  # noqa: F401
+from tests.process.cli.test_client_command import cluster, kv, shell  # noqa: F401
 from tests.process.support import WAIT_S, command, environment, run
 from zkv import Client
 from zkv.cli.common.options import describe_key_count

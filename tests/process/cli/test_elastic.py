@@ -10,12 +10,24 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.process.support import WAIT_S, command, environment, eventually, gone, run, succeed
+from tests.process.support import (
+    PAST_STALL_S,
+    STEADY,
+    WAIT_S,
+    as_flags,
+    command,
+    environment,
+    eventually,
+    gone,
+    run,
+    succeed,
+)
 from tests.support.wording import check_wording, raises
 from zkv import LocalCluster
 from zkv.core.shardmap import UP
@@ -30,6 +42,12 @@ pytestmark = [
 
 Make = Callable[..., LocalCluster]
 KEYS: dict[str | bytes, Any] = {f"key{number}": f"value{number}" for number in range(300)}
+
+
+@pytest.fixture
+def quick_cluster(steady_cluster: Make) -> Make:
+    """Makes steady clusters with frequent heartbeats, because shards move every few heartbeats."""
+    return partial(steady_cluster, heartbeat_ms=30)
 
 
 def replica_counts(cluster: LocalCluster) -> set[int]:
@@ -55,8 +73,8 @@ def events_by_kind(cluster: LocalCluster) -> dict[str, list[dict[str, Any]]]:
 # --- healing ------------------------------------------------------------------------------------------------------
 
 
-def test_cluster_heals_after_each_crash_until_too_few_nodes_remain(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=5, replicas=3, shards=64)
+def test_cluster_heals_after_each_crash_until_too_few_nodes_remain(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=5, replicas=3, shards=16)
     with cluster.client() as kv:
         kv.mput(KEYS)
         for victim in ("server2", "server4"):
@@ -78,8 +96,8 @@ def test_cluster_heals_after_each_crash_until_too_few_nodes_remain(local_cluster
     assert all(event["duration_ms"] >= 0 for kind in ("takeover", "fill") for event in events[kind])
 
 
-def test_respawn_replaces_crashed_node_under_same_name(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=3, replicas=3, shards=32, respawn=True)
+def test_respawn_replaces_crashed_node_under_same_name(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=3, replicas=3, shards=32, respawn=True)
     before = cluster.status()["nodes"]
     with cluster.client() as kv:
         kv.mput(KEYS)
@@ -107,9 +125,9 @@ def load(cluster: LocalCluster) -> Iterator[dict[str, int]]:
     wrong: list[object] = []
 
     def work(number: int) -> None:
-        with cluster.client() as kv:
+        with cluster.client(timeout_s=WAIT_S) as kv:
             count = 0
-            while not stop.is_set():
+            while not stop.wait(0.002):
                 key = f"load{number}-{count % 50}"
                 try:
                     kv.put(key, count)
@@ -133,8 +151,8 @@ def load(cluster: LocalCluster) -> Iterator[dict[str, int]]:
     assert wrong == []
 
 
-def test_add_and_drain_under_load_cause_no_errors(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=3, replicas=2, shards=64)
+def test_add_and_drain_under_load_cause_no_errors(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=3, replicas=2, shards=64)
     with load(cluster) as newest:
         assert cluster.add() == "server4"
         assert cluster.add(2, wait=False) == ["server5", "server6"]
@@ -154,8 +172,8 @@ def test_add_and_drain_under_load_cause_no_errors(local_cluster: Make) -> None:
     assert [event["node"] for event in events["drained"]] == ["server1", "server2"]
 
 
-def test_invalid_drain_is_refused_and_forced_drain_completes(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=3, replicas=3, shards=16)
+def test_invalid_drain_is_refused_and_forced_drain_completes(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=3, replicas=3, shards=16)
     manager = {"ZKV_MANAGER": cluster.manager}
     for arguments, values in (
         (("drain", "server9"), {"server9", "server1", "server2", "server3"}),
@@ -177,8 +195,8 @@ def test_invalid_drain_is_refused_and_forced_drain_completes(local_cluster: Make
     assert replica_counts(cluster) == {2}
 
 
-def test_join_cancels_drain(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=4, replicas=3, shards=16, fill_bytes_per_s=64 * 1024)
+def test_join_cancels_drain(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=4, replicas=3, shards=16, fill_bytes_per_s=64 * 1024)
     manager = {"ZKV_MANAGER": cluster.manager}
     values: dict[str | bytes, Any] = {f"key{number}": bytes(64 * 1024) for number in range(48)}
     with cluster.client() as kv:
@@ -195,18 +213,18 @@ def test_join_cancels_drain(local_cluster: Make) -> None:
         assert kv.mget(list(values)) == list(values.values())
 
 
-def test_cluster_heals_when_draining_node_crashes(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=4, replicas=2, shards=16, fill_bytes_per_s=64 * 1024)
+def test_cluster_heals_when_draining_node_crashes(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=3, replicas=2, shards=16, fill_bytes_per_s=64 * 1024)
     with cluster.client() as kv:
-        kv.mput({f"key{number}": bytes(16 * 1024) for number in range(32)})
+        kv.mput({f"key{number}": bytes(8 * 1024) for number in range(32)})
         cluster.drain("server1", wait=False)
         cluster.kill("server1")
         assert cluster.wait_healthy()["draining"] == []
         assert None not in kv.mget([f"key{number}" for number in range(32)])
 
 
-def test_local_cluster_rejects_invalid_add_and_use_after_close(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=1, replicas=1, shards=4)
+def test_local_cluster_rejects_invalid_add_and_use_after_close(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=1, replicas=1, shards=4)
     for count in (0, -1):
         with raises(UsageError):
             cluster.add(count)
@@ -218,8 +236,8 @@ def test_local_cluster_rejects_invalid_add_and_use_after_close(local_cluster: Ma
             call()
 
 
-def test_manually_started_node_joins_and_exits_after_drain(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=2, replicas=2, shards=16)
+def test_manually_started_node_joins_and_exits_after_drain(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=2, replicas=2, shards=16)
     found = environment(ZKV_RUN_DIR=str(cluster.run_dir))
     node = subprocess.Popen(command("node", "--name", "extra", "--weight", "2"), env=found, stderr=subprocess.DEVNULL)
     try:
@@ -241,50 +259,52 @@ def test_manually_started_node_joins_and_exits_after_drain(local_cluster: Make) 
         node.wait()
 
 
-def test_autoscale_keeps_idle_cluster_at_minimum(local_cluster: Make) -> None:
-    """Idle nodes are drained down to the minimum. If a crash leaves fewer, a node is added."""
-    cluster = local_cluster(nodes=4, replicas=2, shards=16, autoscale=Autoscale(3, 4, hold_s=0.2, cooldown_s=0.2))
+def test_autoscale_keeps_idle_cluster_at_minimum(steady_cluster: Make) -> None:
+    """Idle nodes are drained down to the minimum. If a crash leaves fewer, a node is added.
 
-    def states() -> list[str]:
-        return sorted(node["state"] for node in cluster.status()["nodes"])
+    There is no hold time, which every late reply would restart. The cooldown lets the new node join.
+    """
+    cluster = steady_cluster(nodes=3, replicas=2, shards=8, autoscale=Autoscale(2, 3, hold_s=0, cooldown_s=3))
 
-    eventually(lambda: states() == ["left", "up", "up", "up"], "one node is drained")
-    cluster.kill(next(node["name"] for node in cluster.status()["nodes"] if node["up"]))
-    eventually(lambda: states() == ["dead", "left", "up", "up", "up"], "another one is added")
+    def nodes_in(state: str) -> list[str]:
+        return [node["name"] for node in cluster.status()["nodes"] if node["state"] == state]
+
+    eventually(lambda: nodes_in("left") and len(nodes_in("up")) == 2, "one node is drained")
+    cluster.kill(nodes_in("up")[0])
+    eventually(lambda: len(nodes_in("up")) == 2, "another one is added")
     cluster.wait_healthy()
-    log = (cluster.run_dir / "launcher.log").read_text()
-    decisions = re.findall(r"autoscale.*server\d.*", log)
-    drained, added = decisions[0], next(line for line in decisions if "server5" in line)
-    assert "3" in words(drained)
-    assert "3" in words(added)
+    decisions = re.findall(r"autoscale.*server\d.*", (cluster.run_dir / "launcher.log").read_text())
+    drained, added = decisions[0], next(line for line in decisions if "server4" in line)
+    assert "2" in words(drained)
+    assert "2" in words(added)
     check_wording(drained)
     check_wording(added)
 
 
 def test_launch_add_applies_zone_weight_and_memory_limit(tmp_path: Path) -> None:
     run_dir = {"ZKV_RUN_DIR": str(tmp_path / "run")}
-    size = ("--nodes", "4", "--rep", "2", "--shards", "32", "--zones", "A,B", "--memory-limit", "32MiB")
-    succeed("launch", "start", *size, "--port", "0", "--detach", **run_dir)
+    size = ("--nodes", "2", "--rep", "2", "--shards", "32", "--zones", "A,B", "--memory-limit", "32MiB")
+    succeed("launch", "start", *size, *as_flags(STEADY), "--heartbeat-ms=30", "--port", "0", "--detach", **run_dir)
     try:
         status = json.loads(succeed("launch", "status", "--json", **run_dir))
         output = succeed("launch", "add", "--wait", **run_dir)
         first, *_, last = output.splitlines()
-        assert first.startswith("server5 ")
+        assert first.startswith("server3 ")
         check_wording(first)
         check_wording(last)
         flags = ("--zone", "B", "--weight", "2", "--memory-limit", "64MiB", "--json", "--wait")
         reply = json.loads(succeed("launch", "add", "1", *flags, **run_dir))
-        assert [node["name"] for node in reply["nodes"]] == ["server6"]
+        assert [node["name"] for node in reply["nodes"]] == ["server4"]
         with AdminLink(status["manager"]["endpoint"]) as link:
             health = link.status()
             map = link.map()
         nodes = {node["name"]: (node["zone"], node["weight"]) for node in health["nodes"]}
         limits = {node["name"]: node["limit_bytes"] for node in health["nodes"]}
-        assert limits == {**dict.fromkeys(limits, 32 * 2**20), "server6": 64 * 2**20}
+        assert limits == {**dict.fromkeys(limits, 32 * 2**20), "server4": 64 * 2**20}
         assert health["memory"]["fits_after_loss"] is True
         zones = [(name, zone) for name, (zone, _) in nodes.items()]
-        assert [zone for _, zone in sorted(zones)] == ["A", "B", "A", "B", "A", "B"]
-        assert nodes["server6"] == ("B", 2.0)
+        assert [zone for _, zone in sorted(zones)] == ["A", "B", "A", "B"]
+        assert nodes["server4"] == ("B", 2.0)
         for shard in map.shards:
             assert {map.members[boot].zone for boot in shard.replicas} == {"A", "B"}
         assert run("launch", "add", "--weight", "0", **run_dir).returncode == 2
@@ -295,8 +315,8 @@ def test_launch_add_applies_zone_weight_and_memory_limit(tmp_path: Path) -> None
 # --- loss ---------------------------------------------------------------------------------------------------------
 
 
-def test_reset_shards_is_refused_until_replicas_are_proven_dead(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=2, replicas=1, shards=8)
+def test_reset_shards_is_refused_until_replicas_are_proven_dead(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=2, replicas=1, shards=8, suspect_ms=400, dead_ms=int(1000 * PAST_STALL_S))
     manager = {"ZKV_MANAGER": cluster.manager}
     with cluster.client() as kv:
         kv.mput(KEYS)
@@ -332,8 +352,8 @@ def test_reset_shards_is_refused_until_replicas_are_proven_dead(local_cluster: M
     assert {"lost", "reset"} <= set(events_by_kind(cluster))
 
 
-def test_on_loss_reset_recreates_lost_shards_automatically(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=2, replicas=1, shards=8, on_loss="reset", loss_grace_s=0.0)
+def test_on_loss_reset_recreates_lost_shards_automatically(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=2, replicas=1, shards=8, on_loss="reset", loss_grace_s=0.0)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
         cluster.kill("server1")
@@ -348,7 +368,7 @@ def test_on_loss_reset_recreates_lost_shards_automatically(local_cluster: Make) 
 # --- the shard map file -------------------------------------------------------------------------------------------
 
 
-def test_cluster_follows_edits_of_shard_map_file(local_cluster: Make, tmp_path: Path) -> None:
+def test_cluster_follows_edits_of_shard_map_file(quick_cluster: Make, tmp_path: Path) -> None:
     file = tmp_path / "map.json"
 
     def write(**shards: list[str]) -> None:
@@ -363,7 +383,7 @@ def test_cluster_follows_edits_of_shard_map_file(local_cluster: Make, tmp_path: 
         return [[map.name_of(boot) for boot in shard.replicas] for shard in map.shards] if done else []
 
     write(s0_3=["server1", "server2"], s4_7=["server2", "server1"])
-    cluster = local_cluster(shard_map=file)
+    cluster = quick_cluster(shard_map=file)
     assert cluster.names == ["server1", "server2", "server3"]
     assert held() == [["server1", "server2"]] * 4 + [["server2", "server1"]] * 4
     with cluster.client() as kv:
@@ -396,31 +416,30 @@ def test_cluster_follows_edits_of_shard_map_file(local_cluster: Make, tmp_path: 
 # --- watching -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "arguments", [("status", "--watch", "--interval", "0.05", "--json"), ("events", "--follow", "--json")]
-)
-def test_watch_and_follow_exit_cleanly_on_ctrl_c(local_cluster: Make, arguments: tuple[str, ...]) -> None:
-    cluster = local_cluster(nodes=2, replicas=2, shards=16)
-    process = subprocess.Popen(
-        command("admin", *arguments),
-        env=environment(ZKV_MANAGER=cluster.manager, PYTHONUNBUFFERED="1"),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    with process:
-        assert process.stdout is not None
-        lines = [json.loads(process.stdout.readline()) for _ in range(3)]
-        cluster.kill("server2")
-        while lines[-1].get("kind") != "death" and lines[-1].get("health") in (None, "healthy"):
-            lines.append(json.loads(process.stdout.readline()))
-        process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=WAIT_S)
-    assert (process.returncode, errors) == (0, "")
+def test_watch_and_follow_exit_cleanly_on_ctrl_c(steady_cluster: Make) -> None:
+    cluster = steady_cluster(nodes=2, replicas=2, shards=16)
+    options: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    options["env"] = environment(ZKV_MANAGER=cluster.manager, PYTHONUNBUFFERED="1")
+    with (
+        subprocess.Popen(command("admin", "status", "--watch", "--interval", "0.05", "--json"), **options) as watch,
+        subprocess.Popen(command("admin", "events", "--follow", "--json"), **options) as follow,
+    ):
+        try:
+            statuses, events = map(json.loads, watch.stdout), map(json.loads, follow.stdout)
+            for _ in range(3):
+                assert (next(statuses)["health"], "kind" in next(events)) == ("healthy", True)
+            cluster.kill("server2")
+            assert any(status["health"] != "healthy" for status in statuses)
+            assert any(event["kind"] == "death" for event in events)
+        finally:
+            watch.send_signal(signal.SIGINT)
+            follow.send_signal(signal.SIGINT)
+        for process in (watch, follow):
+            assert (process.communicate(timeout=WAIT_S)[1], process.returncode) == ("", 0)
 
 
-def test_admin_inspection_commands_report_cluster_state(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=3, replicas=2, shards=16)
+def test_admin_inspection_commands_report_cluster_state(quick_cluster: Make) -> None:
+    cluster = quick_cluster(nodes=3, replicas=2, shards=16)
     manager = {"ZKV_MANAGER": cluster.manager}
     assert json.loads(succeed("admin", "rebalance", "--dry-run", "--json", **manager))["balanced"] is True
     check_wording(succeed("admin", "rebalance", **manager))

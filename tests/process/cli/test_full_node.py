@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from contextlib import suppress
 
+from tests.process.support import STEADY, succeed
 from zkv import LocalCluster, OutOfMemory
 
 
 def test_collection_that_fills_its_node_is_reported_and_left_alone_there() -> None:
-    with LocalCluster(nodes=3, replicas=1, shards=12, memory_limit="1MiB") as cluster, cluster.client() as kv:
+    options = {"shards": 12, "memory_limit": "1MiB", "heartbeat_ms": 30, **STEADY}
+    with LocalCluster(nodes=3, replicas=1, **options) as cluster, cluster.client() as kv:
 
         def fill_and_run(*command: str) -> str:
             with suppress(OutOfMemory):
                 while True:
                     kv.deque("log\x1b[2J").extend(["x" * 800] * 10)
-            arguments = [sys.executable, "-m", "zkv", "admin", *command, "--manager", cluster.manager]
-            return subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=True).stdout
+            return succeed("admin", *command, "--manager", cluster.manager)
 
         deadline = time.monotonic() + 90
         while True:
@@ -27,6 +26,7 @@ def test_collection_that_fills_its_node_is_reported_and_left_alone_there() -> No
             if full and full[0]["primaries"] == 1 and r"'log\x1b[2J'" in text:
                 break
             assert time.monotonic() < deadline, text
+            time.sleep(0.1)
         assert "\x1b" not in text
         assert "keep the number of nodes" in fill_and_run("advise")
         assert fill_and_run("ready") == "ready\n"

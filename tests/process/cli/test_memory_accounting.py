@@ -34,9 +34,9 @@ def rss_bytes(pid: int) -> int:
     ("keys", "value_bytes", "ttl_s"), [(200_000, 16, None), (200_000, 100, FAR_S), (50_000, 1000, None)]
 )
 def test_accounted_memory_matches_resident_memory(
-    local_cluster: Make, keys: int, value_bytes: int, ttl_s: float | None
+    steady_cluster: Make, keys: int, value_bytes: int, ttl_s: float | None
 ) -> None:
-    cluster = local_cluster(nodes=1, replicas=1)
+    cluster = steady_cluster(nodes=1, replicas=1)
     options: dict[str, Any] = {} if ttl_s is None else {"ttl_s": ttl_s}
     names = [f"key:{number:012d}" for number in range(keys)]
     value = b"%016d"

@@ -5,11 +5,12 @@ import os
 import signal
 import subprocess
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from tests.process.dump.test_dump import write_dump
-from tests.process.support import WAIT_S, command, environment, eventually, run
+from tests.process.support import PAST_STALL_S, WAIT_S, cluster_of_module, command, environment, eventually, run
 from tests.support.wording import check_wording
 from zkv import Client, ManagerUnreachable, Unavailable
 from zkv.core.protocol import wire
@@ -23,6 +24,8 @@ from zkv.runtime.transport.links import Links
 pytestmark = pytest.mark.process
 
 KEYS = [f"k{number}" for number in range(400)]
+BRIEF_S = 0.2
+"""The timeout of a request that is certain to get no reply."""
 
 
 def run_json(cluster, name, *words):
@@ -51,6 +54,7 @@ def dump_in_blocks(path, value):
 def paused(pid):
     os.kill(pid, signal.SIGSTOP)
     try:
+        eventually(lambda: "State:\tT" in Path(f"/proc/{pid}/status").read_text(), "the process has stopped")
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
@@ -79,8 +83,21 @@ def lose_reply(monkeypatch):
     return lambda verb, number=1: state.update(verb=verb, left=number)
 
 
-def test_load_with_oversized_entry_writes_nothing(local_cluster, tmp_path):
-    cluster = local_cluster(nodes=1, replicas=1, shards=4, key_limit_bytes=16, value_limit_bytes=2048)
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=4, key_limit_bytes=16, value_limit_bytes=2048) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster):
+    """An empty cluster with low limits, for the tests that inject no faults."""
+    with shared_cluster.client(timeout_s=WAIT_S) as kv:
+        kv.flush("")
+    return shared_cluster
+
+
+def test_load_with_oversized_entry_writes_nothing(cluster, tmp_path):
     for key, value in (("é" * 9, 1), ("big", bytes(2049))):
         file = str(write_dump(tmp_path / "file", keys=["a", key], values=[1, value]))
         status, [line], _ = run_json(cluster, "admin", "load", file)
@@ -94,9 +111,9 @@ def test_load_with_oversized_entry_writes_nothing(local_cluster, tmp_path):
     )
 
 
-def test_load_out_of_memory_counts_stored_keys_exactly(local_cluster, tmp_path, monkeypatch):
+def test_load_out_of_memory_counts_stored_keys_exactly(steady_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(loading, "BATCH_KEYS", 20)
-    cluster = local_cluster(nodes=1, replicas=1, shards=4, memory_limit="2MiB")
+    cluster = steady_cluster(nodes=1, replicas=1, shards=4, memory_limit="2MiB")
     status, [line], stderr = run_json(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", bytes(10_000)))
     with cluster.client() as kv:
         stored = kv.count()
@@ -106,28 +123,13 @@ def test_load_out_of_memory_counts_stored_keys_exactly(local_cluster, tmp_path, 
     check_wording(stderr.partition(f"; {stored} ")[2])
 
 
-def test_load_interrupted_counts_calls_in_flight_as_unknown(local_cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr(loading, "BATCH_KEYS", 20)
-    real = loading.load
-    monkeypatch.setattr(
-        loading, "load", lambda *a, **k: real(*a, **k | {"show": lambda *_: signal.raise_signal(signal.SIGTERM)})
-    )
-    cluster = local_cluster(nodes=1, replicas=1, shards=4)
-    status, [line], _ = run_json(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", 1))
-    assert (status, line["error"], counts(line)) == (143, "Interrupted", (20, 340, 40))
-    with cluster.client() as kv:
-        assert 20 <= kv.count() <= 60
-
-
-def test_mput_with_refused_key_reports_stored_keys(local_cluster):
-    cluster = local_cluster(nodes=1, replicas=1, shards=4, key_limit_bytes=16)
+def test_mput_with_refused_key_reports_stored_keys(cluster):
     status, lines, stderr = run_json(cluster, "client", "mput", "a=1", "k" * 17 + "=2", "b=3")
     assert (status, [line["ok"] for line in lines], counts(lines[1])) == (6, [True, False, True], (2, 1, 0))
     check_wording(stderr)
 
 
-def test_mput_with_closed_output_reports_stored_keys_on_stderr(local_cluster):
-    cluster = local_cluster(nodes=1, replicas=1, shards=4)
+def test_mput_with_closed_output_reports_stored_keys_on_stderr(cluster):
     reader, writer = os.pipe()
     os.close(reader)
     words = command("client", "mput", "a=1", "b=2", "--manager", cluster.manager)
@@ -139,8 +141,8 @@ def test_mput_with_closed_output_reports_stored_keys_on_stderr(local_cluster):
 
 
 @pytest.mark.parametrize("words", [("flush", "k", "--yes"), ("mdelete", *KEYS)], ids=["flush", "mdelete"])
-def test_deletes_with_paused_node_report_done_and_unknown(local_cluster, monkeypatch, words):
-    cluster = local_cluster(nodes=2, replicas=1, shards=4)
+def test_deletes_with_paused_node_report_done_and_unknown(steady_cluster, monkeypatch, words):
+    cluster = steady_cluster(nodes=2, replicas=1, shards=4)
     with cluster.client() as kv:
         kv.mput(dict.fromkeys(KEYS, 1))
         silent = sum(kv.locate(key) == "server2" for key in KEYS)
@@ -150,7 +152,7 @@ def test_deletes_with_paused_node_report_done_and_unknown(local_cluster, monkeyp
     def mdelete(self, keys, **options):
         self.mget(keys)  # connects to both nodes
         with paused(pid):
-            return real(self, keys, timeout_s=1, **options)
+            return real(self, keys, timeout_s=PAST_STALL_S, **options)
 
     monkeypatch.setattr(Client, "mdelete", mdelete)
     status, lines, _ = run_json(cluster, "client", *words)
@@ -159,23 +161,34 @@ def test_deletes_with_paused_node_report_done_and_unknown(local_cluster, monkeyp
     assert (line["done"], line["unknown"], line["outcome_unknown"]) == (len(KEYS) - silent, silent, True)
 
 
-def test_lock_reports_whether_command_ran_and_lock_was_released(local_cluster):
-    cluster = local_cluster(nodes=1, replicas=1, shards=4)
+def test_lock_reports_whether_command_ran_and_lock_was_released(cluster):
     for program, expected in (("true", (0, True, True)), ("./missing", (127, False, None))):
         done = run("client", "lock", "job", "--json", "--", program, ZKV_MANAGER=cluster.manager)
         line = json.loads(done.stdout)
         assert (done.returncode, line["ran"], line.get("released")) == expected
 
 
-def test_drill_with_failing_fault_command_reports_unknown_fault(local_cluster):
+def test_load_interrupted_counts_calls_in_flight_as_unknown(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(loading, "BATCH_KEYS", 20)
+    real = loading.load
+    monkeypatch.setattr(
+        loading, "load", lambda *a, **k: real(*a, **k | {"show": lambda *_: signal.raise_signal(signal.SIGTERM)})
+    )
+    status, [line], _ = run_json(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", 1))
+    assert (status, line["error"], counts(line)) == (143, "Interrupted", (20, 340, 40))
+    with cluster.client() as kv:
+        assert 20 <= kv.count() <= 60
+
+
+def test_drill_with_failing_fault_command_reports_unknown_fault(steady_cluster):
     status, [line], _ = run_json(
-        local_cluster(nodes=2, replicas=2, shards=4), "admin", "drill", "--yes", "--by", "false"
+        steady_cluster(nodes=2, replicas=2, shards=4), "admin", "drill", "--yes", "--by", "false"
     )
     assert (status, line["struck"], line["restored"], line["outcome_unknown"]) == (2, None, False, True)
 
 
-def test_drain_with_lost_reply_succeeds(local_cluster, lose_reply):
-    cluster = local_cluster(nodes=2, replicas=1, shards=4)
+def test_drain_with_lost_reply_succeeds(steady_cluster, lose_reply):
+    cluster = steady_cluster(nodes=2, replicas=1, shards=4)
     lose_reply("drain")
     status, [line], _ = run_json(cluster, "admin", "drain", "server2")
     assert (status, line["drained"], line["shards"]) == (0, True, 2)
@@ -184,16 +197,24 @@ def test_drain_with_lost_reply_succeeds(local_cluster, lose_reply):
     assert (status, counts(line)) == (2, (0, 1, 0))
 
 
-def test_drain_without_any_reply_reports_unknown_outcome(local_cluster, lose_reply, monkeypatch):
+def test_drain_without_any_reply_reports_unknown_outcome(steady_cluster, lose_reply, monkeypatch):
     monkeypatch.setattr(admin_link, "GRACE_S", 0.0)
-    cluster = local_cluster(nodes=2, replicas=1, shards=4)
+    cluster = steady_cluster(nodes=2, replicas=1, shards=4)
     lose_reply("drain", 1000)
-    status, [line], _ = run_json(cluster, "admin", "drain", "server2", "--timeout", "1")
+    real = AdminLink.ask
+
+    def ask_briefly(self, verb, **args):
+        with monkeypatch.context() as patch:
+            patch.setattr(self, "_timeout_s", BRIEF_S)
+            return real(self, verb, **args)
+
+    monkeypatch.setattr(AdminLink, "ask", ask_briefly)
+    status, [line], _ = run_json(cluster, "admin", "drain", "server2")
     assert (status, counts(line)) == (3, (0, 0, 1))
 
 
-def test_join_with_lost_reply_succeeds_and_death_fails_drain(local_cluster, lose_reply):
-    cluster = local_cluster(nodes=3, replicas=2, shards=16, fill_bytes_per_s=64 * 1024)
+def test_join_with_lost_reply_succeeds_and_death_fails_drain(steady_cluster, lose_reply):
+    cluster = steady_cluster(nodes=3, replicas=2, shards=16, fill_bytes_per_s=64 * 1024)
     with cluster.client() as kv, AdminLink(cluster.manager, WAIT_S) as link:
         kv.mput({key: bytes(64 * 1024) for key in KEYS[:96]})  # so that a drain takes long
         link.drain("server1")
@@ -207,8 +228,8 @@ def test_join_with_lost_reply_succeeds_and_death_fails_drain(local_cluster, lose
             list(poll_until_drained(link, "server1", boot))
 
 
-def test_reset_with_lost_reply_succeeds(local_cluster, lose_reply):
-    cluster = local_cluster(nodes=2, replicas=1, shards=4)
+def test_reset_with_lost_reply_succeeds(steady_cluster, lose_reply):
+    cluster = steady_cluster(nodes=2, replicas=1, shards=4)
     cluster.kill("server2")
     eventually(lambda: any(node["state"] == "dead" for node in cluster.health()["nodes"]), "the death is known")
     lose_reply("reset")
@@ -217,21 +238,22 @@ def test_reset_with_lost_reply_succeeds(local_cluster, lose_reply):
 
 
 @pytest.mark.parametrize("wait", ["draining", "settling"])
-def test_wait_with_paused_manager_repeats_missed_poll(local_cluster, monkeypatch, wait):
-    cluster = local_cluster(nodes=2, replicas=1, shards=4)
+def test_wait_with_paused_manager_repeats_missed_poll(steady_cluster, monkeypatch, wait):
+    cluster = steady_cluster(nodes=2, replicas=1, shards=4)
     pid, real, missed = cluster.status()["manager"]["pid"], AdminLink.status, []
 
     def status(self):
         if missed:
             return real(self)
-        with paused(pid):
+        with paused(pid), monkeypatch.context() as patch:
+            patch.setattr(self, "_timeout_s", BRIEF_S)
             try:
                 return real(self)
             except ManagerUnreachable as error:
                 missed.append(error)
                 raise
 
-    with AdminLink(cluster.manager, 1.0) as link:
+    with AdminLink(cluster.manager, WAIT_S) as link:
         boot = link.drain("server2")["boot"]
         monkeypatch.setattr(AdminLink, "status", status)
         list(poll_until_drained(link, "server2", boot) if wait == "draining" else poll_until_settled(link, list))

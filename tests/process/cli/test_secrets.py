@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import WAIT_S, eventually, run, succeed
+from tests.process.support import NO_FAILOVER, STEADY, WAIT_S, eventually, run, succeed
 from tests.support.wording import check_wording, raises
 from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SettingError
 from zkv.core.protocol.messages import Hello, Welcome
@@ -46,7 +46,7 @@ def denied() -> Iterator[pytest.ExceptionInfo[AccessDenied]]:
 
 
 def test_each_secret_role_grants_only_its_access(tmp_path: Path) -> None:
-    with LocalCluster(2, shards=8, secure=True) as cluster:
+    with LocalCluster(2, shards=8, secure=True, **NO_FAILOVER) as cluster:
         writer = create_secret(tmp_path / "writer", "client", "--secret", cluster.secret)
         reader = create_secret(tmp_path / "reader", "client", "--secret", cluster.secret, "--read-only")
         with cluster.client(secret=writer) as kv, cluster.client(secret=reader) as view, view.watch() as events:
@@ -112,7 +112,7 @@ def test_server_without_secret_refuses_non_loopback_address(command: tuple[str, 
 def test_secret_rotation_under_load_locks_out_only_old_secret(tmp_path: Path) -> None:
     def count(kv: Client) -> int:
         done = 0
-        while not stop.is_set():
+        while not stop.wait(0.002):
             done += 1
             kv.incr(f"counter{done % 8}")
         return done
@@ -124,7 +124,7 @@ def test_secret_rotation_under_load_locks_out_only_old_secret(tmp_path: Path) ->
         }
 
     stop = threading.Event()
-    with LocalCluster(3, shards=8, secure=True) as cluster, ThreadPoolExecutor() as pool:
+    with LocalCluster(2, shards=8, secure=True, **STEADY) as cluster, ThreadPoolExecutor() as pool:
         ours = create_secret(tmp_path / "ours", "client", "--secret", cluster.secret)
         stolen = shutil.copy(ours, tmp_path / "stolen")
         with (
@@ -187,7 +187,7 @@ def test_invalid_secret_file_is_refused_and_not_overwritten(tmp_path: Path) -> N
 
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs Linux's prlimit")
 def test_connection_limit_admits_members_first_and_unauthenticated_peers_last() -> None:
-    with LocalCluster(1, shards=4, secure=True) as cluster, ExitStack() as stack:
+    with LocalCluster(1, shards=4, secure=True, **STEADY) as cluster, ExitStack() as stack:
         resource.prlimit(cluster.status()["manager"]["pid"], resource.RLIMIT_NOFILE, (160, 160))
         keyring = Keyring(cluster.secret, CLIENT)
         for _ in range(70):
@@ -228,7 +228,7 @@ def test_client_with_discovered_secret_never_falls_back_to_plaintext(
 
 
 def test_client_rejected_only_by_nodes_gets_access_denied(tmp_path: Path) -> None:
-    with LocalCluster(1, shards=4, secure=True) as cluster:
+    with LocalCluster(1, shards=4, secure=True, **STEADY) as cluster:
         old = create_secret(tmp_path / "old", "client", "--secret", cluster.secret)
         with cluster.client(secret=old, timeout_s=WAIT_S) as kv:
             kv.put("key", 1)

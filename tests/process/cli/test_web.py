@@ -14,7 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.docs.pages import ROOT
-from tests.process.support import WAIT_S, eventually, run, succeed
+from tests.process.support import STEADY, WAIT_S, eventually, run, succeed
 from tests.support.browser import CHROMIUM, MISSING, browsing
 from tests.support.wording import check_wording
 from zkv import CallReport, LocalCluster, TimedOut, WrongType
@@ -48,7 +48,7 @@ def wait_for_health(page: Any, health: str) -> None:
 @in_browser
 def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
     with (
-        LocalCluster(2, 2, shards=16, secure=True, allow_faults=True, allow_changes=True) as cluster,
+        LocalCluster(2, 2, shards=16, secure=True, allow_faults=True, allow_changes=True, **STEADY) as cluster,
         cluster.client(timeout_s=WAIT_S) as kv,
         browsing(cluster.dashboard) as (page, errors),
     ):
@@ -178,7 +178,10 @@ def test_page_survives_restarts_and_is_read_only_by_default() -> None:
 
 
 def test_metrics_are_public_and_page_requires_token() -> None:
-    with LocalCluster(2, 2, shards=16, web=True, secure=True, memory_limit="1MiB") as cluster, cluster.client() as kv:
+    with (
+        LocalCluster(2, 2, shards=16, web=True, secure=True, memory_limit="1MiB", **STEADY) as cluster,
+        cluster.client() as kv,
+    ):
 
         def samples() -> list[Any]:
             families = text_string_to_metric_families(fetch(cluster, "/metrics")[1])
@@ -238,7 +241,9 @@ def refused_drill(*arguments: str, **variables: str) -> str:
 
 
 def test_drill_checks_preconditions_and_loses_no_writes() -> None:
-    with LocalCluster(3, 2, shards=16, memory_limit="1MiB", eviction="lru") as cluster, cluster.client() as kv:
+    # The drill's pause must be detected within the timeout of its writes, and a stall of two seconds must not.
+    options = {"shards": 16, "memory_limit": "1MiB", "eviction": "lru", "suspect_ms": 2500, "dead_ms": 2600}
+    with LocalCluster(3, 2, **options) as cluster, cluster.client() as kv:
         assert "--by" in refused_drill("--yes", ZKV_MANAGER=cluster.manager)
         variables = {"ZKV_RUN_DIR": str(cluster.run_dir)}
         assert "--yes" in refused_drill(**variables)
@@ -252,14 +257,14 @@ def test_drill_checks_preconditions_and_loses_no_writes() -> None:
         assert any(
             request["key"].startswith(PREFIX) for request in json.loads(succeed("admin", "slow", "--json", **variables))
         )
-        for number in range(1500):
-            kv.put(f"key{number}", bytes(1000))
+        for first in range(0, 1500, 50):
+            kv.mput({f"key{number}": bytes(1000) for number in range(first, first + 50)})
         eventually(lambda: cluster.health()["memory"]["fits_after_loss"] is False, "the cluster is nearly full")
         refused_drill("--yes", **variables)
 
 
 def test_canary_detects_lost_duplicated_and_missing_writes() -> None:
-    with LocalCluster(1, 1, shards=4) as cluster, cluster.client() as kv:
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client() as kv:
         assert "server1" in refused_drill("--yes", ZKV_RUN_DIR=str(cluster.run_dir))
         canary = Canary(kv, 60)
         for key, by in zip(kv.keys(PREFIX), (-3, 2), strict=True):
@@ -272,7 +277,7 @@ def test_canary_detects_lost_duplicated_and_missing_writes() -> None:
 
 
 def test_on_call_receives_errors_and_cannot_fail_a_call() -> None:
-    with LocalCluster(1, 1, shards=4) as cluster, cluster.client() as kv:
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client() as kv:
         with cluster.client(on_call=lambda _: 1 / 0) as broken, pytest.warns(RuntimeWarning, match="ZeroDivision"):
             assert broken.incr("counter") == 1
         reports: list[CallReport] = []

@@ -21,14 +21,13 @@ import pytest
 import xxhash
 
 from tests.process.support import (
+    STEADY,
     WAIT_S,
     answering,
     cluster_of_module,
     command,
     environment,
     eventually,
-    gone,
-    marked_processes,
     run,
     succeed,
 )
@@ -74,20 +73,14 @@ OF_ALL_TYPES: list[Any] = [
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """The cluster for all tests that inject no faults. Each test starts with it empty."""
-    with cluster_of_module(tmp_path_factory, nodes=3, replicas=2, shards=SHARDS) as cluster:
+    """The cluster for all tests that kill no node. Each test starts with it empty."""
+    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=SHARDS) as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
-def nothing_is_left(cluster: LocalCluster, tmp_path: Path) -> Iterator[None]:
-    """Replace the leak check of conftest.py, which would report the processes of `cluster`."""
-    before = set(marked_processes())
+def no_partial_file_is_left(tmp_path: Path) -> Iterator[None]:
     yield
-    left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 5.0)}
-    for pid in left:
-        os.kill(pid, signal.SIGKILL)
-    assert not left, f"processes are left: {left}"
     assert not [*tmp_path.rglob("*.partial")]
 
 
@@ -166,7 +159,7 @@ def test_round_trip_through_larger_cluster_preserves_all_entries(
     kv.delete("key 17")
     count = kv.count() + kv.count(b"")
     assert run_dump(cluster, file)["keys"] == count
-    with LocalCluster(nodes=5, replicas=3, shards=64) as other, other.client(timeout_s=WAIT_S) as other_kv:
+    with LocalCluster(nodes=3, replicas=3, shards=64, **STEADY) as other, other.client(timeout_s=WAIT_S) as other_kv:
         done = run_load(other, file)
         assert (done["keys"], done["expired"], done["kept"], done["left_out"]) == (count, 0, 0, 0)
         assert other_kv.count() + other_kv.count(b"") == count
@@ -316,7 +309,7 @@ def test_load_completes_when_node_dies(tmp_path: Path, monkeypatch: pytest.Monke
             writer.entries(Entries(0, 1, list(some), wire.pack_u64([1] * 100), list(some), wire.pack_u64([0] * 100)))
         writer.end(0, 1, 1)
         writer.foot()
-    with LocalCluster(nodes=3, replicas=2, shards=16) as other, other.client(timeout_s=WAIT_S) as other_kv:
+    with LocalCluster(nodes=2, replicas=2, shards=16, **STEADY) as other, other.client(timeout_s=WAIT_S) as other_kv:
         killed: list[str] = []
 
         def show(done: int, total: int) -> None:
@@ -354,7 +347,7 @@ class Writers:
         self._thread = threading.Thread(target=self._write)
 
     def _write(self) -> None:
-        while not self._ended.is_set():
+        while not self._ended.wait(0.001):
             for first, second in self.pairs:
                 self._kv.put(first, self.rounds + 1)
                 self._kv.put(second, self.rounds + 1)
@@ -402,7 +395,7 @@ def test_shard_snapshots_are_consistent_under_concurrent_writes(cluster: LocalCl
 @pytest.mark.parametrize("attempts", [10, 1])
 def test_snapshot_restarts_when_primary_changes(monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
     monkeypatch.setattr(dumping, "ATTEMPTS", attempts)
-    with LocalCluster(nodes=3, replicas=3, shards=SHARDS) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(2, 2, shards=SHARDS, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         keys = [key for shard in range(SHARDS) for key in keys_of_shard(shard, 1500)]
         kv.mput(dict.fromkeys(keys, "before"))
         kv.put(b"\xff", "before")
@@ -451,54 +444,55 @@ def run_interrupted(number: signal.Signals, begun: Callable[[], Any], *arguments
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted_dump_removes_partial_file_and_keeps_old_file(tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_dump_removes_partial_file_and_keeps_old_file(
+    cluster: LocalCluster, kv: Client, tmp_path: Path, number: signal.Signals
+) -> None:
     file = tmp_path / "file.zkv"
-    with (
-        LocalCluster(nodes=1, replicas=1, shards=SHARDS) as small_cluster,
-        small_cluster.client(timeout_s=WAIT_S) as kv,
-    ):
-        kv.put("a", 1)
-        small_cluster.pause("server1")  # so that the dump cannot finish
-        begun = (tmp_path / "file.zkv.partial").exists
-        err = run_interrupted(number, begun, "dump", str(file), "--manager", small_cluster.manager)
-        assert str(file) in err
-        assert not [*tmp_path.glob("file*")]
-        small_cluster.resume("server1")
-        assert run_dump(small_cluster, file)["keys"] == 1
-        assert [path.name for path in tmp_path.glob("file*")] == ["file.zkv"]
 
-        old = file.read_bytes()
-        small_cluster.pause("server1")
-        check_wording(err + run_interrupted(number, begun, "dump", str(file), "--manager", small_cluster.manager))
-        assert file.read_bytes() == old
+    def interrupt_dump() -> str:
+        cluster.pause("server1")  # so that the dump cannot finish
+        try:
+            begun = (tmp_path / "file.zkv.partial").exists
+            return run_interrupted(number, begun, "dump", str(file), "--manager", cluster.manager, "--timeout=60")
+        finally:
+            cluster.resume("server1")
+
+    kv.put("a", 1)
+    err = interrupt_dump()
+    assert str(file) in err
+    assert not [*tmp_path.glob("file*")]
+    assert run_dump(cluster, file)["keys"] == 1
+    assert [path.name for path in tmp_path.glob("file*")] == ["file.zkv"]
+
+    old = file.read_bytes()
+    check_wording(err + interrupt_dump())
+    assert file.read_bytes() == old
 
 
-def test_interrupted_load_can_be_repeated(tmp_path: Path) -> None:
+def test_interrupted_load_can_be_repeated(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(1000)]
     os.mkfifo(tmp_path / "pipe")
     write_dump(tmp_path / "file", keys=keys)
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as small_cluster:
-        # The pipe holds the whole dump but stays open, so the load waits for more.
-        fed: list[Any] = []
+    # The pipe holds the whole dump but stays open, so the load waits for more.
+    fed: list[Any] = []
 
-        def feed() -> bool:
-            if not fed:
-                fed.append((tmp_path / "pipe").open("wb", buffering=0))
-                fed[0].write((tmp_path / "file").read_bytes())
-            return True
+    def feed() -> bool:
+        if not fed:
+            fed.append((tmp_path / "pipe").open("wb", buffering=0))
+            fed[0].write((tmp_path / "file").read_bytes())
+        return True
 
-        err = run_interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", small_cluster.manager)
-        fed[0].close()
-        check_wording(err)
-        assert run_load(small_cluster, tmp_path / "file")["keys"] == 1000
-        with small_cluster.client(timeout_s=WAIT_S) as kv:
-            assert kv.count() == 1000
+    err = run_interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", cluster.manager)
+    fed[0].close()
+    check_wording(err)
+    assert run_load(cluster, tmp_path / "file")["keys"] == 1000
+    assert kv.count() == 1000
 
 
 def test_load_into_full_cluster_reports_lack_of_memory(tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(4000)]
     file = write_dump(tmp_path / "file", keys=keys, values=[bytes(1000)] * 4000)
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB") as small_cluster:
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB", **STEADY) as small_cluster:
         assert "--memory-limit" in run_failing(3, "load", str(file), "--manager", small_cluster.manager)
 
 

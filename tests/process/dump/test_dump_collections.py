@@ -21,9 +21,9 @@ def now_ms():
     return time.time_ns() // 10**6
 
 
-def test_load_rebuilds_collections_with_each_option(local_cluster, monkeypatch):
+def test_load_rebuilds_collections_with_each_option(steady_cluster, monkeypatch):
     file = io.BytesIO()
-    with Client(local_cluster(1, shards=4).manager) as kv:
+    with Client(steady_cluster(1, shards=4).manager) as kv:
         fill(kv)
         with Client(kv.manager, namespace="shop") as shop:
             shop.deque("long").append(1)
@@ -39,7 +39,7 @@ def test_load_rebuilds_collections_with_each_option(local_cluster, monkeypatch):
     with pytest.raises(TooLarge):
         check_limits(io.BytesIO(data), summary, ClusterSettings(value_limit_bytes=50_000), now_ms())
 
-    with Client(local_cluster(1, shards=3).manager) as kv:
+    with Client(steady_cluster(1, shards=3).manager) as kv:
 
         def run(clock=now_ms, **options):
             return load(kv, io.BytesIO(data), summary, clock, **options)

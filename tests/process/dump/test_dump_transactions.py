@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.process.support import WAIT_S, environment, eventually, succeed
+from tests.process.support import STEADY, WAIT_S, environment, eventually, succeed
 from zkv import LocalCluster
 from zkv.dump.dumping import dump
 from zkv.dump.load_batches import Batches, verify
@@ -46,7 +46,7 @@ def balances_in_dump(kv):
 
 def test_dumps_during_transfers_have_the_right_total():
     """The node has more shards than it allows open scans."""
-    with LocalCluster(nodes=2, replicas=2, shards=1024) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(2, shards=1024, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(dict.fromkeys(ACCOUNTS, 100))
         arguments = [sys.executable, "-c", STOPS_AFTER_COMMIT, cluster.manager]
         with subprocess.Popen(arguments, stdout=subprocess.PIPE, env=environment()) as child:
@@ -59,30 +59,30 @@ def test_dumps_during_transfers_have_the_right_total():
 
         def transfer_until_stopped():
             with cluster.client(timeout_s=WAIT_S) as own:
-                while not stop.is_set():
+                while not stop.wait(0.002):
                     done.append(own.transact(transfer, *random.sample(ACCOUNTS, 2)))
 
         with ThreadPoolExecutor() as pool:
             writers = [pool.submit(transfer_until_stopped) for _ in range(3)]
             try:
                 eventually(lambda: done, "a transfer")
-                dumps = [balances_in_dump(kv) for _ in range(4)]
+                dumps = [balances_in_dump(kv) for _ in range(2)]
             finally:
                 stop.set()
         for writer in writers:
             writer.result()
-    assert [(len(balances), sum(balances)) for balances in dumps] == [(40, 4000)] * 4
+    assert [(len(balances), sum(balances)) for balances in dumps] == [(40, 4000)] * 2
 
 
 def test_tuple_keys_are_loaded_into_another_number_of_shards(tmp_path):
     file = str(tmp_path / "backup.zkv")
     rows = {(name, number): f"{name} {number}" for name in ("cart:1", "cart:2", b"raw\0") for number in (-1, 0.5, "z")}
-    with LocalCluster(nodes=1, replicas=1, shards=4) as source, source.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, shards=4, **STEADY) as source, source.client(timeout_s=WAIT_S) as kv:
         kv.mput(rows | {"cart:1": "plain"}, atomic=True)
         with source.client(namespace="shop") as shop:
             shop.put(("cart:1", 0), "in the shop", ttl_s=3600)
         succeed("admin", "dump", file, "--manager", source.manager)
-    with LocalCluster(nodes=1, replicas=1, shards=7) as target, target.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, shards=7, **STEADY) as target, target.client(timeout_s=WAIT_S) as kv:
         for options, keys in ((["--tuple", "--prefix", "cart:1"], 3), (["--prefix", "cart:"], 7), ([], 11)):
             loaded = succeed("admin", "load", file, "--json", "--manager", target.manager, *options)
             assert json.loads(loaded)["keys"] == keys

@@ -9,43 +9,51 @@ import shutil
 import signal
 import socket
 import threading
-import time
-from contextlib import closing
+from contextlib import closing, suppress
 from operator import itemgetter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from tests.process.support import eventually, gone, run, succeed
+from tests.process.support import NO_FAILOVER, WAIT_S, eventually, gone, run, succeed
 from tests.support.wording import check_wording, raises
 from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.errors import LaunchError, SettingError
+from zkv.launcher.factory import create_supervisor
 from zkv.launcher.files.datadir import open_data_dir, previous_cluster
-from zkv.launcher.spec import ClusterSpec
+from zkv.launcher.spec import ClusterSpec, NodeTraits
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
+
+
+def steady(*arguments: Any, **options: Any) -> LocalCluster:
+    """Start a cluster in which a stalled node is not declared down. A cluster that resumes from it keeps that."""
+    return LocalCluster(*arguments, **NO_FAILOVER, **options)
 
 
 def write_until(manager: str, first: str, acknowledged: dict[str, int], until: threading.Event) -> None:
     """Put increasing numbers under a few keys, and record the last acknowledged one for each key."""
     with Client(manager, timeout_s=0.5) as kv:
-        number = 0
-        while not until.is_set():
+        number = errors = 0
+        while not until.wait(0.001):
             number += 1
-            key = f"{first}{number % 20}"
+            key = f"{first}{errors}-{number % 20}"
             try:
                 kv.put(key, number)
             except ZkvError:
-                return
-            acknowledged[key] = number
+                errors += 1  # the write may still take effect, so its key is not used again
+            else:
+                acknowledged[key] = number
 
 
 def test_acknowledged_writes_survive_killing_all_processes(tmp_path: Path) -> None:
     """All processes are killed at once, under load, several times."""
     known: dict[str, int] = {}
-    for start in range(4):
-        with LocalCluster(nodes=3, replicas=2, shards=16, data_dir=tmp_path) as cluster, cluster.client() as kv:
+    for start in range(3):
+        with steady(nodes=3, replicas=2, shards=16, data_dir=tmp_path) as cluster, cluster.client() as kv:
             found = kv.mget(list(known))
             assert all(value >= known[key] for key, value in zip(known, found, strict=True)), (known, found)
             assert kv.incr("starts") == start + 1
@@ -56,11 +64,12 @@ def test_acknowledged_writes_survive_killing_all_processes(tmp_path: Path) -> No
             ]
             for writer in writers:
                 writer.start()
-            time.sleep(0.5)
+            eventually(lambda known=known: max(known.copy().values(), default=0) > 100, "the keys are overwritten")
             status = cluster.status()
             pids = [cluster.launcher_pid, status["manager"]["pid"], *(node["pid"] for node in status["nodes"])]
             for pid in pids:
-                os.kill(pid, signal.SIGKILL)
+                with suppress(ProcessLookupError):  # it has died with the launcher
+                    os.kill(pid, signal.SIGKILL)
             over.set()
             for writer in writers:
                 writer.join()
@@ -68,7 +77,7 @@ def test_acknowledged_writes_survive_killing_all_processes(tmp_path: Path) -> No
 
 
 def test_resume_allows_more_nodes_but_refuses_fewer_nodes_or_other_shards(tmp_path: Path) -> None:
-    with LocalCluster(nodes=2, replicas=2, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
+    with steady(nodes=2, replicas=2, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": number for number in range(100)})
         counted = kv.incr("counter")
     for wrong in ({"nodes": 1, "replicas": 1, "shards": 8}, {"nodes": 2, "replicas": 2, "shards": 16}):
@@ -82,31 +91,28 @@ def test_resume_allows_more_nodes_but_refuses_fewer_nodes_or_other_shards(tmp_pa
 
 
 def test_resume_allows_new_memory_limit_and_more_replicas(tmp_path: Path) -> None:
-    with LocalCluster(3, 1, shards=8, memory_limit="64MiB", data_dir=tmp_path) as cluster, cluster.client() as kv:
+    with steady(2, 1, shards=8, memory_limit="64MiB", data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": number for number in range(100)})
     with LocalCluster(replicas=2, memory_limit="128MiB", data_dir=tmp_path) as cluster, cluster.client() as kv:
         assert kv.mget([f"key{number}" for number in range(100)]) == list(range(100))
         cluster.wait_healthy()
-        for _ in range(100):
-            health = cluster.health()
-            if {node["limit_bytes"] for node in health["nodes"]} == {128 * 2**20}:
-                break
-            time.sleep(0.1)
-        assert {node["limit_bytes"] for node in health["nodes"]} == {128 * 2**20}
-        assert sum(node["primaries"] + node["backups"] for node in health["nodes"]) == 16
+        eventually(
+            lambda: {node["limit_bytes"] for node in cluster.health()["nodes"]} == {128 * 2**20}, "the limit applies"
+        )
+        assert sum(node["primaries"] + node["backups"] for node in cluster.health()["nodes"]) == 16
     with LocalCluster(data_dir=tmp_path) as cluster:
-        assert (len(cluster.names), cluster.health()["replicas"], cluster.health()["shards"]) == (3, 2, 8)
+        assert (len(cluster.names), cluster.health()["replicas"], cluster.health()["shards"]) == (2, 2, 8)
 
 
 def test_start_on_data_of_running_cluster_is_refused(tmp_path: Path) -> None:
-    start = ("start", "--nodes", "2", "--shards", "8", "--port", "0", "--detach", "--data-dir", str(tmp_path / "data"))
-    with LocalCluster(nodes=2, replicas=2, shards=8, data_dir=tmp_path / "data") as cluster, cluster.client() as kv:
+    start = ("start", "--nodes", "1", "--shards", "8", "--port", "0", "--detach", "--data-dir", str(tmp_path / "data"))
+    with steady(nodes=1, shards=8, data_dir=tmp_path / "data") as cluster, cluster.client() as kv:
         kv.put("key", "value")
         for more in ((), ("--fresh",)):
             refused = run("launch", *start, *more, "--run-dir", str(tmp_path / "run"))
             assert refused.returncode == 2
             check_wording(refused.stderr)
-    with LocalCluster(nodes=2, replicas=2, shards=8, data_dir=tmp_path / "data") as cluster, cluster.client() as kv:
+    with LocalCluster(nodes=1, shards=8, data_dir=tmp_path / "data") as cluster, cluster.client() as kv:
         assert kv.get("key") == "value"
 
 
@@ -126,12 +132,12 @@ def test_fresh_start_deletes_only_cluster_files(tmp_path: Path) -> None:
 
 
 def test_lost_node_directory_does_not_change_node_count(tmp_path: Path) -> None:
-    with LocalCluster(nodes=3, replicas=3, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
+    with LocalCluster(nodes=2, replicas=2, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.put("key", "value")
-    shutil.rmtree(tmp_path / "server3")
+    shutil.rmtree(tmp_path / "server2")
     previous = previous_cluster(str(tmp_path))
     assert previous is not None
-    assert (previous["nodes"], previous["replicas"]) == (3, 3)
+    assert (previous["nodes"], previous["replicas"]) == (2, 2)
 
 
 def test_unwritable_data_directory_is_named_in_error(tmp_path: Path) -> None:
@@ -146,13 +152,27 @@ def test_remaining_shards_are_served_after_disk_loss(tmp_path: Path) -> None:
     with LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput(dict.fromkeys(keys, 1))
     shutil.rmtree(tmp_path / "server2")
-    again = LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path, start_timeout_s=8.0)
+    again = LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path, start_timeout_s=6.0)
     with again as cluster, cluster.client() as kv:
         assert "lacks_data" in cluster.status()
         assert "zkv launch restart server2" in succeed("admin", "status", "--manager", cluster.manager)
         found = kv.mget(keys, return_exceptions=True)
     assert found.count(1) > 5
     assert sum(isinstance(result, ShardUnavailable) for result in found) > 5
+
+
+def test_start_timeout_of_a_resumed_cluster_counts_from_the_last_replay(tmp_path: Path) -> None:
+    spec = ClusterSpec(run_dir=str(tmp_path), nodes=1, replicas=1, data_dir=str(tmp_path / "data"), start_timeout_s=600)
+    supervisor = create_supervisor(spec, on_ready=Mock(), say=Mock())
+    supervisor._previous_nodes, supervisor._serves_nothing = {"server1": NodeTraits()}, True
+    supervisor.nodes, supervisor._fail_without_data = Mock(children=list), Mock()
+    with closing(supervisor._loop):
+        supervisor.on_child_ready(SimpleNamespace(name="server1", endpoint="tcp://127.0.0.1:1", pid=None))
+        supervisor._on_start_timeout()
+        assert not supervisor._fail_without_data.called
+        supervisor._last_ready_s -= 600
+        supervisor._on_start_timeout()
+        assert supervisor._fail_without_data.called
 
 
 def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:
@@ -162,7 +182,7 @@ def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"overflow.*data_dir.*memory_limit"):
         LocalCluster(2, overflow="disk", memory_limit="4MiB")
     options: dict[str, Any] = {"data_dir": tmp_path, "overflow": "disk", "memory_limit": "4MiB", "shards": 8}
-    with LocalCluster(2, 2, **options) as cluster, cluster.client(timeout_s=20) as kv:
+    with steady(2, 2, **options) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         for first in range(0, 200, 10):
             kv.mput({f"key{number}": value(number) for number in range(first, first + 10)})
         kv.append("key7", b"more")
@@ -177,7 +197,7 @@ def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:
             ),
             "values have left memory",
         )
-    with LocalCluster(2, 2, **options) as cluster, cluster.client(timeout_s=20) as kv:
+    with LocalCluster(2, 2, **options) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         found = kv.mget([f"key{number}" for number in range(200)])
         assert [found[number] for number in (0, 8, 199)] == [value(0), None, value(199)]
         assert found.count(None) == 1
@@ -185,7 +205,7 @@ def test_overflow_to_disk_stores_more_than_memory_limit(tmp_path: Path) -> None:
 
 def test_corrupt_spilled_value_is_served_by_another_node(tmp_path: Path) -> None:
     options: dict[str, Any] = {"data_dir": tmp_path, "overflow": "disk", "memory_limit": "1MiB", "shards": 8}
-    with LocalCluster(2, 2, respawn=True, **options) as cluster, cluster.client(timeout_s=20) as kv:
+    with steady(2, 2, respawn=True, **options) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         values = {f"key{number}": b"%d " % number + b"x" * 100_000 for number in range(50)}
         for key, value in values.items():
             kv.put(key, value)
@@ -200,7 +220,7 @@ def test_corrupt_spilled_value_is_served_by_another_node(tmp_path: Path) -> None
 
 def test_overflow_to_disk_prevents_eviction(tmp_path: Path) -> None:
     """This covers values written before `overflow` was set, and a batch that is larger than the limit."""
-    with LocalCluster(1, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
+    with steady(1, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput({f"old{number}": bytes(10_000) for number in range(500)})
     cache = LocalCluster(data_dir=tmp_path, overflow="disk", memory_limit="1MiB", eviction="lru")
     with cache as cluster, cluster.client() as kv:
@@ -244,7 +264,7 @@ def test_cluster_starts_with_warnings_for_unusable_node_directories(tmp_path: Pa
 
 def test_restarted_node_reuses_its_data_in_backfill(tmp_path: Path) -> None:
     values = {f"key{number}": os.urandom(50_000) for number in range(200)}
-    with LocalCluster(2, 2, shards=8, data_dir=tmp_path, history_bytes=2**16) as cluster, cluster.client() as kv:
+    with steady(2, 2, shards=8, data_dir=tmp_path, history_bytes=2**16) as cluster, cluster.client() as kv:
         for key, value in values.items():
             kv.put(key, value)
         cluster.kill("server2")

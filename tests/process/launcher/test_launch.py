@@ -19,8 +19,10 @@ from typing import Any
 import pytest
 
 from tests.process.support import (
+    NO_FAILOVER,
     WAIT_S,
     answering,
+    as_flags,
     command,
     environment,
     eventually,
@@ -40,7 +42,10 @@ pytestmark = [
     pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
 ]
 
-SMALL = ("--nodes", "3", "--rep", "2", "--shards", "64", "--port", "0")
+ANY_CLUSTER = ("--shards", "64", "--port", "0", *as_flags(NO_FAILOVER))
+SINGLE = ("--nodes", "1", *ANY_CLUSTER)
+PAIR = ("--nodes", "2", "--rep", "2", *ANY_CLUSTER)
+SMALL = ("--nodes", "3", "--rep", "2", *ANY_CLUSTER)
 # With these flags, no node is declared dead by a timeout during a test.
 NO_TIMEOUTS = ("--suspect-ms", "300000", "--dead-ms", "600000")
 
@@ -103,11 +108,11 @@ Launch = Callable[..., Launched]
 
 @pytest.fixture
 def launch(tmp_path: Path) -> Iterator[Launch]:
-    """Return a function that starts a foreground launcher. All of them are stopped after the test."""
+    """Return a function that starts a foreground launcher, by default of one node. All are stopped after the test."""
     with ExitStack() as stack:
 
         def launch(*arguments: str, run_dir: Path = tmp_path / "run") -> Launched:
-            launched = Launched(run_dir, *(arguments or SMALL))
+            launched = Launched(run_dir, *(arguments or SINGLE))
             stack.callback(launched.end)
             return launched
 
@@ -170,9 +175,9 @@ def test_commands_and_client_find_cluster_through_run_directory(
     run_dir = {"ZKV_RUN_DIR": str(cluster.run_dir)}
     closed_port = "tcp://127.0.0.1:1"
     assert "OK" in succeed("client", "put", "key1", "value1", **run_dir)
-    assert "server3" in succeed("admin", "status", **run_dir)
+    assert "server1" in succeed("admin", "status", **run_dir)
     assert json.loads(succeed("bench", "--operations", "10", "--keys", "10", "--json", **run_dir))
-    assert "server3" in succeed("launch", "status", **run_dir)
+    assert "server1" in succeed("launch", "status", **run_dir)
     monkeypatch.setenv("ZKV_RUN_DIR", str(cluster.run_dir))
     with Client() as kv:
         assert kv.get("key1") == "value1"
@@ -207,7 +212,7 @@ def test_request_without_cluster_exits_with_status_3(tmp_path: Path, request_: l
 
 
 def test_status_shows_killed_node_as_dead(launch: Launch) -> None:
-    cluster = launch()
+    cluster = launch(*PAIR)
     pid = cluster.node("server2")["pid"]
     output = cluster.command("kill", "server2")
     assert re.search(rf"server2 .*\b{pid}\b.*{re.escape(str(cluster.run_dir))}", output)
@@ -221,14 +226,14 @@ def test_status_shows_killed_node_as_dead(launch: Launch) -> None:
 
 def test_run_directory_may_be_longer_than_socket_address(tmp_path: Path) -> None:
     run_dir = str(tmp_path / ("long" * 30))
-    succeed("launch", "start", *SMALL, "--detach", "--run-dir", run_dir)
-    assert "server3" in succeed("launch", "status", "--run-dir", run_dir)
+    succeed("launch", "start", *SINGLE, "--detach", "--run-dir", run_dir)
+    assert "server1" in succeed("launch", "status", "--run-dir", run_dir)
     succeed("launch", "stop", "--run-dir", run_dir)
 
 
 def test_kill_and_stop_prompt_on_terminal_before_losing_keys(launch: Launch) -> None:
     """The other tests run these commands without a terminal, where they do not prompt."""
-    cluster = launch(*SMALL, "--durability", "none")
+    cluster = launch(*PAIR, "--durability", "none")
     run_dir = {"ZKV_RUN_DIR": str(cluster.run_dir)}
     succeed("client", "put", "key1", "value1", **run_dir)
     done = answering("n", "launch", "kill", "server1", "server2", **run_dir)
@@ -247,7 +252,7 @@ def test_kill_and_stop_prompt_on_terminal_before_losing_keys(launch: Launch) -> 
 
 
 def test_ctrl_c_stops_nodes_then_manager(launch: Launch) -> None:
-    cluster = launch()
+    cluster = launch(*PAIR)
     pids = cluster.pids()
     group = os.getpgid(cluster.process.pid)
     assert all(os.getpgid(pid) != group for pid in pids)  # so Ctrl-C reaches only the launcher
@@ -255,14 +260,14 @@ def test_ctrl_c_stops_nodes_then_manager(launch: Launch) -> None:
     assert cluster.process.wait(WAIT_S) == 0
     assert not any(is_up(pid) for pid in pids)
     exits = cluster.clean_exits()
-    assert sorted(exits[:3]) == ["server1", "server2", "server3"]
-    assert exits[3:] == ["manager"]
+    assert sorted(exits[:2]) == ["server1", "server2"]
+    assert exits[2:] == ["manager"]
 
 
 def test_ctrl_c_during_start_cleans_up(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = subprocess.Popen(
-        command("launch", "start", *SMALL, "--run-dir", str(run_dir)),
+        command("launch", "start", *SINGLE, "--run-dir", str(run_dir)),
         env=environment(),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -288,7 +293,7 @@ def test_stop_shuts_down_paused_processes_cleanly(launch: Launch) -> None:
 
 
 def test_killed_launcher_leaves_no_process_and_allows_new_start(launch: Launch) -> None:
-    cluster = launch()
+    cluster = launch(*PAIR)
     pids = cluster.pids()
     port = cluster.manager.rpartition(":")[2]
     cluster.command("kill", "server2", "--signal", "STOP")  # so that it cannot handle SIGTERM
@@ -299,7 +304,7 @@ def test_killed_launcher_leaves_no_process_and_allows_new_start(launch: Launch) 
     assert (cluster.run_dir / "control.sock").exists()
     assert run("launch", "status", "--run-dir", str(cluster.run_dir)).returncode == 3
 
-    again = launch("--nodes", "3", "--rep", "2", "--shards", "64", "--port", port)
+    again = launch(*PAIR, "--port", port)
     assert again.manager.rpartition(":")[2] == port
     assert not set(again.pids()) & set(pids)
     assert run("client", "get", "key1", ZKV_MANAGER=again.manager).returncode == 1  # a new, empty cluster
@@ -327,35 +332,15 @@ def test_start_kills_a_recorded_process_only_if_it_is_a_server_of_this_directory
 
 
 @pytest.mark.parametrize("detach", [["--detach"], []])
-def test_second_start_in_same_run_directory_is_refused(launch: Launch, detach: list[str]) -> None:
-    cluster = launch()
-    pids = cluster.pids()
-    done = run("launch", "start", *SMALL, *detach, "--run-dir", str(cluster.run_dir))
-    assert done.returncode == 2
-    assert str(cluster.process.pid) in done.stderr
-    assert f"zkv stop --run-dir {cluster.run_dir}" in done.stderr
-    check_wording(done.stderr)
-    assert cluster.pids() == pids
-
-
-@pytest.mark.parametrize("detach", [["--detach"], []])
 def test_start_on_port_in_use_is_refused(tmp_path: Path, detach: list[str]) -> None:
+    before = marked_processes().keys()
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         done = run("launch", "start", "--port", str(port), *detach, "--run-dir", str(tmp_path / "run"))
     assert done.returncode == 2
     assert str(port) in done.stderr
     check_wording(done.stderr)
-    assert not marked_processes()
-
-
-def test_second_cluster_on_same_port_is_refused(launch: Launch, tmp_path: Path) -> None:
-    cluster = launch()
-    port = cluster.manager.rpartition(":")[2]
-    done = run("launch", "start", "--port", port, "--detach", "--run-dir", str(tmp_path / "second"))
-    assert done.returncode == 2
-    assert re.search(rf"\b{port}\b.*--port", done.stderr)
-    assert done.stderr.count("\n") == 1
+    assert marked_processes().keys() <= before
 
 
 def test_start_in_foreign_directory_is_refused(tmp_path: Path) -> None:
@@ -388,12 +373,6 @@ def test_invalid_arguments_exit_with_status_2(tmp_path: Path, arguments: list[st
     assert not (tmp_path / "run").exists()
 
 
-def test_kill_of_unknown_name_lists_known_names(launch: Launch) -> None:
-    done = run("launch", "kill", "server4", "--run-dir", str(launch().run_dir))
-    assert done.returncode == 2
-    assert re.fullmatch(r"Error: .*'server4'.* server1, server2, server3, manager\n", done.stderr)
-
-
 # --- deaths -------------------------------------------------------------------------------------------------------
 
 
@@ -409,16 +388,16 @@ def assert_reported(cluster: Launched, name: str) -> None:
 
 
 def test_reaped_node_is_reported_to_manager(launch: Launch) -> None:
-    cluster = launch(*SMALL, *NO_TIMEOUTS)
+    cluster = launch(*PAIR, *NO_TIMEOUTS)
     os.kill(cluster.node("server2")["pid"], signal.SIGKILL)  # bypassing the launcher
     assert_reported(cluster, "server2")
     with AdminLink(cluster.manager) as link:
         states = {node["name"]: node["state"] for node in link.status()["nodes"]}
-    assert states == {"server1": "up", "server2": "dead", "server3": "up"}
+    assert states == {"server1": "up", "server2": "dead"}
 
 
 def test_death_is_reported_to_a_manager_that_was_down(launch: Launch) -> None:
-    cluster = launch(*SMALL, *NO_TIMEOUTS, "--no-manager-restart")
+    cluster = launch(*PAIR, *NO_TIMEOUTS, "--no-manager-restart")
     cluster.command("kill", "manager")
     cluster.command("kill", "server2")
     assert cluster.status()["manager"]["up"] is False  # the launcher still replies
@@ -427,7 +406,7 @@ def test_death_is_reported_to_a_manager_that_was_down(launch: Launch) -> None:
 
 
 def test_death_is_reported_to_a_manager_that_was_paused(launch: Launch) -> None:
-    cluster = launch(*SMALL, *NO_TIMEOUTS)
+    cluster = launch(*PAIR, *NO_TIMEOUTS)
     cluster.command("kill", "manager", "--signal", "STOP")
     cluster.command("kill", "server2")
     cluster.command("status")
@@ -436,29 +415,15 @@ def test_death_is_reported_to_a_manager_that_was_paused(launch: Launch) -> None:
 
 
 def test_kill_with_after_delays_the_signal(launch: Launch) -> None:
-    cluster = launch()
-    pids = {name: cluster.node(name)["pid"] for name in ("server1", "server2", "server3")}
-    output = cluster.command("kill", "server3", "--after", "3600")
-    assert re.search(rf"server3 .*\b{pids['server3']}\b.*SIGKILL.*3600", output)
+    cluster = launch(*PAIR)
+    pids = {name: cluster.node(name)["pid"] for name in ("server1", "server2")}
+    output = cluster.command("kill", "server2", "--after", "3600")
+    assert re.search(rf"server2 .*\b{pids['server2']}\b.*SIGKILL.*3600", output)
     check_wording(output)
     cluster.command("kill", "server1", "--after", "0.05")
     assert gone(pids["server1"])
     eventually(lambda: not cluster.node("server1")["up"], "server1 is reaped")
-    assert is_up(pids["server3"])
-
-
-def test_stop_and_cont_signals_pause_and_resume_node(launch: Launch) -> None:
-    cluster = launch()
-    pid = cluster.node("server1")["pid"]
-
-    def state() -> str:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-
-    assert "SIGSTOP" in cluster.command("kill", "server1", "--signal", "stop")
-    eventually(lambda: state() == "T", "server1 is stopped")
-    assert cluster.node("server1")["up"] is True
-    cluster.command("kill", "server1", "--signal", "CONT")
-    eventually(lambda: state() != "T", "server1 resumes")
+    assert is_up(pids["server2"])
 
 
 # --- the manager --------------------------------------------------------------------------------------------------
@@ -501,7 +466,7 @@ def test_restart_replaces_running_manager_on_same_port(launch: Launch) -> None:
 
 
 def test_manager_stays_down_with_no_manager_restart(launch: Launch) -> None:
-    cluster = launch(*SMALL, "--no-manager-restart")
+    cluster = launch(*SINGLE, "--no-manager-restart")
     endpoint = cluster.manager
     cluster.command("kill", "manager")
     assert cluster.status()["manager"] == {"endpoint": endpoint, "pid": None, "up": False}
@@ -516,7 +481,7 @@ def test_manager_stays_down_with_no_manager_restart(launch: Launch) -> None:
 
 def test_port_of_dead_manager_is_released_with_no_manager_restart(launch: Launch) -> None:
     """Connections are refused immediately, and a manager started manually on that port finds its cluster."""
-    cluster = launch(*SMALL, "--no-manager-restart")
+    cluster = launch(*SINGLE, "--no-manager-restart")
     endpoint = cluster.manager
     port = int(endpoint.rpartition(":")[2])
     succeed("client", "put", "key1", "value1", ZKV_MANAGER=endpoint)
@@ -537,28 +502,71 @@ def test_port_of_dead_manager_is_released_with_no_manager_restart(launch: Launch
     assert succeed("client", "get", "key1", "--raw", ZKV_MANAGER=endpoint).strip() == "value1"
 
 
-def test_children_do_not_inherit_run_directory_lock(launch: Launch) -> None:
+# --- tests that leave the cluster as it is, and so share one -------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Launched]:
+    launched = Launched(tmp_path_factory.mktemp("shared") / "run", *PAIR)
+    yield launched
+    launched.end()
+
+
+@pytest.mark.parametrize("detach", [["--detach"], []])
+def test_second_start_in_same_run_directory_is_refused(cluster: Launched, detach: list[str]) -> None:
+    pids = cluster.pids()
+    done = run("launch", "start", *SMALL, *detach, "--run-dir", str(cluster.run_dir))
+    assert done.returncode == 2
+    assert str(cluster.process.pid) in done.stderr
+    assert f"zkv stop --run-dir {cluster.run_dir}" in done.stderr
+    check_wording(done.stderr)
+    assert cluster.pids() == pids
+
+
+def test_second_cluster_on_same_port_is_refused(cluster: Launched, tmp_path: Path) -> None:
+    port = cluster.manager.rpartition(":")[2]
+    done = run("launch", "start", "--port", port, "--detach", "--run-dir", str(tmp_path / "second"))
+    assert done.returncode == 2
+    assert re.search(rf"\b{port}\b.*--port", done.stderr)
+    assert done.stderr.count("\n") == 1
+
+
+def test_kill_of_unknown_name_lists_known_names(cluster: Launched) -> None:
+    done = run("launch", "kill", "server4", "--run-dir", str(cluster.run_dir))
+    assert done.returncode == 2
+    assert re.fullmatch(r"Error: .*'server4'.* server1, server2, manager\n", done.stderr)
+
+
+def test_stop_and_cont_signals_pause_and_resume_node(cluster: Launched) -> None:
+    pid = cluster.node("server1")["pid"]
+
+    def state() -> str:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+
+    assert "SIGSTOP" in cluster.command("kill", "server1", "--signal", "stop")
+    eventually(lambda: state() == "T", "server1 is stopped")
+    assert cluster.node("server1")["up"] is True
+    cluster.command("kill", "server1", "--signal", "CONT")
+    eventually(lambda: state() != "T", "server1 resumes")
+
+
+def test_children_do_not_inherit_run_directory_lock(cluster: Launched) -> None:
     """Otherwise a child that outlives its launcher for a moment would prevent the next start."""
-    cluster = launch()
-    cluster.command("kill", "server1", "--signal", "STOP")
-    os.kill(cluster.process.pid, signal.SIGSTOP)
-    for pid in marked_processes().keys() - {cluster.process.pid}:
+    for pid in cluster.pids():
         for fd in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(FileNotFoundError):  # the process has closed it since the listing
                 assert os.readlink(fd) != str(cluster.run_dir / "lock")
     with (cluster.run_dir / "lock").open() as lock, pytest.raises(BlockingIOError):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    os.kill(cluster.process.pid, signal.SIGCONT)
 
 
-def test_idle_launcher_does_not_busy_poll(launch: Launch) -> None:
-    cluster = launch()
+def test_idle_launcher_does_not_busy_poll(cluster: Launched) -> None:
 
     def switches() -> int:
         text = Path(f"/proc/{cluster.process.pid}/status").read_text()
         return int(re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", text, re.MULTILINE)[0])
 
     cluster.command("status")  # once it replies, the start is complete
-    before = switches()
+    start_s, before = time.monotonic(), switches()
     time.sleep(0.5)  # the measurement interval
-    assert switches() - before <= 5
+    assert switches() - before <= 10 * (time.monotonic() - start_s)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import WAIT_S, environment, eventually, gone, is_up, succeed
+from tests.process.support import NO_FAILOVER, STEADY, WAIT_S, environment, eventually, gone, is_up, succeed
 from tests.support.wording import check_wording, raises
 from zkv import LocalCluster
 from zkv.errors import LaunchError, NotRunning, SettingError
@@ -28,6 +28,8 @@ pytestmark = [
 Make = Callable[..., LocalCluster]
 RECONNECTED_S = 1.5
 """ZeroMQ retries a connection within this time."""
+PACE_S = 0.005
+"""The pause between the calls of a background load."""
 
 
 def pids_of(cluster: LocalCluster) -> dict[str, int]:
@@ -36,7 +38,7 @@ def pids_of(cluster: LocalCluster) -> dict[str, int]:
 
 
 def test_cluster_serves_until_close_and_then_leaves_nothing(tmp_path: Path) -> None:
-    with LocalCluster(nodes=3, replicas=2, shards=64) as cluster, cluster.client() as kv:
+    with LocalCluster(nodes=3, replicas=2, shards=64, **STEADY) as cluster, cluster.client() as kv:
         assert cluster.names == ["server1", "server2", "server3"]
         assert cluster.health()["inactive_shards"] == 0
         put = kv.put("key1", "value1")
@@ -54,25 +56,20 @@ def test_cluster_serves_until_close_and_then_leaves_nothing(tmp_path: Path) -> N
 
 
 def test_two_clusters_are_independent(local_cluster: Make) -> None:
-    first, second = (local_cluster(nodes=1, replicas=1, shards=16) for _ in range(2))
-    with first.client() as first_client, second.client() as two:
+    first, second = (local_cluster(nodes=1, replicas=1, shards=16, **STEADY) for _ in range(2))
+    with first.client() as first_client, second.client() as second_client:
         first_client.put("key", "first")
-        assert two.get("key") is None
+        assert second_client.get("key") is None
 
 
-def test_explicit_run_directory_is_kept(tmp_path: Path) -> None:
-    with LocalCluster(nodes=1, replicas=1, shards=16, run_dir=tmp_path / "mine") as cluster:
-        # The commands can use it too.
-        assert "server1" in succeed("launch", "status", "--run-dir", str(cluster.run_dir))
+def test_settings_are_passed_to_manager_and_explicit_run_directory_is_kept(tmp_path: Path) -> None:
+    with LocalCluster(1, shards=16, lease_ms=700, drift_margin=0.125, run_dir=tmp_path / "mine") as cluster:
+        assert cluster.health()["shards"] == 16
+        manager = Path(f"/proc/{pids_of(cluster)['manager']}/cmdline").read_text().split("\0")
+        assert manager[manager.index("--lease-ms") + 1] == "700"
+        assert manager[manager.index("--drift-margin") + 1] == "0.125"
+        assert "server1" in succeed("launch", "status", "--run-dir", str(cluster.run_dir))  # commands can use it too
     assert (tmp_path / "mine" / "server1.log").exists()
-
-
-def test_settings_are_passed_to_manager(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=1, replicas=1, shards=16, lease_ms=700, drift_margin=0.125)
-    assert cluster.health()["shards"] == 16
-    manager = Path(f"/proc/{pids_of(cluster)['manager']}/cmdline").read_text().split("\0")
-    assert manager[manager.index("--lease-ms") + 1] == "700"
-    assert manager[manager.index("--drift-margin") + 1] == "0.125"
 
 
 @pytest.mark.parametrize(
@@ -107,7 +104,7 @@ import os, sys, threading
 from zkv import LocalCluster
 made = []
 def make():
-    made.append(LocalCluster(nodes=2, replicas=2, shards=16))
+    made.append(LocalCluster(nodes=1, shards=16))
     status = made[0].status()
     pids = [status["manager"]["pid"], made[0].launcher_pid, *(node["pid"] for node in status["nodes"])]
     print(*pids, made[0].run_dir, flush=True)
@@ -152,22 +149,13 @@ def test_cluster_stops_when_owner_exits_without_close() -> None:
     assert not run_dir.exists()
 
 
-def test_cluster_survives_exit_of_forked_child() -> None:
-    process, pids, _ = script(
-        "make()\nif os.fork() == 0: sys.exit()\nos.wait()\nprint('waited', flush=True)\nsys.stdin.read()\n"
-    )
-    with process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "waited\n"
-        assert all(is_up(pid) for pid in pids)
-        process.communicate("")
-
-
-def test_cluster_survives_exit_of_creating_thread() -> None:
+def test_cluster_survives_exit_of_creating_thread_and_of_forked_child() -> None:
     process, pids, _ = script(
         "thread = threading.Thread(target=make)\n"
         "thread.start()\n"
         "thread.join()\n"
+        "if os.fork() == 0: sys.exit()\n"
+        "os.wait()\n"
         "print('joined', flush=True)\n"
         "sys.stdin.read()\n"
     )
@@ -184,7 +172,7 @@ def all_survive(pids: list[int]) -> bool:
 
 
 def test_cluster_stops_when_launcher_is_killed(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=2, replicas=2, shards=16)
+    cluster = local_cluster(nodes=1, shards=16)
     pids = pids_of(cluster)
     os.kill(cluster.launcher_pid, signal.SIGKILL)
     assert all(gone(pid) for pid in pids.values())
@@ -198,7 +186,7 @@ def test_cluster_stops_when_launcher_is_killed(local_cluster: Make) -> None:
 
 
 def test_kill_waits_for_death_and_rejects_invalid_requests(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=4, replicas=3, shards=64)
+    cluster = local_cluster(nodes=3, replicas=3, shards=64, **STEADY)
     pids = pids_of(cluster)
     with cluster.client() as kv:
         keys: dict[str | bytes, str] = {f"key{number}": f"value{number}" for number in range(50)}
@@ -214,13 +202,13 @@ def test_kill_waits_for_death_and_rejects_invalid_requests(local_cluster: Make) 
     with pytest.raises(LaunchError, match=r"'HUP'.*KILL"):
         cluster.kill("server2", signal="HUP")
     with raises(LaunchError):
-        cluster.kill(["server2", "server4"])  # type: ignore[arg-type]
+        cluster.kill(["server1", "server2"])  # type: ignore[arg-type]
     assert cluster.health()["nodes"], "the launcher is still running"
 
 
 def test_peers_stop_reconnecting_to_dead_node(local_cluster: Make) -> None:
     """A ZeroMQ socket reconnects forever, so sockets to dead nodes would accumulate and waste CPU time."""
-    cluster = local_cluster(nodes=3, replicas=2, shards=16)
+    cluster = local_cluster(nodes=3, replicas=2, shards=16, **STEADY)
     with cluster.client() as kv:
         kv.mput({f"key{number}": number for number in range(100)})
         endpoint = next(node["endpoint"] for node in cluster.status()["nodes"] if node["name"] == "server1")
@@ -253,9 +241,9 @@ def test_paused_primary_is_replaced_and_resumes_without_stale_read(local_cluster
     ],
 )
 def test_cluster_serves_without_manager(local_cluster: Make, duration_s: float) -> None:
-    cluster = local_cluster(nodes=5, replicas=3, manager_restart=False)
+    cluster = local_cluster(nodes=3, replicas=3, shards=16, manager_restart=False, **NO_FAILOVER)
     before = cluster.health()
-    with cluster.client() as kv:  # a client that has the shard map does not need the manager
+    with cluster.client(timeout_s=WAIT_S) as kv:  # a client that has the shard map does not need the manager
         kv.put("key0", "before")
         cluster.kill("manager")
         count = 0
@@ -265,6 +253,7 @@ def test_cluster_serves_without_manager(local_cluster: Make, duration_s: float) 
             kv.put(key, count)
             assert kv.get(key) == count
             count += 1
+            time.sleep(PACE_S)
         assert cluster.status()["manager"]["up"] is False
 
         cluster.restart_manager()
@@ -281,8 +270,8 @@ def test_cluster_serves_without_manager(local_cluster: Make, duration_s: float) 
 
 def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make) -> None:
     """The client receives no shard map broadcasts, so after an unanswered request it asks the manager and retries."""
-    cluster = local_cluster(nodes=5, replicas=3)
-    with cluster.client(subscribe=False) as kv:
+    cluster = local_cluster(nodes=3, replicas=3, shards=16, **STEADY)
+    with cluster.client(subscribe=False, timeout_s=WAIT_S) as kv:
         first = kv.put("key1", "value1")
         cluster.kill(first.server)
         assert kv.get("key1") == "value1"
@@ -296,14 +285,14 @@ def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make
 
 def test_concurrent_writers_lose_nothing_when_primary_dies(local_cluster: Make) -> None:
     """The writers see only a pause, and every acknowledged write is still there."""
-    cluster = local_cluster(nodes=5, replicas=3)
+    cluster = local_cluster(nodes=3, replicas=3, shards=16, **STEADY)
     stop = threading.Event()
     newest: dict[str, tuple[int, int]] = {}
 
     def write(key: str) -> None:
         with cluster.client(timeout_s=WAIT_S) as kv:
             count = 0
-            while not stop.is_set():
+            while not stop.wait(PACE_S):
                 newest[key] = (kv.put(key, count).version, count)
                 count += 1
 

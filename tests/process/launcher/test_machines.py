@@ -6,7 +6,7 @@ import json
 import os
 import re
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,10 +24,16 @@ on_ssh, on_slurm = (pytest.mark.parametrize("site", [daemon], indirect=True) for
 
 
 @pytest.fixture
-def site(request: pytest.FixtureRequest, namespaces: Any) -> Iterator[Site]:
+def hosts() -> Sequence[str]:
+    """The machines of `site`. A test that needs fewer overrides this with a parameter."""
+    return HOSTS
+
+
+@pytest.fixture
+def site(request: pytest.FixtureRequest, namespaces: Any, hosts: Sequence[str]) -> Iterator[Site]:
     if lack := missing(request.param):
         pytest.skip(lack)
-    with Site(request.param, HOSTS) as made:
+    with Site(request.param, hosts) as made:
         made.variables["ZKV_SHARDS"] = "32"
         (made.home / "examples").symlink_to(ROOT / "examples")
         yield made
@@ -42,7 +48,7 @@ def run_manual_block(site: Site, mark: str) -> None:
 
 
 def wait_until_idle(site: Site) -> None:
-    until(lambda: all(len(site.pids(host)) == 1 for host in HOSTS), "only the daemons are left")
+    until(lambda: all(len(site.pids(host)) == 1 for host in site.hosts), "only the daemons are left")
 
 
 @on_ssh
@@ -91,6 +97,7 @@ def test_copy_of_run_directory_takes_over_only_a_stopped_cluster(site: Site) -> 
 
 
 @on_ssh
+@pytest.mark.parametrize("hosts", [HOSTS[:2]], ids=["two hosts"])
 @pytest.mark.parametrize(
     ("line", "named"),
     [
@@ -183,6 +190,7 @@ def test_slurm_jobs_get_the_users_partition_and_added_nodes_get_separate_machine
 
 
 @on_slurm
+@pytest.mark.parametrize("hosts", [HOSTS[:1]], ids=["one host"])
 def test_job_state_reads_the_answers_of_a_real_controller(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURM_CONF", site.variables["SLURM_CONF"])
     job = site.run("sbatch --parsable --hold --wrap true").strip()

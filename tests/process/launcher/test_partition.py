@@ -21,6 +21,8 @@ pytestmark = [
 ]
 
 Make = Callable[..., LocalCluster]
+QUICK = {"heartbeat_ms": 30}
+"""Shards move every few heartbeats."""
 KEYS = {f"key{number}": number for number in range(64)}
 
 
@@ -28,6 +30,11 @@ def states(cluster: LocalCluster) -> dict[str, str]:
     """Return name -> state in the manager's view, for the nodes whose processes are running."""
     boots = {node["boot"] for node in cluster.status()["nodes"] if node["up"]}
     return {node["name"]: node["state"] for node in cluster.health()["nodes"] if node["boot"] in boots}
+
+
+def wait_until_all_are_up(cluster: LocalCluster) -> None:
+    """A node that stalls is down for a moment, because these clusters must detect silence."""
+    eventually(lambda: states(cluster) == dict.fromkeys(cluster.names, "up"), "all nodes are up")
 
 
 def shared_shards(cluster: LocalCluster, *names: str) -> int:
@@ -56,7 +63,7 @@ class Writer(threading.Thread):
     def run(self) -> None:
         with self._cluster.client(timeout_s=WAIT_S) as kv:
             count = 0
-            while not self._over.is_set():
+            while not self._over.wait(0.005):
                 self.acknowledged = (kv.put(self.key, count).version, count)
                 count += 1
 
@@ -95,7 +102,7 @@ def assert_acknowledged(kv: Any, writers: list[Writer]) -> None:
 
 def test_partitioned_primary_is_replaced_and_rejoins(local_cluster: Make, writers: Callable[..., list[Writer]]) -> None:
     """A partitioned primary must stop acknowledging writes, so that no acknowledged write is lost."""
-    cluster = local_cluster(nodes=4, replicas=3, shards=64)
+    cluster = local_cluster(nodes=3, replicas=2, shards=16, **QUICK)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
         busy = writers(cluster, "key0", "key1", "key2", "key3")
@@ -113,7 +120,7 @@ def test_partitioned_primary_is_replaced_and_rejoins(local_cluster: Make, writer
 
         cluster.reconnect()
         cluster.wait_healthy()
-        assert states(cluster) == dict.fromkeys(cluster.names, "up")
+        wait_until_all_are_up(cluster)
         assert_acknowledged(kv, busy)
         rest = [key for key in KEYS if key not in {writer.key for writer in busy}]
         assert kv.mget(rest) == [KEYS[key] for key in rest]
@@ -123,10 +130,10 @@ def test_nodes_partitioned_from_each_other_stop_sharing_shards(
     local_cluster: Make, writers: Callable[..., list[Writer]]
 ) -> None:
     """Both reach the manager, which must separate them once their peer reports have persisted (SAFETY 32)."""
-    cluster = local_cluster(nodes=4, replicas=3, shards=64)
+    cluster = local_cluster(nodes=3, replicas=2, shards=16, **QUICK)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
-        assert shared_shards(cluster, "server1", "server2")
+        eventually(lambda: shared_shards(cluster, "server1", "server2"), "they share shards")
         cluster.partition("server1", apart_from="server2")
         kv.mput({key: value + 1 for key, value in KEYS.items()})
         busy = writers(cluster, "key0", "key1", "key2", "key3")
@@ -134,7 +141,7 @@ def test_nodes_partitioned_from_each_other_stop_sharing_shards(
             writer.wait_for_writes()
         eventually(lambda: not shared_shards(cluster, "server1", "server2"), "they share no shard any more")
         eventually(lambda: cluster.health()["health"] == "healthy", "others take the copies")
-        assert states(cluster) == dict.fromkeys(cluster.names, "up")
+        wait_until_all_are_up(cluster)
         cluster.reconnect()
         assert_acknowledged(kv, busy)
         eventually(lambda: shared_shards(cluster, "server1", "server2"), "they share shards again")
@@ -142,7 +149,7 @@ def test_nodes_partitioned_from_each_other_stop_sharing_shards(
 
 def test_side_with_manager_takes_over_all_shards(local_cluster: Make) -> None:
     """Two nodes are partitioned off together, and the other three still reach the manager."""
-    cluster = local_cluster(nodes=5, replicas=3, shards=64)
+    cluster = local_cluster(nodes=5, replicas=3, shards=16, **QUICK)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
         cluster.partition("server1", "server2")
@@ -155,8 +162,8 @@ def test_side_with_manager_takes_over_all_shards(local_cluster: Make) -> None:
 def test_writes_continue_while_manager_is_partitioned(
     local_cluster: Make, writers: Callable[..., list[Writer]]
 ) -> None:
-    cluster = local_cluster(nodes=3, replicas=2, shards=64)
-    with cluster.client() as kv:
+    cluster = local_cluster(nodes=3, replicas=2, shards=16, **QUICK)
+    with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
         busy = writers(cluster, "key0", "key1")
         for writer in busy:
@@ -170,8 +177,8 @@ def test_writes_continue_while_manager_is_partitioned(
         assert_acknowledged(kv, busy)
 
 
-def test_partition_from_clients_times_out_calls_but_keeps_cluster_healthy(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=1, replicas=1, shards=16)
+def test_partition_from_clients_times_out_calls_but_keeps_cluster_healthy(steady_cluster: Make) -> None:
+    cluster = steady_cluster(nodes=1, replicas=1, shards=16)
     with cluster.client() as kv:
         kv.put("key", 1)
         cluster.partition("server1", apart_from=["clients"])
@@ -185,7 +192,7 @@ def test_partition_from_clients_times_out_calls_but_keeps_cluster_healthy(local_
 
 def test_partition_applies_to_respawned_node(local_cluster: Make) -> None:
     """A partition refers to a node's name, not to its process."""
-    cluster = local_cluster(nodes=3, replicas=2, shards=16, respawn=True)
+    cluster = local_cluster(nodes=3, replicas=2, shards=16, respawn=True, **QUICK)
     cluster.partition("server1")
     cluster.kill("server1")
     eventually(
@@ -197,11 +204,11 @@ def test_partition_applies_to_respawned_node(local_cluster: Make) -> None:
     assert "server1" not in states(cluster)
     cluster.reconnect()
     cluster.wait_healthy()
-    assert states(cluster) == dict.fromkeys(cluster.names, "up")
+    wait_until_all_are_up(cluster)
 
 
 def test_partition_does_not_wait_for_paused_node(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=3, replicas=2, shards=16)
+    cluster = local_cluster(nodes=3, replicas=2, shards=16, **QUICK)
     with cluster.client(timeout_s=WAIT_S) as kv:
         cluster.pause("server1")
         cluster.partition("server1")
@@ -213,7 +220,7 @@ def test_partition_does_not_wait_for_paused_node(local_cluster: Make) -> None:
 
 
 def test_invalid_partition_is_refused(local_cluster: Make) -> None:
-    cluster = local_cluster(nodes=2, replicas=1, shards=16)
+    cluster = local_cluster(nodes=1, shards=16)
     with pytest.raises(LaunchError, match="'server3'"):
         cluster.partition("server3")
     with pytest.raises(LaunchError, match="'server3'"):

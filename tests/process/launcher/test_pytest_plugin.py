@@ -1,5 +1,5 @@
-"""`zkv.pytest_plugin`: runs user-style tests in a separate pytest process, which finds the plugin by its entry
-point.
+"""`zkv.pytest_plugin`: runs user-style tests in a separate pytest process, which finds the plugin by the name of
+its entry point. tests/docs/test_examples.py runs one that loads it unasked.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ def pids(cluster):
     status = cluster.status()
     return [status["manager"]["pid"], *(node["pid"] for node in status["nodes"])]
 
+STEADY = {"suspect_ms": 10_000, "dead_ms": 20_000}
+
 def note(cluster):
     with open("clusters", "a") as file:
         print(cluster.launcher_pid, file=file)
@@ -35,10 +37,14 @@ def note(cluster):
 
 @pytest.fixture
 def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
-    """The directory of a user's tests, with warnings as errors and strict markers."""
+    """The directory of a user's tests, with warnings as errors and strict markers.
+
+    Of the installed plugins only ours is loaded, which halves the time that pytest needs to start.
+    """
     for name in [name for name in os.environ if name.startswith(("PYTEST_XDIST", "COV_"))]:
         monkeypatch.delenv(name)
-    pytester.makeini("[pytest]\naddopts = --strict-markers --strict-config\nfilterwarnings = error\n")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makeini("[pytest]\naddopts = -p zkv --strict-markers --strict-config\nfilterwarnings = error\n")
     return pytester
 
 
@@ -57,13 +63,15 @@ def clusters(run: pytest.Pytester) -> list[str]:
 
 def test_each_test_gets_new_cluster(run: pytest.Pytester) -> None:
     text = """
+@pytest.mark.zkv(**STEADY)
 @pytest.mark.parametrize("number", range(2))
 def test_new(zkv_cluster, zkv_client, number):
     note(zkv_cluster)
     assert zkv_cluster.names == ["server1", "server2", "server3"]
     assert not zkv_client.exists("key")
     zkv_client.put("key", number)
-    zkv_cluster.kill(zkv_client.locate("key"))
+    if number == 0:
+        zkv_cluster.kill(zkv_client.locate("key"))
     assert zkv_client.get("key") == number
     assert zkv_cluster.wait_healthy()["replicas"] == 2
 """
@@ -75,12 +83,13 @@ def test_failed_test_reports_logs_and_leaves_no_process(run: pytest.Pytester) ->
     run.makepyfile(
         HELPERS
         + """
+@pytest.mark.zkv(nodes=2, **STEADY)
 def test_fails(zkv_cluster, zkv_client):
     zkv_client.put("key", 1)
     zkv_cluster.pause("server1")
     Path("pids").write_text(" ".join(map(str, pids(zkv_cluster))))
     zkv_cluster.kill("server2")
-    assert zkv_client.get("key") == 2
+    pytest.fail("on purpose")
 """
     )
     result = run.runpytest_subprocess()
@@ -114,38 +123,36 @@ def test_ini_and_fixture(zkv_cluster, zkv_client):
     assert zkv_cluster.health()["nodes"][0]["zone"] == "a"
     assert zkv_client.timeout_s == 2.5
 
-@pytest.mark.zkv(nodes=2, lease_ms=560, client={"timeout_s": 3.0, "raw": True})
+@pytest.mark.zkv(nodes=3, lease_ms=560, client={"timeout_s": 3.0, "raw": True})
 class TestMarked:
-    @pytest.mark.zkv(nodes=3, client={"timeout_s": 4.0})
+    @pytest.mark.zkv(nodes=2, client={"timeout_s": 4.0})
     def test_marker(self, zkv_cluster, zkv_client):
-        assert (flag(zkv_cluster, "--nodes"), flag(zkv_cluster, "--lease-ms")) == ("3", "560")
+        assert (flag(zkv_cluster, "--nodes"), flag(zkv_cluster, "--lease-ms")) == ("2", "560")
         assert zkv_client.timeout_s == 4.0
         with pytest.raises(ValueError, match="bytes"):
             zkv_client.put("key", "no bytes")
 
-    @pytest.mark.parametrize("zkv_cluster", [{"nodes": 1}, {"nodes": 3}], indirect=True)
+    @pytest.mark.parametrize("zkv_cluster", [{"nodes": 1}, {"nodes": 2}], indirect=True)
     def test_parameter(self, zkv_cluster):
         with open("nodes", "a") as file:
             print(flag(zkv_cluster, "--nodes"), file=file)
 """
     passed(run, text, 4)
-    assert (run.path / "nodes").read_text().split() == ["1", "3"]
+    assert (run.path / "nodes").read_text().split() == ["1", "2"]
 
 
-@pytest.mark.parametrize(
-    ("head", "pattern"),
-    [
-        ("@pytest.mark.zkv(5)", "E *UsageError: *zkv(nodes=5)* 5"),
-        ("@pytest.mark.zkv(lease=5)", "E *SettingError: * lease: *lease_ms*"),
-        ("@pytest.mark.zkv(nodes=1, replicas=2)", "E *SettingError: *replicas*nodes*"),
-        ('@pytest.mark.parametrize("zkv_cluster", [5], indirect=True)', "E *UsageError: *zkv_cluster* 5"),
-    ],
-)
-def test_invalid_options_fail_test_setup(run: pytest.Pytester, head: str, pattern: str) -> None:
-    run.makepyfile(HELPERS + f"\n{head}\ndef test_it(zkv_cluster): pass\n")
+def test_invalid_options_fail_test_setup(run: pytest.Pytester) -> None:
+    errors = {
+        "@pytest.mark.zkv(5)": "E *UsageError: *zkv(nodes=5)* 5",
+        "@pytest.mark.zkv(lease=5)": "E *SettingError: * lease: *lease_ms*",
+        "@pytest.mark.zkv(nodes=1, replicas=2)": "E *SettingError: *replicas*nodes*",
+        '@pytest.mark.parametrize("zkv_cluster", [5], indirect=True)': "E *UsageError: *zkv_cluster* 5",
+    }
+    tests = [f"\n{head}\ndef test_{number}(zkv_cluster): pass\n" for number, head in enumerate(errors)]
+    run.makepyfile(HELPERS + "".join(tests))
     result = run.runpytest_subprocess()
-    result.assert_outcomes(errors=1)
-    result.stdout.fnmatch_lines([pattern])
+    result.assert_outcomes(errors=len(errors))
+    result.stdout.fnmatch_lines([*errors.values()])
 
 
 def test_malformed_ini_option_fails_test_setup(run: pytest.Pytester) -> None:
@@ -157,6 +164,8 @@ def test_malformed_ini_option_fails_test_setup(run: pytest.Pytester) -> None:
 
 def test_shared_cluster_is_emptied_between_tests(run: pytest.Pytester) -> None:
     text = """
+pytestmark = pytest.mark.zkv(nodes=1, **STEADY)
+
 @pytest.mark.parametrize("number", range(3))
 def test_shared(zkv_cluster, zkv_client, number):
     note(zkv_cluster)
@@ -178,7 +187,7 @@ def test_alone(zkv_cluster):
 def test_disturbed_shared_cluster_is_replaced(run: pytest.Pytester) -> None:
     text = """
 import signal
-pytestmark = pytest.mark.zkv(shared=True)
+pytestmark = pytest.mark.zkv(shared=True, **STEADY)
 
 def kill(cluster): cluster.kill("server1")
 def pause(cluster): cluster.pause("server1")
@@ -208,7 +217,7 @@ def test_shared(zkv_cluster, fault):
 def test_shared_clusters_are_cached_by_options_with_lru_eviction(run: pytest.Pytester) -> None:
     """There is one cluster for each set of options, and at most 3 at a time."""
     text = """
-@pytest.mark.zkv(shared=True, nodes=1)
+@pytest.mark.zkv(shared=True, nodes=1, **STEADY)
 @pytest.mark.parametrize("zkv_cluster", [{"shards": n} for n in (1, 2, 3, 1, 4, 2, 1)], indirect=True)
 def test_shared(zkv_cluster):
     note(zkv_cluster)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import WAIT_S, run, succeed
+from tests.process.support import NO_FAILOVER, WAIT_S, run, succeed
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.upgrade import RollingUpgrade
 from zkv.runtime.client.admin_link import AdminLink
@@ -19,7 +19,7 @@ def pids(cluster):
 
 
 def test_upgrade_restarts_nothing_that_is_current_unless_forced(local_cluster):
-    cluster = local_cluster(nodes=2, replicas=2, shards=8)
+    cluster = local_cluster(nodes=2, replicas=2, shards=8, heartbeat_ms=30, **NO_FAILOVER)
     before, arguments = pids(cluster), ("upgrade", "--json", f"--run-dir={cluster.run_dir}")
     with cluster.client() as kv:
         kv.mput({f"key{number}": number for number in range(100)})
@@ -31,7 +31,7 @@ def test_upgrade_restarts_nothing_that_is_current_unless_forced(local_cluster):
 
 
 def test_upgrade_refuses_to_restart_the_only_copy_in_memory(local_cluster):
-    cluster = local_cluster(nodes=1, replicas=1, shards=8)
+    cluster = local_cluster(nodes=1, replicas=1, shards=8, heartbeat_ms=30, **NO_FAILOVER)
     with cluster.client() as kv:
         kv.put("key", 1)
         done = run("launch", "upgrade", "--json", "--force", f"--run-dir={cluster.run_dir}")
@@ -40,7 +40,7 @@ def test_upgrade_refuses_to_restart_the_only_copy_in_memory(local_cluster):
 
 
 def test_upgrade_does_not_begin_on_a_degraded_cluster(local_cluster):
-    cluster = local_cluster(nodes=2, replicas=2, shards=8)
+    cluster = local_cluster(nodes=2, replicas=2, shards=8, heartbeat_ms=30, **NO_FAILOVER)
     cluster.kill("server2")
     before = pids(cluster)
     done = run("launch", "upgrade", "--json", "--force", f"--run-dir={cluster.run_dir}")
@@ -49,7 +49,7 @@ def test_upgrade_does_not_begin_on_a_degraded_cluster(local_cluster):
 
 
 def test_upgrade_starts_the_node_that_an_interrupted_run_left_stopped(local_cluster):
-    cluster = local_cluster(nodes=2, replicas=1, shards=8)
+    cluster = local_cluster(nodes=2, replicas=1, shards=8, heartbeat_ms=30, **NO_FAILOVER)
 
     def interrupt(line):
         if "server1" in line:  # the first line about it announces its drain

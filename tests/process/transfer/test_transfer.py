@@ -13,6 +13,7 @@ import pytest
 import redis
 from click.testing import CliRunner
 
+from tests.process.support import WAIT_S, cluster_of_module
 from tests.support.collections import JOBS, KEYS, contents, fill
 from tests.support.processes import Children, free_ports
 from tests.support.services import missing, until
@@ -28,14 +29,17 @@ pytestmark = pytest.mark.process
 needs_redis = pytest.mark.skipif(bool(missing("redis-server")), reason=missing("redis-server") or "")
 
 
-@pytest.fixture
-def cluster(local_cluster):
-    return local_cluster(1, value_limit_bytes=2**16)
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=16, value_limit_bytes=2**16) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def kv(cluster):
-    with Client(cluster.manager, codec=SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)) as client:
+    codec = SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)
+    with Client(cluster.manager, WAIT_S, codec=codec) as client:
+        client._flush_all()
         yield client
 
 

@@ -8,14 +8,19 @@ from math import inf
 import pytest
 from click.testing import CliRunner
 
-from tests.process.client.conftest import cluster, nothing_is_left  # noqa: F401
+from tests.process.support import cluster_of_module
 from zkv.cli.client import main
 from zkv.cli.commands import scans
 
-# ruff: noqa: F811
 pytestmark = pytest.mark.process
 
 KEYS = [("a",), ("a", -1.5), ("a", 2**63 + 1), ("a", inf), ("a", "inf"), ("a", "'=\"\n😀"), (b"a\xff", b""), ("b", 1)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=16) as cluster:
+        yield cluster
 
 
 @pytest.fixture(params=[None, "shop"])
