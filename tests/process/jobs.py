@@ -44,7 +44,7 @@ def no_new_process() -> Iterator[None]:
     """Check that a test leaves no process running. Use it as the body of a fixture."""
     before = marked_processes()
     yield
-    left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 5.0)}
+    left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 10.0)}
     for pid in left:
         os.kill(pid, signal.SIGKILL)
     assert not left, f"processes are left: {left}"

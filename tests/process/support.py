@@ -32,8 +32,8 @@ WAIT_S = 30.0
 
 STEADY = {"suspect_ms": 10_000, "dead_ms": 20_000}
 """Settings with which a stalled node is neither suspected nor declared down. A killed node is still detected at once,
-because the launcher reports its exit. A restarted manager needs `suspect_ms` to learn the cluster's time, so a test
-that restarts it should set only `dead_ms`.
+because the launcher reports its exit. A restarted manager needs up to these times to learn the cluster's time, so they
+do not suit a test that restarts it.
 """
 
 NO_FAILOVER = {"dead_ms": STEADY["dead_ms"]}
@@ -55,6 +55,17 @@ def eventually(holds: Callable[[], Any], what: str) -> Any:
         assert time.monotonic() < deadline, f"never happened: {what}"
         select.select([], [], [], 0.01)
     return result
+
+
+def with_growing_timeout(attempt: Callable[[float], Any], what: str) -> Any:
+    """Call `attempt` with ever longer timeouts until its result is true, and return that.
+
+    This is for a call that must time out, but only after something else has happened within the same timeout.
+    """
+    for timeout_s in (0.1, 0.4, 1.6, 6.4, WAIT_S):
+        if result := attempt(timeout_s):
+            return result
+    raise AssertionError(f"never happened: {what}")
 
 
 def gone(pid: int, timeout_s: float = WAIT_S) -> bool:

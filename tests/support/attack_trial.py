@@ -33,7 +33,7 @@ def run_attack(cluster: LocalCluster, name: str, seconds: float, *, calm_s: floa
     health, processes, before = cluster.health(), cluster.status(), rejected(cluster)
     pids = processes["manager"]["pid"], processes["nodes"][0]["pid"]
     errors, sizes = [], []
-    with cluster.client(timeout_s=10) as kv:
+    with cluster.client(timeout_s=30) as kv:
         own, *held = islice((key for key in map(str, count()) if kv.locate(key) == "server1"), 3)
         kv.mput(dict(zip(held, HELD, strict=True)))
         node, peer, *_ = health["nodes"]

@@ -33,6 +33,8 @@ PACKAGES: Final = {
 }
 LOGIN: Final = "login"
 WAIT_S: Final = 60.0
+QUICK_ETCD: Final = ("--heartbeat-interval=10", "--election-timeout=50", "--bcrypt-cost=4")
+"""Flags with which an etcd of one member starts sooner."""
 _SLURM: Final = """\
 ClusterName=zkv
 SlurmctldHost={hostname}({address})

@@ -12,13 +12,18 @@ import signal
 import socket
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
 from tests.process.support import STEADY, WAIT_S, gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
-from zkv.client.recipes import locks
+from zkv.client.recipes import ephemeral, locks
+from zkv.client.transactions import commit
+from zkv.runtime.client import cleanups
+
+PATIENT_NODES = Path(__file__).parents[2] / "support" / "patient_nodes"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -56,9 +61,16 @@ def front_end(request: pytest.FixtureRequest) -> FrontEnd:
 
 
 @pytest.fixture(scope="module")
-def cluster(nothing_is_left: None) -> Iterator[LocalCluster]:
-    """A shared cluster, in which tests must not inject faults."""
-    with LocalCluster(nodes=3, replicas=2, shards=16, **STEADY) as cluster:
+def cluster(request: pytest.FixtureRequest, nothing_is_left: None) -> Iterator[LocalCluster]:
+    """A shared cluster, in which tests must not kill a process, and must resume one that they pause.
+
+    It has two nodes, unless the module sets `CLUSTER_NODES`.
+    """
+    nodes = getattr(request.module, "CLUSTER_NODES", 2)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(PATIENT_NODES), prepend=os.pathsep)
+        cluster = LocalCluster(nodes, replicas=min(nodes, 2), shards=16, **STEADY)
+    with cluster:
         yield cluster
 
 
@@ -81,11 +93,13 @@ def port() -> Iterator[int]:
         yield holder.getsockname()[1]
 
 
-@pytest.fixture
-def long_lock_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give each request of a lock a long timeout, so that a short `acquire` does not fail on a slow reply."""
+@pytest.fixture(autouse=True)
+def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lengthen the client's fixed timeouts, so that a slow reply neither fails a short `acquire` nor ends a cleanup."""
     monkeypatch.setattr(locks, "MIN_STEP_S", WAIT_S)
-    monkeypatch.setattr(locks, "CLEANUP_S", WAIT_S)
+    monkeypatch.setattr(cleanups, "GRACE_S", WAIT_S)
+    for module in (commit, ephemeral, locks):
+        monkeypatch.setattr(module, "CLEANUP_S", WAIT_S)
 
 
 @pytest.fixture

@@ -15,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar, cast
 
+import pytest
+
 from zkv import AsyncClient, Client, ZkvError
 from zkv.client.pipelines import AsyncPipeline
 from zkv.client.recipes.locks import AsyncLock
@@ -30,6 +32,12 @@ Script = Generator[ScriptCall, Any, T]
 def script_call(method: str, *arguments: Any, **options: Any) -> ScriptCall:
     """Return a method call for a script to yield: `script_call("get", "key1")`."""
     return lambda kv: getattr(kv, method)(*arguments, **options)
+
+
+def quick_tiers_use(name: str) -> pytest.MarkDecorator:
+    """Mark a costly test whose subject is the same in all front ends: the others run it only in the slow tier."""
+    cases = [pytest.param(other, marks=() if other == name else pytest.mark.slow) for other in FRONT_ENDS]
+    return pytest.mark.parametrize("front_end", cases, indirect=True)
 
 
 class FrontEnd:
@@ -140,4 +148,4 @@ async def _run_concurrently(kv: AsyncClient, scripts: Sequence[Script[Any]]) -> 
     return await asyncio.gather(*(_run_script_async(kv, script) for script in scripts))
 
 
-__all__ = ["FRONT_ENDS", "Awaited", "FrontEnd", "Script", "ScriptCall", "script_call"]
+__all__ = ["FRONT_ENDS", "Awaited", "FrontEnd", "Script", "ScriptCall", "quick_tiers_use", "script_call"]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import FrontEnd
+from tests.process.client.front_ends import FrontEnd, quick_tiers_use
 from zkv import Client, DeleteResult, LocalCluster, Map, PutResult, TooLarge, UsageError, WrongType
 
 pytestmark = pytest.mark.process
@@ -199,8 +199,9 @@ def test_keys_filters_by_prefix_and_type(kv: Client) -> None:
     assert kv.keys("none such", timeout_s=30.0) == []
 
 
+@quick_tiers_use("blocking")
 def test_keys_spans_several_pages(kv: Client) -> None:
-    keys = [f"key{number}" for number in range(20_000)]  # 1250 in each of the 16 shards, 512 to a page
+    keys = [f"key{number}" for number in range(10_000)]  # 625 in each of the 16 shards, 512 to a page
     kv.mput(dict.fromkeys(keys, 0))
     kv.mput(dict.fromkeys(map(str.encode, keys[:5000]), 0))
     assert sorted(kv.keys("key")) == sorted(keys)

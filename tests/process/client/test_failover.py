@@ -8,12 +8,13 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 
 from tests.process.client.front_ends import FrontEnd, Script, ScriptCall, script_call
-from tests.process.support import WAIT_S, eventually
+from tests.process.support import WAIT_S, eventually, with_growing_timeout
 from tests.support.wording import raises
 from zkv import Client, LocalCluster, PutResult, ShardUnavailable, TimedOut, ZkvError
 from zkv.core.client.client import RESULT_LOST
@@ -334,30 +335,26 @@ def test_errors_without_backup_report_outcome_shard_and_endpoint(front_end: Fron
 
 
 def _check_timeouts(kv: Client, lost: list[str], kept: list[str], endpoint: str) -> None:
-    writes: list[ScriptCall] = [script_call("put", lost[0], 1), script_call("incr", lost[0])]
-    for what, unknown in [(script_call("get", lost[0], timeout_s=0.1), False), *((write, True) for write in writes)]:
+    def error_after_sending(method: str, arguments: tuple[Any, ...], timeout_s: float) -> TimedOut | None:
+        sent = kv.stats()["operations"]
         with pytest.raises(TimedOut) as raised:
-            what(_ShortTimeout(kv))
-        error = raised.value
+            getattr(kv, method)(lost[0], *arguments, timeout_s=timeout_s)
+        return raised.value if kv.stats()["operations"] > sent else None
+
+    def results_after_reply(timeout_s: float) -> list[Any] | None:
+        results = kv.mput({lost[0]: 2, kept[0]: 2, lost[1]: 2}, return_exceptions=True, timeout_s=timeout_s)
+        return None if isinstance(results[1], TimedOut) else results
+
+    for method, arguments, unknown in [("get", (), False), ("put", (1,), True), ("incr", (), True)]:
+        error = with_growing_timeout(partial(error_after_sending, method, arguments), "the call is sent")
         assert error.outcome_unknown is unknown
         assert (error.endpoint, error.shard) == (endpoint, shard_of(lost[0], 16))
         assert error.tries >= 1
         back = pickle.loads(pickle.dumps(error))
         assert (str(back), vars(back)) == (str(error), vars(error))
-    # This timeout is longer, because the running node has to reply within it.
-    results = kv.mput({lost[0]: 2, kept[0]: 2, lost[1]: 2}, return_exceptions=True, timeout_s=2.0)
+    results = with_growing_timeout(results_after_reply, "the running node replies")
     assert [type(result) for result in results] == [TimedOut, PutResult, TimedOut]
     assert kv.get(kept[0]) == 2
-
-
-class _ShortTimeout:
-    """A client wrapper whose calls have a short timeout."""
-
-    def __init__(self, kv: Client) -> None:
-        self.kv = kv
-
-    def __getattr__(self, name: str) -> Any:
-        return lambda *arguments, **options: getattr(self.kv, name)(*arguments, **{"timeout_s": 0.1, **options})
 
 
 def _check_lost_shards(kv: Client, lost: list[str], kept: list[str]) -> None:

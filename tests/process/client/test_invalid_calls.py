@@ -15,6 +15,7 @@ from zkv import Client, ClosedError, LocalCluster, ManagerUnreachable, TooLarge,
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import FrontEnd
+from tests.process.client.front_ends import FrontEnd, quick_tiers_use
 from zkv import Client, DeleteResult, Entry, LocalCluster, PutResult, TooLarge, UsageError, WrongType
 
 pytestmark = pytest.mark.process
@@ -242,6 +242,7 @@ def test_append_to_other_type_raises_wrong_type(kv: Client, value: Any, piece: s
     assert kv.get("key") == value
 
 
+@quick_tiers_use("blocking")
 def test_append_beyond_value_limit_raises_too_large(kv: Client) -> None:
     kv.put("data", bytes(VALUE_LIMIT_BYTES - 1))
     kv.put("text", "ü" * (VALUE_LIMIT_BYTES // 2))

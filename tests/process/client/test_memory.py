@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.process.client.front_ends import FrontEnd
-from tests.process.support import WAIT_S
+from tests.process.support import STEADY, WAIT_S
 from zkv import LocalCluster, OutOfMemory, PutResult
 
 pytestmark = pytest.mark.process
@@ -19,7 +19,7 @@ LIMIT_BYTES = 8 * 2**20
 
 def test_full_node_rejects_writes_but_serves_reads_and_deletes(front_end: FrontEnd) -> None:
     with (
-        LocalCluster(nodes=1, replicas=1, shards=16, memory_limit=LIMIT_BYTES) as cluster,
+        LocalCluster(nodes=1, replicas=1, shards=16, memory_limit=LIMIT_BYTES, **STEADY) as cluster,
         front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
     ):
         keys = [f"key{number}" for number in range(100)]

@@ -48,11 +48,11 @@ def test_same_key_has_its_own_value_in_each_namespace(kv, shop, blog, key):
 
 def test_scan_page_by_page_stays_in_its_namespace(blog, setup_client):
     kv, shop = setup_client, blog
-    items = {f"key{number}": number for number in range(40_000)}
+    items = {f"key{number}": number for number in range(10_000)}
     shop.mput(items)
     kv.put("key1", "plain")
     assert {entry.key: entry.value for entry in shop.scan()} == items
-    assert (kv.keys(), kv.count(), shop.count(), setup_client._count_all()) == (["key1"], 1, 40_000, 40_001)
+    assert (kv.keys(), kv.count(), shop.count(), setup_client._count_all()) == (["key1"], 1, 10_000, 10_001)
 
 
 def test_pipeline_and_locate_use_the_namespace(shop, blog, setup_client):

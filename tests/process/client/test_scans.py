@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Awaited, FrontEnd
-from tests.process.support import WAIT_S
+from tests.process.client.front_ends import Awaited, FrontEnd, quick_tiers_use
+from tests.process.support import STEADY, WAIT_S
 from zkv import Client, Entry, LocalCluster, Map, TooLarge, UsageError
 from zkv.client.scan import ShardPage
 from zkv.core.protocol import wire
 
 pytestmark = pytest.mark.process
 
-MANY = 20_000
-"""Enough keys for several pages in each of the 16 shards."""
+MANY = 10_000
+"""Enough keys for two pages in each of the 16 shards."""
 
 
 def test_scan_returns_same_entries_as_entry(kv: Client) -> None:
@@ -31,12 +31,17 @@ def test_scan_returns_same_entries_as_entry(kv: Client) -> None:
     assert list(kv.scan("none such", timeout_s=30.0)) == []
 
 
+def first_attempts(kv: Client) -> int:
+    stats = kv.stats()
+    return stats["operations"] - stats["retries"]
+
+
 def test_small_scan_takes_one_operation_per_node() -> None:
-    with LocalCluster(nodes=3, replicas=1) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(nodes=2, replicas=1, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput({f"key{number}": number for number in range(100)})
-        before = kv.stats()["operations"]
+        before = first_attempts(kv)
         assert (len(kv.keys()), kv.count(), len(list(kv.scan())), len(Map(kv, "key"))) == (100,) * 4
-        assert kv.stats()["operations"] - before == 4 * 3, "not for each of the 1024 shards"
+        assert first_attempts(kv) - before == 4 * 2, "not for each of the 1024 shards"
 
 
 def test_count_and_flush_filter_by_prefix(kv: Client) -> None:
@@ -52,6 +57,7 @@ def test_count_and_flush_filter_by_prefix(kv: Client) -> None:
     assert (kv.count(), kv.count(b"")) == (0, 0)
 
 
+@quick_tiers_use("asyncio")
 def test_scan_count_and_flush_span_several_pages(kv: Client) -> None:
     keys = {f"key{number}": number for number in range(MANY)}
     kv.mput(keys)
@@ -73,6 +79,7 @@ def test_scan_splits_large_values_over_replies(kv: Client) -> None:
     assert {entry.key: entry.value for entry in kv.scan()} == stored
 
 
+@quick_tiers_use("blocking")
 def test_scan_sees_each_key_once_during_concurrent_writes(kv: Client) -> None:
     kv.mput({f"key{number}": 0 for number in range(MANY)})
     kv.mput({f"gone{number}": 0 for number in range(1000)})
@@ -82,9 +89,9 @@ def test_scan_sees_each_key_once_during_concurrent_writes(kv: Client) -> None:
     seen: Counter[Any] = Counter()
     for number, entry in enumerate(kv.scan()):
         seen[entry.key] += 1
-        if number % 4000 == 0:
-            kv.mput({f"new{number}:{place}": 0 for place in range(2000)})
-            kv.mdelete([f"gone{place}" for place in range(number // 20, number // 20 + 200)])
+        if number % 2000 == 0:
+            kv.mput({f"new{number}:{place}": 0 for place in range(1000)})
+            kv.mdelete([f"gone{place}" for place in range(number // 10, number // 10 + 200)])
     assert all(seen[f"key{number}"] == 1 for number in range(MANY))
     assert max(seen.values()) == 1
 
@@ -110,7 +117,7 @@ def test_scan_sees_each_key_once_during_failover_and_drain(front_end: FrontEnd) 
         assert kv.flush("key") == MANY
 
 
-def test_frozen_scan_pages_share_one_snapshot_per_shard(kv: Client) -> None:
+def test_frozen_scan_pages_share_one_snapshot_per_shard(kv: Client, cluster: LocalCluster) -> None:
     """`_scan_page` returns pages as the nodes send them."""
     kv.mput({f"key{number}": (number, None) for number in range(3000)}, ttl_s=3600)
     pages: dict[int, list[ShardPage]] = {shard: [] for shard in range(16)}
@@ -123,13 +130,14 @@ def test_frozen_scan_pages_share_one_snapshot_per_shard(kv: Client) -> None:
             if page.next is not None:
                 left[shard] = page.next
         position = left
+    names = cluster.names
     found = [page for of_shard in pages.values() for page in of_shard]
     assert sum(len(page.keys) for page in found) == 3000
     for page in found:
         assert len(page.keys) == len(page.versions) == len(page.values) == len(page.expiries)
         assert all(expiry > 0 for expiry in page.expiries)
         assert all(version <= page.version for version in page.versions)
-        assert page.server in ("server1", "server2", "server3")
+        assert page.server in names
     for of_shard in pages.values():
         assert len({page.version for page in of_shard}) == 1
     inner = kv.inner if isinstance(kv, Awaited) else kv

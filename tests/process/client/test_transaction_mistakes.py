@@ -20,6 +20,7 @@ from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.settings import ClusterSettings
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
 @pytest.fixture

@@ -19,9 +19,12 @@ from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RAN
 from zkv.core.settings import ClusterSettings
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 3
 ONE_SHARD = [("account", number) for number in range(8)]
 MANY_SHARDS = [f"account:{number}" for number in range(8)]
 both_layouts = pytest.mark.parametrize("keys", [ONE_SHARD, MANY_SHARDS], ids=["one shard", "many shards"])
+in_one_namespace = pytest.mark.parametrize("kv", [pytest.param(None, marks=pytest.mark.slow), "shop"], indirect=True)
+"""For costly tests: only the slow tier repeats them without a namespace."""
 
 
 @pytest.fixture(params=[None, "shop"])
@@ -96,6 +99,7 @@ def test_function_runs_again_if_a_key_that_it_read_has_changed(kv, keys, exists,
 
 
 @both_layouts
+@in_one_namespace
 def test_audits_see_the_same_total_during_concurrent_transfers(cluster, kv, keys):
     kv.mput(dict.fromkeys(keys, 1000))
     stop = threading.Event()
@@ -116,6 +120,7 @@ def test_audits_see_the_same_total_during_concurrent_transfers(cluster, kv, keys
 
 
 @both_layouts
+@in_one_namespace
 def test_concurrent_async_transactions_each_take_effect_once(cluster, kv, keys):
     async def count(tx):
         tx.put(keys[2], "not awaited")
@@ -183,6 +188,7 @@ def test_invalid_transaction_writes_nothing(kv, function, error):
     assert (raised.value.outcome_unknown, kv.exists("a")) == (False, False)
 
 
+@in_one_namespace
 @pytest.mark.parametrize("key", [lambda number: ("a", number), "a{}".format], ids=["one shard", "many shards"])
 def test_transaction_at_its_limits_commits(kv, key):
     items = {key(number): bytes(960) for number in range(TRANSACTION_KEYS)}
@@ -227,6 +233,7 @@ def test_atomic_batches_refuse_weaker_options_and_accept_no_keys(kv):
     assert kv.mput({}, atomic=True) == kv.mget([], atomic=True) == []
 
 
+@in_one_namespace
 def test_range_equals_a_slice_of_the_sorted_keys(kv):
     rng = random.Random(1)
     model = {("p", rng.randrange(50) / 2, rng.randrange(3)): bytes(rng.choice((1, 60_000))) for _ in range(150)}

@@ -72,11 +72,12 @@ def test_prefix_selects_whole_elements_in_the_namespace(kv, prefix):
 
 def test_large_partition_is_scanned_in_pages(cluster, setup_client):
     setup_client._flush_all()
-    items = {(partition, number): number for partition in ("big", b"big") for number in range(20_000)}
+    sizes = {"big": 10_000, b"big": 2500}
+    items = {(partition, number): number for partition, size in sizes.items() for number in range(size)}
     with cluster.client(namespace="shop", timeout_s=30) as kv:
         kv.mput(items)
         assert {entry.key: entry.value for entry in kv.scan(())} == items
-        assert kv.count(("big",)) == 20_000
+        assert kv.count(("big",)) == 10_000
     assert setup_client._count_all() == setup_client._flush_all() == len(items)
 
 

@@ -6,9 +6,11 @@ from datetime import timedelta
 import pytest
 
 from tests.process.client.front_ends import script_call
+from tests.process.support import STEADY
 from zkv import AsyncClient, Client, LocalCluster, TimedOut, UsageError, WrongType
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 MINUTE = timedelta(minutes=1)
 
 
@@ -113,7 +115,7 @@ def test_arguments_in_seconds_accept_timedelta(kv):
 
 
 def test_local_cluster_accepts_timedelta():
-    with LocalCluster(nodes=1, shards=4, start_timeout_s=MINUTE, loss_grace_s=MINUTE) as cluster:
+    with LocalCluster(nodes=1, shards=4, start_timeout_s=MINUTE, loss_grace_s=MINUTE, **STEADY) as cluster:
         cluster.drain(cluster.add(timeout_s=MINUTE), timeout_s=MINUTE)
         assert cluster.wait_healthy(MINUTE)["health"] == "healthy"
         assert cluster.client(timeout_s=MINUTE).timeout_s == 60

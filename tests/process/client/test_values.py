@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import FrontEnd
+from tests.process.client.front_ends import FrontEnd, quick_tiers_use
+from tests.process.support import STEADY
 from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
 from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
 from zkv.codecs import PickleCodec
@@ -29,7 +30,7 @@ VALUES: dict[str, Any] = {
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left: None) -> Iterator[LocalCluster]:
     """A cluster with non-default size limits."""
-    with LocalCluster(nodes=3, replicas=2, shards=16, key_limit_bytes=8000, value_limit_bytes=20 * MIB) as cluster:
+    with LocalCluster(2, 2, shards=16, key_limit_bytes=8000, value_limit_bytes=20 * MIB, **STEADY) as cluster:
         yield cluster
 
 
@@ -89,6 +90,7 @@ def test_pickled_client_keeps_its_codec() -> None:
         assert other._codec.decode(client._codec.encode(range(3))) == range(3)
 
 
+@quick_tiers_use("asyncio")
 def test_configured_size_limits_are_enforced(kv: Client) -> None:
     large, larger = bytes(20 * MIB), bytes(20 * MIB + 1)
     assert kv.put("k" * 8000, large)

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.process.client.front_ends import FrontEnd
-from tests.process.support import WAIT_S, eventually
+from tests.process.client.front_ends import FrontEnd, quick_tiers_use
+from tests.process.support import STEADY, WAIT_S, eventually
 from tests.support.wording import raises
 from zkv import Client, ClosedError, Event, LocalCluster, UsageError, WatchLost, WrongType, ZkvError
 from zkv.client.watch import Watch
@@ -174,7 +174,7 @@ def test_position_of_other_cluster_raises_watch_lost(kv: Client) -> None:
 def test_watch_behind_history_raises_watch_lost(front_end: FrontEnd) -> None:
     """A watch that is not read for a long time, or resumes from an old position, is lost. A new watch works."""
     with (
-        LocalCluster(nodes=2, replicas=2, shards=16, history_bytes=10_000) as cluster,
+        LocalCluster(nodes=1, shards=16, history_bytes=10_000, **STEADY) as cluster,
         front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
     ):
         with kv.watch() as events:
@@ -197,15 +197,16 @@ def test_watch_behind_history_raises_watch_lost(front_end: FrontEnd) -> None:
             assert summarize(next_events(events, 1)) == [("put", "key", 2)]
 
 
-def test_slow_consumer_misses_no_event(kv: Client, other: Client) -> None:
+def test_slow_consumer_misses_no_event(kv: Client, other: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The consumer pauses for longer than the poll timeout, so the polls must be sent again."""
+    monkeypatch.setattr("zkv.client.watch.POLL_TIMEOUT_S", 0.3)
     with kv.watch("key") as events:
         other.put("key", 0)
         seen = next_events(events, 1)
         for number in range(1, 5000):
             if number % 1000 == 1:
                 other.mput({f"key{number + place}": number + place for place in range(1000)})
-        time.sleep(2.5)  # polls time out after 2 s
+        time.sleep(0.4)
         seen += next_events(events, 5000)
     assert sorted(event.value for event in seen) == list(range(5001))
 
@@ -342,10 +343,11 @@ class CountingWatch:
             assert versions == sorted(set(versions))
 
 
+@quick_tiers_use("asyncio")
 def test_watch_has_no_gap_or_duplicate_during_node_crashes(front_end: FrontEnd) -> None:
     """Every node has all shards with their whole history, so the watch must not be lost."""
     with (
-        LocalCluster(nodes=3, replicas=3, shards=64) as cluster,
+        LocalCluster(nodes=3, replicas=3, shards=64, **STEADY) as cluster,
         front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
         ThreadPoolExecutor(1) as pool,
     ):
@@ -384,9 +386,10 @@ def test_watch_has_no_gap_or_duplicate_during_shard_moves(front_end: FrontEnd) -
             counting.stop()
 
 
+@quick_tiers_use("blocking")
 def test_poll_returns_none_while_only_manager_is_running(front_end: FrontEnd) -> None:
     """While the manager is running, `poll` waits for its whole timeout. A new watch cannot start."""
-    with LocalCluster(nodes=1, replicas=1, shards=16) as cluster, front_end.open(cluster.manager) as kv:
+    with LocalCluster(nodes=1, replicas=1, shards=16, **STEADY) as cluster, front_end.open(cluster.manager) as kv:
         with kv.watch() as events:
             kv.put("key", 1)
             assert summarize(next_events(events, 1)) == [("put", "key", 1)]

@@ -16,7 +16,7 @@ import zmq
 
 import zkv
 from tests.process.jobs import no_new_process
-from tests.process.support import cluster_of_module, eventually, own_listeners, run, succeed
+from tests.process.support import STEADY, cluster_of_module, eventually, own_listeners, run, succeed
 from tests.support.measuring import rss_bytes
 from zkv.core.limits import DIRECT_CONNECTIONS
 from zkv.core.protocol import wire
@@ -50,7 +50,7 @@ def nothing_is_left(cluster, monkeypatch):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=4, dead_ms=20_000) as cluster:
+    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=4) as cluster:
         yield cluster
 
 
@@ -231,7 +231,7 @@ def test_partition_applies_to_it(cluster, counter):
 
 
 def test_secret_turns_it_off():
-    with zkv.LocalCluster(nodes=1, secure=True) as cluster, cluster.client() as kv:
+    with zkv.LocalCluster(nodes=1, shards=4, secure=True, **STEADY) as cluster, cluster.client() as kv:
         counter = Counter(kv, lambda result: result)
         counter.add(CALLS)
         assert not counter.direct.by_fd

@@ -14,7 +14,7 @@ import pytest
 
 from tests.process.support import WAIT_S, run
 from tests.support.processes import Children, free_ports
-from tests.support.services import missing, start_etcd, until
+from tests.support.services import QUICK_ETCD, missing, start_etcd, until
 from zkv import Client
 from zkv.core.manager.effects import Persist, StoredState
 from zkv.core.manager.state.election import HEAD
@@ -31,7 +31,6 @@ from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 
-FAST = ["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"]
 CERTIFICATES = """set -e
 new="openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 $new -x509 -subj /CN=ca -keyout ca.key -out ca.crt
@@ -62,7 +61,7 @@ def connect():
 
 @pytest.fixture
 def url(children):
-    return start_etcd(children, 1, flags=FAST)[0]
+    return start_etcd(children, 1, flags=QUICK_ETCD)[0]
 
 
 @pytest.fixture
@@ -92,7 +91,7 @@ def use_certificates(children, monkeypatch):
 def start_tls(children, monkeypatch, server="both", host="127.0.0.1"):
     use_certificates(children, monkeypatch)
     flags = [f"--cert-file={server}.crt", f"--key-file={server}.key", "--client-cert-auth", "--trusted-ca-file=ca.crt"]
-    return start_etcd(children, 1, host, "https", [*FAST, *flags])[0]
+    return start_etcd(children, 1, host, "https", [*QUICK_ETCD, *flags])[0]
 
 
 def start_without_gateway(children, host="127.0.0.1"):
@@ -161,7 +160,7 @@ def test_certificate_with_cn_is_the_user_before_and_after_auth_is_enabled(childr
 
 @pytest.mark.parametrize("gateway", [True, False])
 def test_user_works_before_and_after_auth_is_enabled(children, monkeypatch, connect, gateway):
-    url = start_etcd(children, 1, flags=FAST)[0] if gateway else start_without_gateway(children)
+    url = start_etcd(children, 1, flags=QUICK_ETCD)[0] if gateway else start_without_gateway(children)
     monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
     store = connect(url)
     check_store(store)
@@ -294,7 +293,7 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
 
 @pytest.mark.parametrize("gateway", [True, False])
 def test_swap_up_to_the_request_limit_fits_and_a_larger_one_changes_nothing(children, connect, gateway):
-    store = connect(start_etcd(children, 1, flags=FAST)[0] if gateway else start_without_gateway(children))
+    store = connect(start_etcd(children, 1, flags=QUICK_ETCD)[0] if gateway else start_without_gateway(children))
     fits = {HEAD: b"1", "members": bytes(REQUEST_BYTES - 1024)}
     version = store.swap(0, fits)
     for count, size in ((1, REQUEST_BYTES), (4, REQUEST_BYTES // 2), (128, 0)):
@@ -314,7 +313,7 @@ def test_largest_documented_map_fits_into_one_transaction_with_a_warning(url, co
 
 
 def test_cluster_whose_map_does_not_fit_stays_unformed_and_admin_names_the_flag(children, connect):
-    url, _ = start_etcd(children, 1, flags=[*FAST, "--max-request-bytes=1500"])
+    url, _ = start_etcd(children, 1, flags=[*QUICK_ETCD, "--max-request-bytes=1500"])
     flags = [f"--state={url}", "--bind=tcp://127.0.0.1:0", "--nodes=1", "--replicas=1", "--shards=16384", "--founding"]
     _, endpoint = children.start_ready("manager", python_command("zkv.cli.manager", *flags))
     children.start("node", python_command("zkv.cli.node", "--name=server1", f"--manager={endpoint}"))

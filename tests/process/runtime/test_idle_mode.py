@@ -22,7 +22,7 @@ pytestmark = pytest.mark.process
 @contextmanager
 def subscribed(manager: str) -> Iterator[zmq.Socket[bytes]]:
     """Yield a subscription to the manager's broadcasts."""
-    with AdminLink(manager) as link:
+    with AdminLink(manager, WAIT_S) as link:
         endpoint = link._request(Hello(None), Welcome).map_endpoint
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
@@ -42,7 +42,10 @@ def wait_for_broadcast(subscriber: zmq.Socket[bytes], kind: int) -> None:
 
 
 def test_cluster_leaves_idle_mode_for_node_death_and_for_client() -> None:
-    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, subscribed(cluster.manager) as subscriber:
+    with (
+        LocalCluster(nodes=3, replicas=2, shards=16, dead_ms=6000) as cluster,
+        subscribed(cluster.manager) as subscriber,
+    ):
         wait_for_broadcast(subscriber, wire.REST)
         cluster.kill("server1")
         wait_for_broadcast(subscriber, wire.BEACON)

@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,10 +17,11 @@ from typing import Any
 import pytest
 import zmq
 
-from tests.process.support import WAIT_S, eventually, run, succeed
+from tests.process.support import STEADY, WAIT_S, eventually, run, succeed, with_growing_timeout
 from tests.support.wording import check_wording
 from zkv import Client, LocalCluster
 from zkv.core.protocol import wire
+from zkv.core.shardmap import shard_of
 from zkv.errors import ManagerUnreachable
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.transport import sockets
@@ -30,8 +30,6 @@ from zkv.runtime.transport.addresses import stack_id
 pytestmark = pytest.mark.process
 
 BOOT = 2**40
-GIVE_UP_S = 30
-"""Timeout for events that must happen. Only a failing test takes this long."""
 
 Start = Callable[..., tuple["subprocess.Popen[str]", str]]
 
@@ -64,9 +62,9 @@ def request(endpoint: str, kind: int, body: Any, reply_kind: int) -> Any:
     dealer = sockets.dealer(context)
     try:
         sockets.connect(dealer, endpoint)
-        assert dealer.poll(GIVE_UP_S * 1000, zmq.POLLOUT)
+        assert dealer.poll(int(WAIT_S * 1000), zmq.POLLOUT)
         dealer.send(wire.encode(kind, 0, BOOT, 0, 0, body))
-        while dealer.poll(GIVE_UP_S * 1000):
+        while dealer.poll(int(WAIT_S * 1000)):
             frame = dealer.recv()
             if wire.decode_header(frame).kind == reply_kind:
                 return wire.decode_body(frame)
@@ -78,7 +76,7 @@ def request(endpoint: str, kind: int, body: Any, reply_kind: int) -> Any:
 def test_manager_keeps_state_across_restart_and_exits_on_sigterm(start: Start, tmp_path: Path) -> None:
     flags = ("--state-dir", str(tmp_path), "--nodes", "2", "--replicas", "2", "--founding")
     process, endpoint = start("--bind", "tcp://127.0.0.1:0", *flags)
-    with AdminLink(endpoint) as link:
+    with AdminLink(endpoint, WAIT_S) as link:
         first = link.status()
     assert first["health"] == "forming"
     assert accepts_death_reports(endpoint)
@@ -93,11 +91,11 @@ def test_manager_keeps_state_across_restart_and_exits_on_sigterm(start: Start, t
     assert ports_again == ports, "the ports are reused, so that peers reconnect"
     assert boot_again != boot
     assert settings["nodes"] == 2, "the stored settings take precedence"
-    with AdminLink(endpoint) as link:
+    with AdminLink(endpoint, WAIT_S) as link:
         assert link.status()["cluster"] == first["cluster"]
 
     process.send_signal(signal.SIGTERM)
-    _, log = process.communicate(timeout=GIVE_UP_S)
+    _, log = process.communicate(timeout=WAIT_S)
     assert process.returncode == 0
     assert "Traceback" not in log
     with AdminLink(endpoint, timeout_s=0.1) as link, pytest.raises(ManagerUnreachable, match=endpoint):
@@ -106,7 +104,7 @@ def test_manager_keeps_state_across_restart_and_exits_on_sigterm(start: Start, t
 
 def accepts_death_reports(endpoint: str) -> bool:
     """Return whether the manager accepts repeated reports that an unknown node is dead, without changing the map."""
-    with AdminLink(endpoint) as link:
+    with AdminLink(endpoint, WAIT_S) as link:
         link.report_dead(BOOT + 1)
         link.report_dead(BOOT + 1)
         return link.map().version == 0
@@ -121,7 +119,7 @@ def test_manager_with_unusable_port_or_state_exits_with_advice(start: Start, tmp
         (("--bind", "tcp://127.0.0.1:0", "--state-dir", str(tmp_path)), str(tmp_path)),
     ):
         process, nothing = start(*arguments)
-        _, errors = process.communicate(timeout=GIVE_UP_S)
+        _, errors = process.communicate(timeout=WAIT_S)
         assert (process.returncode, nothing) == (2, "")
         assert value in errors
         check_wording(errors)
@@ -130,7 +128,7 @@ def test_manager_with_unusable_port_or_state_exits_with_advice(start: Start, tmp
 
 def test_node_that_cannot_start_exits_with_documented_status() -> None:
     assert re.search(r"(?is)exit status.*\b2\b.*\b3\b", succeed("node", "--help"))
-    with LocalCluster(nodes=1, shards=16) as cluster:
+    with LocalCluster(nodes=1, shards=16, **STEADY) as cluster:
         (node,) = cluster.status()["nodes"]
         for arguments, status, value in (
             (("--name", "server1"), 3, node["endpoint"]),
@@ -149,25 +147,24 @@ def test_refused_connection_proves_node_dead(start: Start) -> None:
         body = {"name": "n", "endpoint": f"tcp://127.0.0.1:{listener.getsockname()[1]}", "bound": True}
         body["stack"] = stack_id()
         request(endpoint, wire.JOIN, body, wire.WELCOME)
-        with AdminLink(endpoint) as link:
-            assert state_becomes(link, "down"), "a port that accepts proves nothing"
+        with AdminLink(endpoint, WAIT_S) as link:
+            eventually(lambda: state_of_node(link) == "down", "it is down: a port that accepts proves nothing")
             listener.close()
-            assert state_becomes(link, "dead")
+            eventually(lambda: state_of_node(link) == "dead", "it is dead")
 
 
-def state_becomes(link: AdminLink, wanted: str) -> bool:
-    deadline = time.monotonic() + GIVE_UP_S
-    while time.monotonic() < deadline:
-        (node,) = link.status()["nodes"]
-        if node["state"] == wanted:
-            return True
-    return False
+def state_of_node(link: AdminLink) -> str:
+    (node,) = link.status()["nodes"]
+    return node["state"]
 
 
 def test_damaged_or_deleted_state_is_recovered_from_nodes() -> None:
     """The manager gets the shard map from the nodes, and the cluster still heals after the next node failure."""
     keys = [f"key{number}" for number in range(100)]
-    with LocalCluster(nodes=4, replicas=2, shards=16) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with (
+        LocalCluster(nodes=3, replicas=2, shards=16, dead_ms=STEADY["dead_ms"]) as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
         kv.mput(dict(zip(keys, range(100), strict=True)))
         state = cluster.run_dir / "state" / "manager.sqlite"
         before = cluster.health()["cluster"]
@@ -184,15 +181,18 @@ def test_damaged_or_deleted_state_is_recovered_from_nodes() -> None:
         cluster.kill("server2")
         status = cluster.wait_healthy()
         assert status["cluster"] == before
-        assert len([node for node in status["nodes"] if node["state"] == "up"]) == 3
+        assert len([node for node in status["nodes"] if node["state"] == "up"]) == 2
         assert kv.mget(keys) == list(range(100))
         assert state.with_name("manager.sqlite.damaged1").exists()
 
 
 def test_manager_with_full_disk_reports_it_and_resumes_later() -> None:
     """A file size limit simulates the full disk."""
-    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
-        key_on = {kv.put(f"key{number}", number).server: number for number in range(100)}
+    with LocalCluster(nodes=3, replicas=2, shards=16, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        kv.mput({f"key{number}": number for number in range(100)})
+        shard_map = kv._get_connection().core.map
+        (doomed,) = (boot for boot, member in shard_map.members.items() if member.name == "server3")
+        unaffected = next(n for n in range(100) if doomed not in shard_map.shards[shard_of(f"key{n}", 16)].replicas)
         pid = cluster.status()["manager"]["pid"]
         _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
@@ -206,12 +206,15 @@ def test_manager_with_full_disk_reports_it_and_resumes_later() -> None:
                     return str(error)
             return ""
 
+        def refusal(timeout_s: float) -> str:
+            with AdminLink(cluster.manager, timeout_s) as link, pytest.raises(ManagerUnreachable) as caught:
+                link.status()
+            return str(caught.value) if "manager.sqlite" in str(caught.value) else ""
+
         eventually(lambda: "manager.sqlite" in reason(), "the error names the state file")
-        assert kv.get(f"key{key_on['server1']}") == key_on["server1"]
-        with AdminLink(cluster.manager, timeout_s=3) as link, pytest.raises(ManagerUnreachable) as caught:
-            link.status()  # the error names the file only if the manager's refusal arrives within the timeout
-        assert "manager.sqlite" in str(caught.value)
-        check_wording(re.sub(r"(manager\.sqlite): [^:]*", r"\1: <SQLite error>", str(caught.value)))
+        assert kv.get(f"key{unaffected}") == unaffected
+        message = with_growing_timeout(refusal, "the refusal arrives within the timeout")
+        check_wording(re.sub(r"(manager\.sqlite): [^:]*", r"\1: <SQLite error>", message))
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard, hard))
         with AdminLink(cluster.manager, timeout_s=WAIT_S) as link:
             link.status()  # the manager replies again

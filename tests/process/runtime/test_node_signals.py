@@ -67,13 +67,13 @@ def test_node_as_pid_1_exits_on_sigterm_during_replay_and_keeps_wal(local_cluste
     ("health", "short_shards", "status"), [("degraded", 0, 0), ("degraded", 1, 3), ("healing", 0, 3), ("healthy", 0, 0)]
 )
 def test_ready_with_ignore_disks_accepts_only_disk_trouble(monkeypatch, health, short_shards, status):
-    monkeypatch.setattr(AdminLink, "status", lambda _: {"health": health, "short_shards": short_shards})
+    monkeypatch.setattr(AdminLink, "status", lambda _: {"health": health, "short_shards": short_shards, "memory": {}})
     assert run("admin", "ready", "--ignore-disks", "--manager=tcp://127.0.0.1:1").returncode == status
     assert run("admin", "ready", "--manager=tcp://127.0.0.1:1").returncode == (0 if health == "healthy" else 3)
 
 
-def test_prepare_stop_exit_status_shows_timeout_success_or_refusal(local_cluster):
-    with local_cluster(nodes=2, replicas=1, shards=64) as cluster:
+def test_prepare_stop_exit_status_shows_timeout_success_or_refusal(steady_cluster):
+    with steady_cluster(nodes=2, replicas=1, shards=64) as cluster:
         common = "--json", f"--manager={cluster.manager}"
         assert run("admin", "prepare-stop", "server1", "--max-wait=0", *common).returncode == 3
         done = run("admin", "prepare-stop", "server1", *common)

@@ -4,6 +4,7 @@ import platform
 
 import pytest
 
+from tests.process.support import STEADY
 from tests.support.memory_workloads import WORKLOADS, run
 from zkv.runtime.node.resident_memory import MIB, OVERHEAD_PART
 
@@ -23,7 +24,7 @@ QUICK = ("lru-grow", "backups")
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in WORKLOADS]
 )
 def test_node_under_workload_stays_within_limit_and_overhead(name):
-    figures = run(WORKLOADS[name], LIMIT_BYTES, history_bytes=HISTORY_BYTES)
+    figures = run(WORKLOADS[name], LIMIT_BYTES, history_bytes=HISTORY_BYTES, **STEADY)
     grown = figures["peak_bytes"] - figures["empty_bytes"]
     assert grown <= (1 + OVERHEAD_PART) * LIMIT_BYTES + HISTORY_BYTES + FIXED_BYTES
     assert figures["account_bytes"] > 0.4 * LIMIT_BYTES

@@ -15,17 +15,19 @@ import pytest
 from tests.process.support import WAIT_S, eventually, run
 from tests.support.load import loaded
 from tests.support.processes import Children
-from tests.support.services import missing, start_etcd
+from tests.support.services import QUICK_ETCD, missing, start_etcd
 from tests.support.standby_trial import FAULTS, Cluster, depose
 from zkv import Client, __version__
 from zkv.core.manager.state.election import HEAD
+from zkv.runtime.manager.stores import etcd_client
 from zkv.runtime.manager.stores.etcd import Etcd
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 
 
-def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any) -> None:
+def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zkv.runtime.client.admin_link._STANDBYS_S", WAIT_S)
     with Cluster(shards=16) as cluster:
         standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
         status = json.loads(run("admin", "status", "--json", f"--manager={standby}").stdout)
@@ -70,14 +72,14 @@ def test_cluster_survives_wiped_etcd_and_loss_of_leader_and_most_nodes(namespace
 
 
 def test_etcd_store_works_with_tls_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("TIMEOUT_S", "TIMEOUT_MAX_S"):  # a manager retries after a timeout, but this test calls once
+        monkeypatch.setattr(etcd_client, name, WAIT_S)
     with Children() as children:
-        make = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /O=test "
-        make += "-addext subjectAltName=IP:127.0.0.1"
+        make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert "
+        make += "-subj /O=test -addext subjectAltName=IP:127.0.0.1"
         subprocess.run(make.split(), cwd=children.directory, capture_output=True, check=True)
         monkeypatch.setenv("ETCDCTL_CACERT", str(children.directory / "cert"))
-        url, _ = start_etcd(
-            children, 1, scheme="https", flags=["--cert-file=cert", "--key-file=key", "--bcrypt-cost=4"]
-        )
+        url, _ = start_etcd(children, 1, scheme="https", flags=["--cert-file=cert", "--key-file=key", *QUICK_ETCD])
         with closing(Etcd(url)) as first_store, closing(Etcd(f"{url}/other")) as other:
             version = first_store.swap(0, {HEAD: b"1", "shards/0": b"a"})
             assert first_store.swap(0, {HEAD: b"2", "shards/0": b"b"}) is None

@@ -55,7 +55,7 @@ def test_nodes_advertise_addresses_reachable_from_both_machines(
         lost.kill()
         lost.wait()
         with network.entered("one"), AdminLink(manager, timeout_s=WAIT_S) as link:
-            eventually(lambda: link.status()["awaited"], "the node is missing, but its death is not proven")
+            eventually(lambda: "server3" in str(link.status()["awaited"]), "it is missing, but not proven dead")
             done = CliRunner().invoke(admin, ["declare-dead", "server3", "--yes", "--json", "--manager", manager])
             assert [dead_node["name"] for dead_node in json.loads(done.stdout)["dead"]] == ["server3"]
             assert len(link.reset(None)) == 2

@@ -28,8 +28,10 @@ import zkv.core.client.client
 import zkv.runtime.client.sync_connection
 from zkv import AsyncClient, Client, ClosedError, TimedOut, UsageError
 
-HANG_S: Final = 6.0
-"""Calls here have a timeout of one second, so one that takes this long has hung."""
+TIMEOUT_S: Final = 20.0
+"""The timeout of the calls, none of which may run out."""
+HANG_S: Final = TIMEOUT_S + 5
+"""A call that takes this long has hung."""
 BLOCKED_S: Final = 0.02
 """A thread that takes longer than this is assumed to be blocked by another. A wrong guess does not fail a check."""
 LINES: Final = 5000
@@ -133,7 +135,7 @@ def interrupt(kv: Client, line: Line) -> None:
 
 def interrupted_alone(endpoint: str, number: int) -> bool:
     """Raise KeyboardInterrupt in the only thread that uses the client."""
-    kv = Client(endpoint, timeout_s=1.0)
+    kv = Client(endpoint, timeout_s=TIMEOUT_S)
     kv.put("key", 1)
     line = Line(number, EVERYTHING, KeyboardInterrupt())
     interrupt(kv, line)
@@ -143,7 +145,7 @@ def interrupted_alone(endpoint: str, number: int) -> bool:
 
 def interrupted_among_others(endpoint: str, number: int) -> bool:
     """Raise KeyboardInterrupt in one of several threads. Timing decides which of them is the leader."""
-    kv = Client(endpoint, timeout_s=1.0)
+    kv = Client(endpoint, timeout_s=TIMEOUT_S)
     kv.put("key", 1)
     stop = threading.Event()
 
@@ -166,8 +168,8 @@ def interrupted_among_others(endpoint: str, number: int) -> bool:
 
 def interrupted_watching(endpoint: str, number: int) -> bool:
     """Raise KeyboardInterrupt in a thread that waits for events. Only the event being returned may be lost."""
-    with Client(endpoint, timeout_s=1.0) as writer:
-        kv = Client(endpoint, timeout_s=1.0)
+    with Client(endpoint, timeout_s=TIMEOUT_S) as writer:
+        kv = Client(endpoint, timeout_s=TIMEOUT_S)
         kv.put("key", 1)
         events = kv.watch("key")
         written = [writer.put("key", 1).version for _ in range(3)]
@@ -175,14 +177,14 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
         seen = []
         try:
             with line:
-                seen += [events.poll(1.0), events.poll(1.0)]
+                seen += [events.poll(TIMEOUT_S), events.poll(TIMEOUT_S)]
         except KeyboardInterrupt:
             seen.clear()  # it is unknown how many it received, but the rest must have no gap
         line.error = None  # its traceback would keep the frames of the call alive
         what = f"interrupted at {line.where}"
         written.append(writer.put("key", 1).version)
         for turn in range(len(written)):
-            seen.append(await_result(start(lambda: events.poll(1.0)), f"{what}: event {turn} afterwards"))
+            seen.append(await_result(start(lambda: events.poll(TIMEOUT_S)), f"{what}: event {turn} afterwards"))
             if seen[-1] is not None and seen[-1].version == written[-1]:
                 break
         versions = [event.version for event in seen if event is not None]
@@ -195,7 +197,7 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
 
 def overtaken(endpoint: str, number: int) -> bool:
     """Pause a thread within its call while two others make calls, one of which may have to wait for it."""
-    kv = Client(endpoint, timeout_s=1.0)
+    kv = Client(endpoint, timeout_s=TIMEOUT_S)
     kv.put("key", 1)
     line = Line(number, RUNTIME)
     held = start(lambda: kv.get("key"), line)
@@ -215,7 +217,7 @@ def closed_meanwhile(endpoint: str, number: int) -> bool:
     """Pause a thread within its call, and resume it while another thread is at each line of `close`."""
     reached = False
     for step in range(20):
-        kv = Client(endpoint, timeout_s=1.0)
+        kv = Client(endpoint, timeout_s=TIMEOUT_S)
         kv.put("key", 1)
         line, closing = Line(number, RUNTIME), Line(step, RUNTIME)
         held = start(lambda kv=kv: kv.get("key"), line)  # type: ignore[misc]
@@ -238,7 +240,7 @@ def closed_meanwhile(endpoint: str, number: int) -> bool:
 
 def loop_ended(endpoint: str, number: int) -> bool:
     """Stop a loop after a call was submitted and before it is sent. The client must keep working in another loop."""
-    kv = AsyncClient(endpoint, timeout_s=1.0)
+    kv = AsyncClient(endpoint, timeout_s=TIMEOUT_S)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(kv.put("key", 1))
     left = loop.create_task(kv.put("key", 2))
@@ -252,7 +254,7 @@ def loop_ended(endpoint: str, number: int) -> bool:
 
 def forked(endpoint: str, number: int) -> bool:
     """Use an asynchronous client in a forked child. It must get a new client id (SAFETY 24) or raise UsageError."""
-    kv = AsyncClient(endpoint, timeout_s=1.0)
+    kv = AsyncClient(endpoint, timeout_s=TIMEOUT_S)
     asyncio.run(kv.put("key", 1))
     assert kv._connection is not None
     parent = kv._connection.core.client

@@ -120,8 +120,9 @@ def test_concurrent_calls_are_batched(kv: Client, front_end: FrontEnd) -> None:
     before = kv.stats()
     front_end.run(kv, [user(number) for number in range(64)])
     after = kv.stats()
-    assert after["operations"] - before.get("operations", 0) == 64 * 20
-    assert after["requests"] - before.get("requests", 0) < 64 * 20
+    retries = after["retries"] - before["retries"]
+    assert after["operations"] - before["operations"] - retries == 64 * 20
+    assert after["requests"] - before["requests"] < 64 * 20
 
 
 def test_error_reaches_only_its_caller(kv: Client, front_end: FrontEnd) -> None:
@@ -235,27 +236,30 @@ def test_close_ends_calls_of_all_tasks(silent: str) -> None:
 # --- interrupts ----------------------------------------------------------------------------------------------------
 
 
-def test_keyboard_interrupt_does_not_affect_other_threads(cluster: LocalCluster, silent: str) -> None:
+@pytest.mark.parametrize("others_first", [False, True])
+def test_keyboard_interrupt_does_not_affect_other_threads(cluster: LocalCluster, others_first: bool) -> None:
     """Ctrl-C interrupts the main thread, whether it is the connection's leader or a follower."""
-    with Client(silent, timeout_s=1.0) as kv, threads() as pool:
-        for others_first in (False, True):
-            before = [pool.submit(kv.get, "key") for _ in range(4)] if others_first else []
-            eventually(partial(_waits, kv, len(before)), "they wait")
-            after: list[Future[Any]] = []
+    # The option gives the client a connection of its own, whose calls all wait for the manager.
+    with cluster.client(timeout_s=WAIT_S, sticky=True) as kv, threads() as pool:
+        cluster.pause("manager")
+        try:
+            others = [pool.submit(kv.get, "no such key", 7) for _ in range(4 * others_first)]
+            eventually(partial(_waits, kv, len(others)), "they wait")
 
-            def interrupt(before: Any = before, after: Any = after) -> None:
-                eventually(partial(_waits, kv, len(before) + 1), "the main thread waits, too")
-                after.extend(pool.submit(kv.get, "key") for _ in range(4))
-                eventually(partial(_waits, kv, len(before) + 5), "and some more")
+            def interrupt() -> None:
+                eventually(partial(_waits, kv, len(others) + 1), "the main thread waits, too")
+                others.extend(pool.submit(kv.get, "no such key", 7) for _ in range(4))
+                eventually(partial(_waits, kv, len(others) + 1), "and some more")
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
             interrupter = pool.submit(interrupt)
             with pytest.raises(KeyboardInterrupt):
                 kv.get("key", timeout_s=60.0)
             interrupter.result(WAIT_S)
-            all_done([*before, *after])
-            assert {type(future.exception()) for future in [*before, *after]} == {ManagerUnreachable}
-    with cluster.client() as kv:
+        finally:
+            cluster.resume("manager")
+        all_done(others)
+        assert {future.result() for future in others} == {7}
         assert kv.put("key", 1).version > 0
 
 
@@ -374,7 +378,6 @@ def test_fork_during_concurrent_calls_works_in_parent_and_child(shared: Client, 
     assert shared.mget(["child", "grandchild"]) == [60, 1]
 
 
-@pytest.mark.usefixtures("long_lock_requests")
 def test_forked_or_copied_lock_is_a_different_owner(shared: Client) -> None:
     lock = shared.lock("job", ttl_s=WAIT_S)
 
@@ -533,13 +536,23 @@ def test_child_forked_during_call_does_not_hang(
 
     The child must not spin: libzmq reports EINTR in a forked process, and pyzmq retries interrupted calls.
     """
-    with cluster.client(timeout_s=WAIT_S) as kv:
-        kv.put("key", 7)
-        parent, children = os.getpid(), list[int]()
+    with cluster.client(timeout_s=WAIT_S, sticky=True) as kv:  # the option gives it a connection of its own
+        primary = kv.put("key", 7).server
+        parent, children, sent = os.getpid(), list[int](), kv.stats()["operations"]
         reading, writing = os.pipe()
+
+        def interrupt() -> None:
+            try:
+                eventually(lambda: kv.stats()["operations"] > sent and kv._connection._polling, "the call waits")
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGALRM)
+                eventually(lambda: children, "the handler forks")
+            finally:
+                cluster.resume(primary)
+
         former = signal.signal(signal.SIGALRM, lambda *_: children.append(os.fork()))
-        cluster.pause(primary := kv.locate("key"))  # so that the call is blocked when the signal arrives
-        signal.setitimer(signal.ITIMER_REAL, 0.1)
+        cluster.pause(primary)  # so that the call is blocked when the signal arrives
+        interrupter = threading.Thread(target=interrupt)
+        interrupter.start()
         try:
             out = str(getattr(kv, name)(*arguments))
         except ZkvError as error:
@@ -547,14 +560,13 @@ def test_child_forked_during_call_does_not_hang(
         if os.getpid() != parent:
             os.write(writing, out.encode())
             os._exit(0)
+        interrupter.join()
         signal.signal(signal.SIGALRM, former)
-        cluster.resume(primary)
         os.close(writing)
         with os.fdopen(reading) as answer:
             assert answer.read() == expected
         os.waitpid(children[0], 0)
         assert out != "Unavailable"
-        cluster.wait_healthy()
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it may hit socket creation

@@ -14,6 +14,7 @@ from zkv import AsyncClient, Client, LocalCluster, ManagerUnreachable, Map, Time
 from zkv.errors import SettingError
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 LONG_S = 600.0
 
@@ -28,20 +29,20 @@ def test_client_without_manager_discovers_cluster_started_later(
             with pytest.raises(ManagerUnreachable, match="ZKV_RUN_DIR") as raised:
                 kv.get("key")
             assert str(run_dir) in str(raised.value)
-            with LocalCluster(nodes=1, run_dir=run_dir) as cluster:  # on a different port each time
+            with LocalCluster(nodes=1, shards=4, run_dir=run_dir) as cluster:  # on a different port each time
                 assert kv.incr("count") == 1
                 assert kv.manager == cluster.manager
 
 
 def test_client_keeps_its_local_cluster_alive() -> None:
-    kv = LocalCluster(nodes=1).client(timeout_s=WAIT_S)
+    kv = LocalCluster(nodes=1, shards=4).client(timeout_s=WAIT_S)
     gc.collect()
     assert kv.incr("count") == 1
     kv.close()
 
 
 def test_watch_raises_manager_unreachable_after_cluster_stops() -> None:
-    with LocalCluster(nodes=1) as cluster, cluster.client() as kv, kv.watch("key") as events:
+    with LocalCluster(nodes=1, shards=4) as cluster, cluster.client() as kv, kv.watch("key") as events:
         assert events.poll(0.01) is None
         cluster.close()
         with pytest.raises(ManagerUnreachable):
@@ -78,7 +79,7 @@ def test_async_close_waits_for_lock_releases(cluster: LocalCluster) -> None:
                 await kv.incr("count")
 
     async def program() -> None:
-        async with AsyncClient(cluster.manager) as kv:
+        async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as kv:
             await asyncio.gather(*(works(kv) for _ in range(5)))
 
     async def interrupted(after_s: float) -> None:
@@ -106,7 +107,7 @@ def test_map_rejects_async_client(cluster: LocalCluster) -> None:
 
 
 def test_acquire_on_unresponsive_cluster_reports_request_timeout() -> None:
-    with LocalCluster(nodes=1) as cluster, cluster.client(timeout_s=1.0) as kv:
+    with LocalCluster(nodes=1, shards=4) as cluster, cluster.client(timeout_s=0.2) as kv:
         kv.put("key", 1, timeout_s=WAIT_S)
         cluster.pause("server1")
         with pytest.raises(TimedOut) as raised:

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.process.support import WAIT_S
+from tests.process.support import STEADY, WAIT_S
 from zkv import Client, LocalCluster
 from zkv.runtime.client import sync_connection
 
@@ -24,7 +24,7 @@ FIRST_CALLS = {
 
 @pytest.fixture(scope="module")
 def filled():
-    with LocalCluster(nodes=1, shards=64) as cluster:
+    with LocalCluster(nodes=1, shards=64, **STEADY) as cluster:
         with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
             kv.mput({"user:1": 1, "user:2": 2, **ROWS})
         yield cluster

@@ -10,6 +10,8 @@ from zkv.runtime.client.shared_connections import ConnectionRetired
 from zkv.runtime.client.sync_connection import _Waiter
 from zkv.runtime.clock import now_ms
 
+CLUSTER_NODES = 1
+
 
 @pytest.mark.process
 @pytest.mark.parametrize(("op", "is_retried"), [(operations.GET, True), (operations.DELETE, False)])

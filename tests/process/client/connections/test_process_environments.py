@@ -13,6 +13,7 @@ import pytest
 
 from tests.support import webservers
 
+CLUSTER_NODES = 1
 PRELUDE = """
 import asyncio, ctypes, os, sys, traceback
 import zkv

@@ -7,7 +7,7 @@ import warnings
 import pytest
 import zmq
 
-from tests.process.support import WAIT_S
+from tests.process.support import STEADY, WAIT_S
 from zkv import LocalCluster
 from zkv.core import operations
 from zkv.core.client.routing import LARGE_RESULTS_BYTES
@@ -85,7 +85,7 @@ def test_close_in_a_forked_child_keeps_the_session_of_the_parent(cluster):
 
 
 def test_close_returns_although_the_node_never_confirms(front_end):
-    with LocalCluster(1, 1, shards=4) as cluster:
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster:
         with front_end.open(cluster.manager, timeout_s=WAIT_S) as kv:
             kv.put(KEY, 1)
             core = core_of(kv)

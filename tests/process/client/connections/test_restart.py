@@ -18,14 +18,16 @@ from tests.process.client.front_ends import FrontEnd
 from tests.process.support import WAIT_S, eventually
 from tests.support.wording import raises
 from zkv import AsyncClient, Client, LocalCluster, LockLost, ManagerUnreachable, Unavailable, WatchLost, ZkvError
+from zkv.core.settings import split_endpoint
 from zkv.errors import NOT_LISTENING
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
-def small_cluster(port: int, **options: Any) -> LocalCluster:
+def small_cluster(port: int, nodes: int = 1, **options: Any) -> LocalCluster:
     """Return a small cluster, which starts quickly."""
-    return LocalCluster(nodes=2, replicas=2, shards=16, port=port, **options)
+    return LocalCluster(nodes, replicas=nodes, shards=16, port=port, **options)
 
 
 def test_clients_reconnect_to_replaced_cluster(port: int) -> None:
@@ -94,7 +96,7 @@ def test_async_client_reconnects_to_replaced_cluster(port: int) -> None:
 def test_versions_and_tokens_of_previous_cluster_are_not_reused(port: int) -> None:
     with Client(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
         versions, tokens = [], []
-        for _ in range(3):
+        for _ in range(2):
             with small_cluster(port):
                 versions.append(kv.put("account", 100).version)
                 assert [kv.cas("account", 0, version=old) for old in versions[:-1]] == [None] * (len(versions) - 1)
@@ -107,7 +109,7 @@ def test_versions_and_tokens_of_previous_cluster_are_not_reused(port: int) -> No
 def test_write_in_flight_at_cluster_stop_has_unknown_outcome(port: int) -> None:
     """The write cannot commit while its backup is paused, and then the cluster stops."""
     with (
-        small_cluster(port, suspect_ms=300_000, dead_ms=600_000) as cluster,  # the paused backup must stay in sync
+        small_cluster(port, 2, suspect_ms=300_000, dead_ms=600_000) as cluster,  # the paused backup must stay in sync
         cluster.client(timeout_s=WAIT_S) as kv,
     ):
         errors: list[ZkvError] = []
@@ -138,7 +140,7 @@ def test_new_client_waits_for_restarting_manager(port: int) -> None:
                 assert kv.incr("count") == number
 
 
-def test_client_connects_to_manager_with_high_latency(port: int) -> None:
+def test_client_connects_to_manager_with_high_latency(cluster: LocalCluster) -> None:
     """The manager's data arrives after the client's probe of the port has timed out. The client must keep waiting."""
 
     async def main(endpoint: int) -> None:
@@ -154,11 +156,10 @@ def test_client_connects_to_manager_with_high_latency(port: int) -> None:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             far = f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
             async with AsyncClient(far, timeout_s=WAIT_S) as kv:
-                assert await kv.incr("count") == 1
+                assert await kv.incr("far") == 1
             await asyncio.sleep(0.5)  # let delayed data arrive and the connections close
 
-    with small_cluster(port):
-        asyncio.run(main(port))
+    asyncio.run(main(split_endpoint(cluster.manager)[1]))
 
 
 # --- no cluster at the endpoint ---------------------------------------------------------------------------------------

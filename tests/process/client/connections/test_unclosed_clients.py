@@ -15,6 +15,7 @@ import pytest
 from zkv import LocalCluster
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 3
 
 HANG_S = 60.0
 """The timeout of a program. Each takes less than a second on an idle machine."""
@@ -67,6 +68,9 @@ WITH_CLUSTER = {
         asyncio.run(main())
     """,
     "a loop that ends as a task takes and returns a lock": """
+        from zkv.client.recipes import locks
+        from zkv.runtime.client import cleanups
+        locks.CLEANUP_S = cleanups.GRACE_S = 30.0
         async def work(kv):
             while True:
                 async with kv.lock("task", ttl_s=1000):
@@ -162,8 +166,8 @@ def program(text: str, manager: str = "", **options: str) -> subprocess.Complete
 
 
 @pytest.mark.parametrize("what", WITHOUT_CLUSTER)
-def test_unclosed_client_without_cluster_exits_cleanly(what: str) -> None:
-    done = program(WITHOUT_CLUSTER[what])
+def test_unclosed_client_without_cluster_exits_cleanly(port: int, what: str) -> None:
+    done = program(WITHOUT_CLUSTER[what], ZKV_MANAGER=f"tcp://127.0.0.1:{port}")
     assert (done.returncode, done.stdout, done.stderr) == (0, "end\n", "")
 
 
@@ -201,6 +205,7 @@ def test_it():
         text=True,
         timeout=HANG_S,
         cwd=tmp_path,
+        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         check=False,
     )
     assert "1 passed" in done.stdout

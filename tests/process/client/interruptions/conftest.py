@@ -5,15 +5,14 @@ import pytest
 pytest.register_assert_rewrite("tests.process.client.interruptions.procedures")
 
 from tests.process.client.interruptions.procedures import SHARDS, SHORT_S  # noqa: E402
-from tests.process.support import WAIT_S  # noqa: E402
+from tests.process.support import STEADY, WAIT_S  # noqa: E402
 from zkv import LocalCluster  # noqa: E402
-from zkv.client.recipes import caching, ephemeral  # noqa: E402
-from zkv.runtime.client import cleanups  # noqa: E402
+from zkv.client.recipes import caching  # noqa: E402
 
 
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left):
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as cluster:
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, **STEADY) as cluster:
         yield cluster
 
 
@@ -24,10 +23,8 @@ def other(cluster):
 
 
 @pytest.fixture(autouse=True)
-def time_limits(monkeypatch):
-    """Let no cleanup give up on a slow machine, and let the claims of cached functions expire soon."""
-    monkeypatch.setattr(cleanups, "GRACE_S", WAIT_S)
-    monkeypatch.setattr(ephemeral, "CLEANUP_S", WAIT_S)
+def short_claims(monkeypatch):
+    """Let the claims of cached functions expire soon."""
     monkeypatch.setattr(caching, "CLAIM_MS", int(1000 * SHORT_S))
 
 

@@ -15,7 +15,7 @@ from zkv.core.shardmap import shard_of
 
 SHARDS = 8
 LONG_S = 600.0
-SHORT_S = 0.6
+SHORT_S = 0.2
 """A time to live that a test waits for. No check fails if it runs out early."""
 PROCEDURES = []
 _NUMBERS = itertools.count()

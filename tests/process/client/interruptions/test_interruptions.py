@@ -1,11 +1,15 @@
 """Interrupt each procedure of `procedures` at each of its points, and check its promise.
 
 Blocking procedures get an exception, as from a signal handler. Asynchronous ones are cancelled.
+
+A case that lists several exceptions or ways to cancel uses them in turn, one for each point. The slow tier tries each
+of them at every point.
 """
 
 import ast
 import asyncio
 import inspect
+import itertools
 import textwrap
 import threading
 from contextlib import contextmanager
@@ -24,13 +28,16 @@ from tests.process.client.interruptions.procedures import PROCEDURES, eventually
 from tests.process.support import WAIT_S
 from zkv import AsyncClient
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
+pytestmark = pytest.mark.process
 each_procedure = pytest.mark.parametrize("procedure", PROCEDURES, ids=lambda procedure: procedure.__name__)
 MAX_POINTS = 50_000
 
 
 class SoftTimeLimit(Exception):
     """An ordinary exception that a signal handler raises."""
+
+
+ERRORS = (SoftTimeLimit, KeyboardInterrupt)
 
 
 class WithoutAsync(ast.NodeTransformer):
@@ -69,23 +76,31 @@ def check_all(runs):
             run.check()
 
 
+def in_turn(*choices, marks=()):
+    return pytest.param(choices, id="+".join(choice.__name__ for choice in choices), marks=marks)
+
+
+def each_alone(*choices):
+    return [in_turn(choice, marks=pytest.mark.slow) for choice in choices]
+
+
 def throw(error):
     raise error
 
 
 @each_procedure
-@pytest.mark.parametrize("error_type", [SoftTimeLimit, KeyboardInterrupt])
+@pytest.mark.parametrize("errors", [in_turn(*ERRORS), *each_alone(*ERRORS)])
 @pytest.mark.parametrize(
     "is_point", [is_signal_point, pytest.param(is_signal_point_in_any_layer, marks=pytest.mark.slow)]
 )
-def test_procedure_keeps_its_promise_after_an_exception_at_any_point(cluster, other, procedure, error_type, is_point):
+def test_procedure_keeps_its_promise_after_an_exception_at_any_point(cluster, other, procedure, errors, is_point):
     points, runs = Points(is_point), []
     run_blocking, threads = blocking_version(procedure.run), set(threading.enumerate())
     with cluster.client(timeout_s=WAIT_S) as kv:
         first = procedure(other, points, is_blocking=True)
         first.prepare()
         run_blocking(first, kv)  # an import that was interrupted would start again, with new points
-        for _ in range(MAX_POINTS):
+        for error_type in itertools.islice(itertools.cycle(errors), MAX_POINTS):
             runs.append(run := procedure(other, points, is_blocking=True))
             run.prepare()
             kv.get("warm")
@@ -145,9 +160,12 @@ async def cancel_all_tasks(kv, work, points):
     return task.cancelled() or task.result()
 
 
+WAYS = (cancel_task, cancel_scope, cancel_and_close, cancel_all_tasks)
+
+
 @each_procedure
-@pytest.mark.parametrize("cancel", [cancel_task, cancel_scope, cancel_and_close, cancel_all_tasks])
-def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, other, procedure, cancel):
+@pytest.mark.parametrize("ways", [in_turn(*WAYS[::2]), in_turn(*WAYS[1::2]), *each_alone(*WAYS)])
+def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, other, procedure, ways):
     points, runs = Points(is_cancellation_point), []
 
     async def work(run, kv):
@@ -162,7 +180,7 @@ def test_procedure_keeps_its_promise_after_a_cancellation_at_any_await(cluster, 
     async def main():
         async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as neighbour:  # shares the connection of each `kv`
             await neighbour.get("warm")
-            for _ in range(MAX_POINTS):
+            for cancel in itertools.islice(itertools.cycle(ways), MAX_POINTS):
                 runs.append(run := procedure(other, points, is_blocking=False))
                 run.prepare()
                 async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as kv:

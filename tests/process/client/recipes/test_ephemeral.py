@@ -9,6 +9,7 @@ from tests.process.support import eventually
 from zkv import AsyncClient, Client
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
 @pytest.fixture

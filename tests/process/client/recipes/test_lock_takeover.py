@@ -5,11 +5,12 @@ from datetime import timedelta
 
 import pytest
 
-from tests.process.support import WAIT_S, eventually
+from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import LocalCluster, LockLost, TimedOut, ZkvError
 from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
+pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 LOCK, STAMP = "zkv:lock:job", "zkv:held:job"
 
@@ -83,7 +84,7 @@ def test_lock_key_has_no_expiry_and_release_leaves_no_key(kv):
 
 
 def test_lock_is_not_held_after_a_release_with_an_unknown_outcome():
-    with LocalCluster(nodes=1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as client:
+    with LocalCluster(nodes=1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as client:
         lock = client.lock("report", ttl_s=600)
         lock.acquire()
         cluster.pause("server1")

@@ -7,7 +7,8 @@ import pytest
 from zkv import Client, TimedOut, UsageError
 from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
+pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ import pytest
 from tests.process.support import WAIT_S, environment
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
 @pytest.fixture

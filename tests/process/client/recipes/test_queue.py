@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.process.support import WAIT_S, environment, eventually
+from tests.process.support import STEADY, WAIT_S, environment, eventually
 from zkv import AsyncClient, LocalCluster, LockLost, OutOfMemory, UsageError
 from zkv.client.recipes.queues import wait_for_any
 from zkv.client.recipes.queues.layout import QueueKeys, new_rows
@@ -23,7 +23,7 @@ TRIES = 3
 
 @pytest.fixture(scope="module")
 def shared(nothing_is_left):  # pytest 8.0 would otherwise look for leaks before it stops this cluster
-    with LocalCluster(1, 1, shards=4) as cluster:
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster:
         yield cluster
 
 
@@ -136,7 +136,7 @@ def test_wait_for_any_reports_only_jobs_that_are_still_ready(kv):
 
 
 def test_old_jobs_are_delivered_on_a_cluster_that_has_no_room_to_move_them():
-    with LocalCluster(1, 1, shards=4, memory_limit=50_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, 1, shards=4, memory_limit=50_000, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         jobs = kv.queue("jobs")
         with pytest.raises(OutOfMemory):
             kv._run(jobs._old.put(new_rows(kv._codec, range(1000), 0, 0)))
@@ -198,15 +198,16 @@ def test_async_transaction_does_not_conflict_with_other_calls_on_its_queue(share
 
 
 WORKER = """
-import zkv
+import contextlib, zkv
 kv = zkv.Client(timeout_s=60)
 for job in kv.queue("jobs", hide_s=0.5, tries=None):
-    kv.transact(lambda tx: (tx.incr("sum", job.value), tx.queue("jobs").done(job)))
+    with contextlib.suppress(zkv.LockLost):
+        kv.transact(lambda tx: (tx.incr("sum", job.value), tx.queue("jobs").done(job)))
 """
 
 
 def test_effects_happen_once_although_a_worker_and_the_primary_are_killed():
-    with LocalCluster(2, 2, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(2, 2, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         jobs = kv.queue("jobs", hide_s=0.5, tries=None)
         jobs.put_many(range(200))
         with subprocess.Popen([sys.executable, "-c", WORKER], env=environment(ZKV_MANAGER=cluster.manager)) as worker:

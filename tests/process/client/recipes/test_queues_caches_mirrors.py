@@ -18,12 +18,13 @@ from nbclient import NotebookClient
 from nbformat import v4
 
 from tests.docs.pages import blocks_of
-from tests.process.support import WAIT_S, environment, eventually, marked_processes
+from tests.process.support import STEADY, WAIT_S, environment, eventually, marked_processes
 from zkv import AsyncClient, Client, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
 from zkv.client.recipes import cache_keys, caching
 from zkv.client.recipes.queues import wait_for_any
 
 pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 
 def recipe(words: str) -> str:
@@ -35,7 +36,7 @@ def recipe(words: str) -> str:
     [("kv.queue(", "sum"), ("tx.queue(", "invoiced"), ("kv.cached(", "reports"), ("kv.mirror(", "config:limit")],
 )
 def test_documented_recipe_survives_node_crash(words: str, key: str) -> None:
-    with LocalCluster(2, 2, shards=256) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(2, 2, shards=256, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         command, there = [sys.executable, "-W", "error", "-c", recipe(words)], environment(ZKV_MANAGER=cluster.manager)
         with subprocess.Popen(command, env=there, stderr=subprocess.PIPE, text=True) as program:
             kv.wait(key)
@@ -45,6 +46,7 @@ def test_documented_recipe_survives_node_crash(words: str, key: str) -> None:
 
 def test_notebook_renders_html_and_leaks_no_process(tmp_path: Path) -> None:
     Path.home().mkdir()
+    before = marked_processes().keys()
     make: Any = v4
     notebook = make.new_notebook(cells=[*map(make.new_code_cell, recipe("cluster.add()").splitlines())])
     NotebookClient(notebook, timeout=int(2 * WAIT_S), shutdown_kernel="immediate").execute(
@@ -53,11 +55,11 @@ def test_notebook_renders_html_and_leaks_no_process(tmp_path: Path) -> None:
     shown = [cell.outputs[0].data["text/html"] for cell in notebook.cells[4:]]
     for html, part in zip(shown, ("<progress", "healthy", "<td>server1", "Ada"), strict=True):
         assert part in html
-    eventually(lambda: not marked_processes(), "all processes have exited")
+    eventually(lambda: marked_processes().keys() <= before, "all processes have exited")
 
 
 def test_queue_delivers_each_job_once_during_node_crashes() -> None:
-    with LocalCluster(3, 3, shards=256) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(3, 3, shards=256, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         seen: list[int] = []
 
         def work(most: int) -> None:
@@ -79,7 +81,10 @@ def test_queue_delivers_each_job_once_during_node_crashes() -> None:
 
 
 def test_queue_redelivers_dead_letters_and_drains_full_cluster() -> None:
-    with LocalCluster(1, 1, shards=4, memory_limit=100_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with (
+        LocalCluster(1, 1, shards=4, memory_limit=100_000, **STEADY) as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
         short_hide, long_hide = kv.queue("jobs", hide_s=0.05, tries=3), kv.queue("jobs", tries=3)
         short_hide.put("poison")
         first, second = next(short_hide), next(long_hide)
@@ -105,7 +110,7 @@ def test_queue_redelivers_dead_letters_and_drains_full_cluster() -> None:
         assert kv.keys("zkv:queue:") == []
 
 
-def test_async_queue_and_cache_handle_cancellation_and_staleness() -> None:
+def test_async_queue_and_cache_handle_cancellation_and_staleness(cluster: LocalCluster) -> None:
     async def main(manager: str) -> None:
         async with AsyncClient(manager, timeout_s=WAIT_S) as kv:
             jobs, computed, go = kv.queue("jobs"), Counter[int](), asyncio.Event()
@@ -141,13 +146,12 @@ def test_async_queue_and_cache_handle_cancellation_and_staleness() -> None:
             assert await third == 3
             assert all(":claim" in str(key) for key in await kv.keys(caching.PREFIX))
 
-    with LocalCluster(1, 1, shards=4) as cluster:
-        asyncio.run(asyncio.wait_for(main(cluster.manager), WAIT_S))
+    asyncio.run(asyncio.wait_for(main(cluster.manager), WAIT_S))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_cache_and_mirror_survive_fork_crash_and_cluster_stop(monkeypatch: pytest.MonkeyPatch) -> None:
-    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         config, parent = kv.mirror("config:"), os.getpid()
         with pytest.raises(UsageError, match="name="):
             kv.cached(60)(lambda: 1)
@@ -195,7 +199,7 @@ def test_queue_stays_consistent_after_rejected_put_cancel_and_extend() -> None:
             rest = await jobs.take_many(100)
             assert ({job.tries for job in rest}, (await jobs.counts())["taken"]) == ({1}, len(rest))
 
-    with LocalCluster(1, 1, shards=4, memory_limit="1MiB") as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, 1, shards=4, memory_limit="1MiB", **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         jobs = kv.queue("jobs", hide_s=0.05)
         with pytest.raises(OutOfMemory):
             jobs.put_many([bytes(5000)] * 600)
@@ -225,21 +229,20 @@ def test_queue_workers_survive_cluster_restart(tmp_path: Path, port: int) -> Non
                 assert (taking.result()[0].value, jobs.clear()) == (2, 1)
 
 
-def test_cache_distinguishes_same_named_scripts_and_argument_order(tmp_path: Path) -> None:
+def test_cache_distinguishes_same_named_scripts_and_argument_order(cluster: LocalCluster, tmp_path: Path) -> None:
     assert cache_keys.digest_of_value(OrderedDict(a=1, b=2)) != cache_keys.digest_of_value(OrderedDict(b=2, a=1))
-    with LocalCluster(1, 1, shards=4) as cluster:
-        for name in "ab":
-            (script := tmp_path / name / "main.py").parent.mkdir()
-            script.write_text(f"import zkv\n@zkv.Client().cached(60)\ndef f(): return {name!r}\nassert f() == {name!r}")
-            subprocess.run([sys.executable, script], env=environment(ZKV_MANAGER=cluster.manager), check=True)
+    for name in "ab":
+        (script := tmp_path / name / "main.py").parent.mkdir()
+        script.write_text(f"import zkv\n@zkv.Client().cached(60)\ndef f(): return {name!r}\nassert f() == {name!r}")
+        subprocess.run([sys.executable, script], env=environment(ZKV_MANAGER=cluster.manager), check=True)
 
 
-def test_cache_rejects_unsafe_uses_and_allows_recursion() -> None:
+def test_cache_rejects_unsafe_uses_and_allows_recursion(cluster: LocalCluster) -> None:
     class Safe(str):
         __slots__ = ()
 
     assert cache_keys.digest_of_value(Safe("<b>")) != cache_keys.digest_of_value("<b>")
-    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with cluster.client(timeout_s=WAIT_S) as kv:
 
         @kv.cached(60, name="again", key=lambda *_: 0)
         def again(self: object, times: int = 0) -> int:
@@ -254,9 +257,9 @@ def test_cache_rejects_unsafe_uses_and_allows_recursion() -> None:
             kv.cached(60)("abc".upper)
 
 
-@pytest.mark.parametrize("limit_ms", [120_000, 3000])
+@pytest.mark.parametrize("limit_ms", [120_000, 6000])
 def test_wait_for_any_wakes_from_idle_long_poll(limit_ms: int) -> None:
-    with LocalCluster(2, 2, shards=128, timeout_limit_ms=limit_ms) as cluster, cluster.client() as kv:
+    with LocalCluster(2, 2, shards=128, timeout_limit_ms=limit_ms, **STEADY) as cluster, cluster.client() as kv:
         queues = [kv.queue(name) for name in "ab"]
         assert not wait_for_any(queues, 1.0)
         with ThreadPoolExecutor() as threads:

@@ -15,7 +15,8 @@ from tests.process.support import eventually
 from zkv import Client, LocalCluster, LockLost, TimedOut, UsageError
 from zkv.client.recipes.locks import Lock
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("long_lock_requests")]
+pytestmark = pytest.mark.process
+CLUSTER_NODES = 1
 
 LONG_S = 60.0
 
@@ -63,12 +64,14 @@ def test_wait_returns_when_last_key_is_put(kv: Client, front_end: FrontEnd) -> N
     assert done == [*["put"] * 5, "waited"]
 
 
-def test_wait_times_out_and_names_missing_keys(kv: Client) -> None:
+def test_wait_times_out_and_names_missing_keys(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     kv.put("there", 1)
+    readings_ms = iter([0, 0, 30_000])  # the time runs out after the first check
+    monkeypatch.setattr("zkv.client.recipes.waits.now_ms", lambda: next(readings_ms))
     with pytest.raises(TimedOut) as raised:
-        kv.wait(["a", "b", "there", "c", "d", "e"], timeout_s=1.5)
+        kv.wait(["a", "b", "there", "c", "d", "e"], timeout_s=30)
     assert not raised.value.outcome_unknown
-    assert re.fullmatch(r"5 \D+1\.5 s: 'a', 'b', 'c', …", str(raised.value))
+    assert re.fullmatch(r"5 \D+30 s: 'a', 'b', 'c', …", str(raised.value))
 
 
 # --- locks ---------------------------------------------------------------------------------------------------------
