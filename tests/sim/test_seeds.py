@@ -28,10 +28,10 @@ from zkv.sim.__main__ import (
 )
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 
-SEEDS = (*range(1, 19), 33, 58, 99, 1005)
+SEEDS = (*range(1, 19), 33, 58, 99, 1062)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (1001, 1003, 1012, 1040, 1054)
+DUMP_SEEDS = (1001, 1003, 1009, 1015, 1054)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
 DISK_SEEDS = (1, 2, 3, 4, 5)
 """Seeds that cover `DISK_COUNTERS`."""
@@ -94,9 +94,9 @@ def test_transaction_variant_passes_with_full_coverage() -> None:
     assert set(TRANSACTION_RULES) <= set(exercised_rules(counters))
 
 
-@pytest.mark.parametrize("variant", ["", "transactions"])
-def test_same_seed_gives_same_run(variant: str) -> None:
-    first, second = run_seed(2, variant=variant), run_seed(2, variant=variant)
+@pytest.mark.parametrize(("variant", "seed"), [("", 2), ("transactions", 300)])
+def test_same_seed_gives_same_run(variant: str, seed: int) -> None:
+    first, second = run_seed(seed, variant=variant), run_seed(seed, variant=variant)
     assert (first.counters, first.operations) == (second.counters, second.operations)
 
 
