@@ -165,12 +165,15 @@ def describe_python(exported_only):
             exported = [name for name in exported if not name.startswith("_")]
         for name in {*exported, *([] if exported_only else dir(module))}:
             path, value = f"python {module.__name__}.{name}", getattr(module, name)
-            if module is not zkv and name in zkv.__all__ and value is getattr(zkv, name):
-                yield path, {"same as": f"zkv.{name}"}
-            elif issubclass(type(value), type) and is_ours(value):  # isinstance would evaluate Django's lazy settings
-                yield from describe_class(path, value, public_classes)
+            if issubclass(type(value), type) and is_ours(value):  # isinstance would evaluate Django's lazy settings
+                found = dict(describe_class(path, value, public_classes))
             else:
-                yield path, describe_function(value) if type(value) is types.FunctionType else {}
+                found = {path: describe_function(value) if type(value) is types.FunctionType else {}}
+            if module is not zkv and name in zkv.__all__ and value is getattr(zkv, name):
+                # A snapshot needs only the alias. An older one, from before zkv exported the name, has the details.
+                alias = {"same as": f"zkv.{name}"}
+                found = {path: alias} if exported_only else found | {path: found[path] | alias}
+            yield from found.items()
 
 
 def describe_objects(objects):
