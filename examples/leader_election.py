@@ -18,7 +18,7 @@ from pathlib import Path
 
 from zkv import Client, LocalCluster, LockLost
 
-TTL_S = 0.5
+TTL_S = 3
 
 
 def write(ledger: Path, token: int, text: str) -> bool:
@@ -37,7 +37,7 @@ def run_candidate(manager: str, ledger: Path, name: str) -> None:
             kv.put(f"election:term:{kv.incr('election:terms')}", [name, token])
             try:
                 while write(ledger, token, f"{name} leads"):
-                    time.sleep(TTL_S / 5)
+                    time.sleep(TTL_S / 10)
                     lock.renew()
             except LockLost:
                 pass  # the lock was not renewed in time: try again

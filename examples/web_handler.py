@@ -19,7 +19,7 @@ from zkv import AsyncClient, LocalCluster, TimedOut, Unavailable
 async def answer(kv: AsyncClient, path: str) -> tuple[str, dict[str, Any]]:
     """Return the status and the document for a GET of `path`."""
     try:
-        visits = await kv.incr(f"web:visits:{path}", timeout_s=2)
+        visits = await kv.incr(f"web:visits:{path}", timeout_s=5)
     except (TimedOut, Unavailable) as error:
         return "503 Service Unavailable", {"error": str(error)}
     return "200 OK", {"page": path, "visits": visits}

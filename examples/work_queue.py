@@ -28,7 +28,7 @@ def add_square(tx: Transaction, job: Job) -> None:
 def work(manager: str, *, crash: bool = False) -> None:
     """Run jobs until the queue is empty. With `crash`, die in the middle of the first job."""
     with Client(manager) as kv:
-        jobs = kv.queue("squares", hide_s=1)
+        jobs = kv.queue("squares", hide_s=3)
         while any(jobs.counts().values()):  # a permanent worker would use `for job in jobs`
             while job := jobs.take(timeout_s=0.2):
                 with job:

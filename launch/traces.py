@@ -19,6 +19,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TIMEOUT_S = 60.0
+KEPT_SETTINGS = ("ZKV_DEAD_MS",)
+"""On a busy machine, a higher value prevents failovers that a trace does not expect."""
 
 
 class Unexpected(Exception):
@@ -30,7 +32,9 @@ class Shell:
 
     def __init__(self) -> None:
         self._run_dir = tempfile.mkdtemp(prefix="zkv-trace-")
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ZKV_")}
+        self._environment = {
+            name: value for name, value in os.environ.items() if name in KEPT_SETTINGS or not name.startswith("ZKV_")
+        }
         self._environment["PYTHONPATH"] = os.pathsep.join(
             path for path in (str(ROOT), os.environ.get("PYTHONPATH", "")) if path
         )
