@@ -10,6 +10,7 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
 from click.testing import CliRunner
@@ -156,6 +157,17 @@ def fields_of(value, path, found):
             fields_of(inner, f"{path}[]", found)
 
 
+def waiting_when_connected():
+    """Make `Client.wait` connect first. With its short timeout, a stalled manager would change the exit code."""
+    from zkv import Client
+
+    def wait(self, *arguments, real=Client.wait, **options):
+        self.exists("key", timeout_s=WAIT_S)
+        return real(self, *arguments, **options)
+
+    return patch.object(Client, "wait", wait)
+
+
 class Probe(ExitStack):
     """A cluster in the working directory, and the commands by name."""
 
@@ -269,7 +281,7 @@ class Probe(ExitStack):
         found |= self.metrics()
         found |= self.exceptions()
         separate_stderr()
-        with socket.socket() as closed, self.writing("changing"):
+        with socket.socket() as closed, self.writing("changing"), waiting_when_connected():
             closed.bind(("127.0.0.1", 0))  # reserves a port on which nothing listens
             for line in COMMANDS.strip().splitlines():
                 endpoint = f"tcp://127.0.0.1:{closed.getsockname()[1]}"

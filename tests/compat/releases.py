@@ -1,12 +1,18 @@
 """Extracts the source of released commits from git, so that tests can run those releases."""
 
+import atexit
 import io
+import shutil
 import subprocess
 import tarfile
+import tempfile
+from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+TEMPORARY = tempfile.gettempdir()
+"""Read at import, because each test has a temporary directory of its own, which it must leave empty."""
 RELEASES = ("6c4b3b7", "af4916d", "e55a988b")
 UPGRADABLE = {"af4916d": "0.1.0", "e55a988b": "0.2.0"}
 """The releases that speak today's protocol, with the version that each reports."""
@@ -26,3 +32,11 @@ def extract(commit, directory):
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(directory, filter="data")
     return Path(directory)
+
+
+@cache
+def source_of(commit):
+    """Return a directory with the release's package, which tests must not change. They share its compiled modules."""
+    directory = tempfile.mkdtemp(prefix=f"zkv-{commit}-", dir=TEMPORARY)
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return extract(commit, directory)

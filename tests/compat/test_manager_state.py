@@ -1,5 +1,6 @@
 """Manager state of the releases opens or is migrated, and state of an unknown format is refused and left as it is."""
 
+import json
 import signal
 import sqlite3
 import subprocess
@@ -13,6 +14,7 @@ import pytest
 
 from tests.compat import contents
 from tests.compat.support import WAIT_S, cli, cli_json, copy_of, etcd_call, read_json, server, versions_with
+from tests.process.support import succeed
 from tests.support.processes import Children
 from tests.support.services import missing, start_etcd, until
 from zkv import Client
@@ -76,7 +78,7 @@ def check_stored(stored, view):
 
 
 def check_manager(endpoint, view):
-    (shard_map,) = cli_json("admin", "map", "--manager", endpoint, "--timeout", WAIT_S)
+    shard_map = json.loads(succeed("admin", "map", "--json", "--manager", endpoint, f"--timeout={WAIT_S}"))
     assert (shard_map["cluster"], shard_map["shards"]) == (view["map"][0]["cluster"], view["map"][0]["shards"])
 
 

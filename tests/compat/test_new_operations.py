@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat import releases
 from tests.compat.test_upgrade import launch
-from tests.process.support import WAIT_S, environment
+from tests.process.support import STEADY, WAIT_S, as_flags, environment
 from zkv import Client, LocalCluster, Unsupported
 
 OLD = "af4916d"
@@ -19,8 +19,8 @@ pytestmark = [
 
 
 def test_old_cluster_refuses_incr_options_and_serves_update_and_namespaces(tmp_path):
-    old, run_dir = releases.extract(OLD, tmp_path / "old"), f"--run-dir={tmp_path / 'run'}"
-    launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", run_dir)
+    old, run_dir = releases.source_of(OLD), f"--run-dir={tmp_path / 'run'}"
+    launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", *as_flags(STEADY), run_dir)
     try:
         manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
         with Client(manager, WAIT_S) as kv, Client(manager, WAIT_S, namespace="shop") as shop:
@@ -52,10 +52,14 @@ def test_old_cluster_refuses_incr_options_and_serves_update_and_namespaces(tmp_p
         launch(old, "stop", "--yes", run_dir)
 
 
-def test_old_client_neither_lists_nor_flushes_namespaces(tmp_path):
-    env = environment(PYTHONPATH=str(releases.extract(OLD, tmp_path / "old")))
+def test_old_client_neither_lists_nor_flushes_namespaces():
+    env = environment(PYTHONPATH=str(releases.source_of(OLD)))
     program = "import sys, zkv\nwith zkv.Client(sys.argv[1], 60) as kv: print(kv.keys(), kv.count(), kv.flush())"
-    with LocalCluster(nodes=1, shards=4) as cluster, cluster.client() as kv, cluster.client(namespace="shop") as shop:
+    with (
+        LocalCluster(nodes=1, shards=4, **STEADY) as cluster,
+        cluster.client() as kv,
+        cluster.client(namespace="shop") as shop,
+    ):
         kv.put("plain", 1)
         shop.put("a", 1)
         done = subprocess.run([sys.executable, "-P", "-c", program, cluster.manager], env=env, capture_output=True)

@@ -10,10 +10,10 @@ from contextlib import suppress
 import pytest
 from kombu import Connection
 
-from tests.compat.releases import extract, is_available
-from tests.process.support import eventually
+from tests.compat.releases import is_available, source_of
+from tests.process.support import cluster_of_module, eventually
 from tests.support.celery_workers import Deployment
-from zkv import LocalCluster, LockLost, TimedOut, ZkvError
+from zkv import LockLost, TimedOut, ZkvError
 from zkv.integrations.clients import close_all
 from zkv.integrations.kombu import Transport
 
@@ -34,11 +34,18 @@ for line in sys.stdin:
 """
 
 
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=4) as cluster:
+        yield cluster
+
+
 @pytest.fixture
-def clients(tmp_path):
+def clients(cluster):
     """Yield today's client, and a function that evaluates an expression in a process of the release."""
-    source = str(extract("af4916d", tmp_path / "release"))
-    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=60) as kv:
+    source = str(source_of("af4916d"))
+    with cluster.client(timeout_s=60) as kv:
+        kv._flush_all()
         command = [sys.executable, "-P", "-c", INTERPRETER, cluster.manager, source]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": source}, **pipes) as process:
@@ -60,7 +67,7 @@ def test_lock_excludes_the_other_release_in_both_directions(clients):
     with kv.lock("job", ttl_s=600) as lock:
         token = lock.token
         assert old("kv.lock('job', 0.01).acquire(0.1)") == "TimedOut"
-    old_token = old("(lock := kv.lock('job', 600)).acquire(0)")
+    old_token = old("(lock := kv.lock('job', 600)).acquire(60)")
     for _ in range(3):
         version = kv.entry("zkv:lock:job").version
         assert attempt(kv, "job") is None
@@ -73,7 +80,7 @@ def test_lock_excludes_the_other_release_in_both_directions(clients):
 
 def test_lock_of_a_silent_holder_is_taken_over_in_both_directions(clients):
     kv, old = clients
-    old_token = old("(lock := kv.lock('old', 0.3)).acquire(0)")
+    old_token = old("(lock := kv.lock('old', 0.3)).acquire(60)")
     assert eventually(lambda: attempt(kv, "old"), "single attempts get the lock") > old_token
     assert old("lock.renew()") == "LockLost"
     lock = kv.lock("new", ttl_s=0.1)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.compat.releases import extract, is_available
+from tests.compat.releases import is_available, source_of
 from zkv import LocalCluster
 from zkv.launcher.files.datadir import previous_cluster
 from zkv.runtime.transport.secret import Secret, write_secrets
@@ -26,7 +26,7 @@ def test_plan_overwritten_by_refused_old_start_is_rebuilt(tmp_path):
     before = previous_cluster(str(data))
     del before["options"], before["is_copy"]
     flags = ["--port=0", f"--run-dir={tmp_path / 'run'}", f"--data-dir={data}"]
-    old = os.environ | {"PYTHONPATH": str(extract("af4916d", tmp_path / "old"))}
+    old = os.environ | {"PYTHONPATH": str(source_of("af4916d"))}
     command = [sys.executable, "-P", "-m", "zkv.cli.launch", "start", *flags]
     assert subprocess.run(command, env=old, capture_output=True, timeout=60).returncode in (2, 3)
     assert "version" not in (data / "plan.json").read_text()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat import releases
 from tests.compat.test_upgrade import launch
-from tests.process.support import WAIT_S, environment
+from tests.process.support import STEADY, WAIT_S, as_flags, environment
 from zkv import Client
 from zkv.core.client.routing import LARGE_RESULTS_BYTES
 from zkv.core.protocol import wire
@@ -35,9 +35,9 @@ Backup.{handler}(None, None, part)  # any use of the backup or its stream would 
         ("e55a988b", "zkv.core.node.replication.backup", "_apply_results"),
     ],
 )
-def test_old_backup_ignores_a_release(tmp_path_factory, commit, module, handler):
+def test_old_backup_ignores_a_release(commit, module, handler):
     program = BACKUP.format(module=module, handler=handler)
-    env = environment(PYTHONPATH=str(releases.extract(commit, tmp_path_factory.mktemp("old"))))
+    env = environment(PYTHONPATH=str(releases.source_of(commit)))
     body = packed_parts([NoOpResultsPart(2**40, 0, 5, (), (), b"", (), ())])
     frame = wire.encode_header(wire.BATCH, 1, 2, 3, 4) + wire.STREAM.pack(1, 0) + body
     done = subprocess.run([sys.executable, "-P", "-c", program], env=env, input=frame, capture_output=True)
@@ -46,8 +46,8 @@ def test_old_backup_ignores_a_release(tmp_path_factory, commit, module, handler)
 
 def test_old_node_confirms_a_release_and_keeps_serving(tmp_path, monkeypatch):
     monkeypatch.setattr(sync_connection, "RELEASE_WAIT_MS", 1000 * WAIT_S)
-    old, run_dir = releases.extract("af4916d", tmp_path / "old"), f"--run-dir={tmp_path / 'run'}"
-    launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", run_dir)
+    old, run_dir = releases.source_of("af4916d"), f"--run-dir={tmp_path / 'run'}"
+    launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", *as_flags(STEADY), run_dir)
     try:
         manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
         with Client(manager, WAIT_S) as kv:

@@ -1,6 +1,7 @@
 """Today's code opens the dumps, exports, run directories and secrets of the releases, with exactly their contents."""
 
 import json
+import os
 import re
 import time
 from contextlib import contextmanager
@@ -10,8 +11,8 @@ import pytest
 
 from tests.compat import contents, wal_contents
 from tests.compat.releases import RELEASES
-from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, copy_of, read_json, versions_with
-from tests.process.support import eventually
+from tests.compat.support import FIXTURES, WAIT_S, cli, copy_of, read_json, versions_with
+from tests.process.support import cluster_of_module, eventually, run, succeed
 from zkv import Client, CollectionInfo, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
 from zkv.core.protocol.messages import SuffixesPart
@@ -125,6 +126,10 @@ def check_namespace(shop):
     assert shop.hash("hash").copy() == {"field": "in the namespace"}
 
 
+def admin_status():
+    return json.loads(succeed("admin", "status", "--json", ZKV_RUN_DIR=os.environ["ZKV_RUN_DIR"]))
+
+
 def check_open_transactions(kv):
     """Check the outcomes of the transactions that were open, and delete their keys, which must be unlocked by then."""
     outcomes = {"prepared": ([100, 100], [], {}), "committed": ([90, 110], [-10], {"received": 10})}
@@ -132,7 +137,7 @@ def check_open_transactions(kv):
         sent, received = (source, "log"), (target, "log")
         assert (kv.mget([source, target]), list(kv.deque(sent)), kv.hash(received).copy()) == outcomes[name]
         kv.mdelete([source, target, sent, received])
-    eventually(lambda: not cli_json("admin", "status")[0]["transactions"]["open"], "no record or intent is left")
+    eventually(lambda: not admin_status()["transactions"]["open"], "no record or intent is left")
 
 
 def check_everything(kv, facts, *, is_copy=False, **options):
@@ -156,9 +161,23 @@ def check_everything(kv, facts, *, is_copy=False, **options):
 def launched(run_dir):
     cli("launch", "start", "--run-dir", run_dir, "--port", 0, "--detach")
     try:
-        yield cli_json("launch", "status", "--run-dir", run_dir)[0]["manager"]["endpoint"]
+        yield json.loads(succeed("launch", "status", "--json", f"--run-dir={run_dir}"))["manager"]["endpoint"]
     finally:
-        cli("launch", "stop", "--run-dir", run_dir, "--yes")
+        succeed("launch", "stop", "--yes", f"--run-dir={run_dir}")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=64) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster):
+    """A client of an empty cluster."""
+    with cluster.client(codec=PickleCodec(), timeout_s=WAIT_S) as kv:
+        kv._flush_all()
+        yield kv
 
 
 def test_fixtures_exist_for_every_release():
@@ -178,17 +197,17 @@ def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
 
 
 @pytest.mark.parametrize("version", versions_with("dump.zkv"))
-def test_dump_of_a_release_loads_with_exact_contents(version):
-    with LocalCluster(1, 1, shards=64) as cluster, cluster.client(codec=PickleCodec(), timeout_s=WAIT_S) as kv:
-        cli("admin", "load", FIXTURES / version / "dump.zkv", "--manager", cluster.manager)
-        check_everything(kv, read_json(version, "facts.json"), is_copy=True)
+def test_dump_of_a_release_loads_with_exact_contents(version, kv):
+    done = run("admin", "load", str(FIXTURES / version / "dump.zkv"), "--manager", kv.manager)
+    assert done.returncode == 0, done.stderr
+    check_everything(kv, read_json(version, "facts.json"), is_copy=True)
 
 
 @pytest.mark.parametrize("version", versions_with("export.jsonl"))
-def test_export_of_a_release_imports_with_exact_contents(version):
-    with LocalCluster(1, 1, shards=64) as cluster, cluster.client(codec=PickleCodec(), timeout_s=WAIT_S) as kv:
-        cli("client", "import", FIXTURES / version / "export.jsonl", "--manager", cluster.manager)
-        check_everything(kv, read_json(version, "facts.json"), is_copy=True)
+def test_export_of_a_release_imports_with_exact_contents(version, kv):
+    done = run("client", "import", str(FIXTURES / version / "export.jsonl"), "--manager", kv.manager)
+    assert done.returncode == 0, done.stderr
+    check_everything(kv, read_json(version, "facts.json"), is_copy=True)
 
 
 @pytest.mark.parametrize("has_manager_state", [True, False])
@@ -210,7 +229,8 @@ def test_run_directory_of_a_release_starts_with_exact_contents(version, has_mana
         check_everything(kv, facts, secret=secret)
         assert kv.entry("overwritten").version == facts["version"]
         assert kv.put("overwritten", "third").version > facts["version"]
-        assert identity(cli_json("admin", "status")[0]) == identity(facts["manager"]["status"][0])
+        expected = identity(facts["manager"]["status"][0])
+        eventually(lambda: identity(admin_status()) == expected, f"the cluster is {expected}")  # once all nodes are up
     assert secret.read_bytes() == (FIXTURES / version / "run/data/secret").read_bytes()
 
 
@@ -238,14 +258,13 @@ def test_places_of_a_release_read_exactly(version):
     assert places.retired == ["/srv/zkv/99887766"]
 
 
-def test_load_of_newer_dump_format_is_refused_by_name_and_stores_nothing(tmp_path):
+def test_load_of_newer_dump_format_is_refused_by_name_and_stores_nothing(tmp_path, kv):
     dump = bytearray((FIXTURES / "af4916d" / "dump.zkv").read_bytes())
     dump[8] = 99  # the format number follows the signature
     (tmp_path / "newer.zkv").write_bytes(dump)
-    with LocalCluster(1, 1, shards=8) as cluster, cluster.client() as kv:
-        refusal = cli("admin", "load", tmp_path / "newer.zkv", "--manager", cluster.manager, status=2)
-        assert "format 99" in refusal.stderr
-        assert kv.count() == 0
+    refusal = run("admin", "load", str(tmp_path / "newer.zkv"), "--manager", kv.manager)
+    assert (refusal.returncode, "format 99" in refusal.stderr) == (2, True)
+    assert kv.count() == 0
     assert (tmp_path / "newer.zkv").read_bytes() == dump
 
 

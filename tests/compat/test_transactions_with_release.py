@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat import releases
 from tests.compat.test_upgrade import launch
-from tests.process.support import WAIT_S, environment
+from tests.process.support import STEADY, WAIT_S, as_flags, environment
 from zkv import Client, LocalCluster
 
 OLD = "e55a988b"
@@ -47,8 +47,8 @@ with zkv.Client(sys.argv[1], 60) as kv:
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    return releases.extract(OLD, tmp_path_factory.mktemp("old"))
+def old():
+    return releases.source_of(OLD)
 
 
 def writes_after_interruptions(source, manager):
@@ -58,13 +58,13 @@ def writes_after_interruptions(source, manager):
 
 
 def test_interrupted_old_client_commits_all_writes_or_none(old):
-    with LocalCluster(nodes=2, replicas=1, shards=64) as cluster:
+    with LocalCluster(nodes=2, replicas=1, shards=64, **STEADY) as cluster:
         assert writes_after_interruptions(old, cluster.manager) == [0, 4]
 
 
 def test_old_cluster_keeps_interrupted_transactions_whole_and_serves_many_calls_without_drafts(old, tmp_path):
     run_dir = f"--run-dir={tmp_path / 'run'}"
-    launch(old, "start", "--nodes=1", "--rep=1", "--shards=64", "--port=0", "--detach", run_dir)
+    launch(old, "start", "--nodes=1", "--rep=1", "--shards=64", "--port=0", "--detach", *as_flags(STEADY), run_dir)
     try:
         manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
         assert writes_after_interruptions(releases.ROOT, manager) == [0, 4]

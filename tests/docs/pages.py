@@ -14,10 +14,13 @@ import sys
 import tokenize
 import types
 from collections.abc import Iterator
+from functools import partialmethod
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+DEAD_MS: Final = 10_000
+"""The default in the clusters of a page. A failover after a stall would change which server has a key."""
 
 _FENCED: Final = re.compile(
     r"(?:^<!-- not run: (?P<why>.+) -->\n)?^```(?P<kind>.*)\n(?P<text>(?:.*\n)*?)^```$", re.MULTILINE
@@ -159,6 +162,9 @@ def run_session(page: str) -> int:
 
 
 if __name__ == "__main__":
+    from zkv import LocalCluster
+
+    LocalCluster.__init__ = partialmethod(LocalCluster.__init__, dead_ms=DEAD_MS)
     name, *at = sys.argv[1:]
     if at:
         sys.exit(run_program(name, next(block for block in blocks_of(name) if block.line == int(at[0]))) > 0)

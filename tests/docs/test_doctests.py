@@ -17,6 +17,8 @@ from typing import Any, Final
 import pytest
 
 import zkv
+from tests.process.client.conftest import patient_client  # noqa: F401
+from tests.process.support import STEADY
 from zkv import AsyncClient, CallReport, Client, DeleteResult, Entry, Event, LocalCluster, Map, PutResult
 from zkv.client.pipelines import AsyncPipeline, Pipeline
 from zkv.client.plans import Handle
@@ -93,7 +95,7 @@ def hangs_are_errors() -> Iterator[None]:
 @pytest.mark.process
 @pytest.mark.usefixtures("hangs_are_errors")
 def test_docstring_examples_pass() -> None:
-    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client(timeout_s=30.0) as kv:
+    with LocalCluster(nodes=3, replicas=2, shards=16, **STEADY) as cluster, cluster.client(timeout_s=30.0) as kv:
         assert not [report for name, text in docstrings().items() if (report := failures(name, text, cluster, kv))]
 
 

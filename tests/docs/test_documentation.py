@@ -23,7 +23,7 @@ from typing import Final
 
 import pytest
 
-from tests.docs.pages import ROOT, Block, Comparison, blocks_of
+from tests.docs.pages import DEAD_MS, ROOT, Block, Comparison, blocks_of
 from tests.process.support import environment, own_network
 
 PAGES: Final = [
@@ -33,6 +33,11 @@ PAGES: Final = [
     if "<!-- Made by " not in path.read_text(encoding="utf-8")  # from docstrings, which test_doctests.py tests
 ]
 SLOW: Final = ("docs/operating/load-testing.md", "docs/guide/testing.md")
+SETTINGS: Final = {
+    "docs/guide/import-export.md": "ZKV_NODES=1",  # these pages do not depend on the size of the cluster
+    "docs/guide/ordered-keys.md": "ZKV_NODES=1",
+    "docs/operating/backup.md": "ZKV_DEAD_MS=2500",  # a restored copy waits so long for the original's nodes
+}
 KINDS: Final = {"console", "python", "pycon", "json", "ini", "text"}
 LIMIT_S: Final = 60.0
 """Timeout of one command, program or session. Only what hangs takes that long."""
@@ -80,6 +85,7 @@ class Shell:
         usual["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), usual["PATH"]))
         usual["PYTHONFAULTHANDLER"] = "1"  # SIGABRT then prints the stack
         usual["ZKV_HEARTBEAT_MS"] = "20"  # shards move every few heartbeats: the default would take a dozen seconds
+        usual["ZKV_DEAD_MS"] = str(DEAD_MS)
         self._bash = subprocess.Popen(
             [*own_network(), "bash"],
             cwd=directory,
@@ -141,6 +147,8 @@ def test_page(page: str, tmp_path: Path) -> None:
     if not blocks:
         return
     with closing(Shell(tmp_path / "page")) as shell:
+        if page in SETTINGS:
+            shell.run(f"export {SETTINGS[page]}")
         wrong = [*played(page, blocks, shell, tmp_path / "page")]
     if wrong:
         pytest.fail("\n".join(wrong), pytrace=False)
@@ -200,3 +208,4 @@ def output_of(command: str, shown: str, shell: Shell, comparison: Comparison) ->
         printed, _ = shell.run(command)
         if comparison.same(shown, printed) or not LOOKS.match(command) or time.monotonic() > deadline:
             return printed
+        time.sleep(0.2)

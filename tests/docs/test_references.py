@@ -136,10 +136,12 @@ def test_files_that_are_named_are_in_the_project() -> None:
     """A file may be named by its path from the root, or from the folder of the text that names it. For programs and
     records the name alone is enough."""
     names = {path.name for path in (*PROGRAMS, *(ROOT / "results").glob("*.jsonl"))} | MADE_UP
+    suffix = r"\.(?:md|py|jsonl|svg|png|ipynb)\b"
     missing = [
         f"{path.relative_to(ROOT)}: {word}"
         for path in (*PAGES, *PROGRAMS)
-        for word in re.findall(r"(?<![\w/.:<-])[\w./-]*\w\.(?:md|py|jsonl|svg|png|ipynb)\b", prose(path))
+        if re.search(suffix, path.read_text(encoding="utf-8"))  # most programs need not be parsed
+        for word in re.findall(rf"(?<![\w/.:<-])[\w./-]*\w{suffix}", prose(path))
         if word.startswith("/") or not ((ROOT / word).exists() or (path.parent / word).exists() or word in names)
     ]
     assert not missing, "\n".join(missing)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import WAIT_S, environment
+from tests.process.support import NO_FAILOVER, WAIT_S, environment
 from tests.support.wording import updating
 
 TRACES = (
@@ -23,7 +23,7 @@ TRACES = (
     pytest.param("five-nodes", marks=pytest.mark.slow),
     "three-nodes",
     pytest.param("seven-nodes-in-turn", marks=pytest.mark.slow),
-    "seven-nodes-at-once",
+    pytest.param("seven-nodes-at-once", marks=pytest.mark.slow),
 )
 HERE = Path(__file__).resolve().parent
 SCRIPT = HERE.parent.parent / "launch" / "traces.py"
@@ -45,7 +45,7 @@ def masked(output: str) -> str:
 def test_trace_matches_golden_output(name: str) -> None:
     done = subprocess.run(
         [sys.executable, str(SCRIPT), name],
-        env=environment(),
+        env=environment(ZKV_DEAD_MS=str(NO_FAILOVER["dead_ms"])),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -22,6 +22,14 @@ NOTEBOOKS = sorted(FOLDER.glob("*.ipynb"))
 FAMILIES = {"balance", "failover", "storage", "stress", "throughput"}
 # The cache in which matplotlib lists fonts. Each test has a new HOME, and listing them again would take seconds.
 FONTS = os.environ.get("MPLCONFIGDIR") or str(Path.home() / ".cache" / "matplotlib")
+RUN_CELLS = """
+import json, pathlib, sys
+for file in sys.argv[1:]:
+    names = {}
+    for cell in json.loads(pathlib.Path(file).read_bytes())["cells"]:
+        if cell["cell_type"] == "code":
+            exec(compile("".join(cell["source"]), file, "exec"), names)
+"""
 
 
 def needed(*modules: str) -> None:
@@ -29,11 +37,10 @@ def needed(*modules: str) -> None:
         pytest.importorskip(module, reason=f"{module} is not here: pip install '.[experiments]'")
 
 
-def test_notebooks_run_on_current_results() -> None:
-    needed("matplotlib", "nbclient", "ipykernel")
-    before = {file: file.read_bytes() for file in NOTEBOOKS}
+def python(*arguments: str | Path) -> str:
     done = subprocess.run(
-        [sys.executable, FOLDER / "run.py", "--check"],
+        [sys.executable, *arguments],
+        cwd=FOLDER,
         env=environment(MPLCONFIGDIR=FONTS),
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -42,8 +49,22 @@ def test_notebooks_run_on_current_results() -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == [f"{file.stem}: runs" for file in NOTEBOOKS]
+    return done.stdout
+
+
+@pytest.mark.parametrize("names", [["throughput"], pytest.param([], marks=pytest.mark.slow)], ids=["one", "all"])
+def test_notebooks_run_in_jupyter(names: list[str]) -> None:
+    needed("matplotlib", "nbclient", "ipykernel")
+    before = {file: file.read_bytes() for file in NOTEBOOKS}
+    output = python(FOLDER / "run.py", "--check", *names)
+    assert sorted(output.splitlines()) == [f"{name}: runs" for name in names or sorted(FAMILIES)]
     assert {file: file.read_bytes() for file in NOTEBOOKS} == before
+
+
+def test_cells_of_all_notebooks_run_on_current_results() -> None:
+    """One process runs them all, because starting Jupyter and matplotlib takes longer than the cells."""
+    needed("matplotlib", "ipykernel")
+    python("-c", RUN_CELLS, *NOTEBOOKS)
 
 
 def test_notebooks_have_title_and_conclusions() -> None:

@@ -25,10 +25,10 @@ def checked(directory):
     return figures, [violation.kind for violation in violations]
 
 
-def test_bank_survives_killed_clients_and_notices_created_money(local_cluster, tmp_path, monkeypatch):
+def test_bank_survives_killed_clients_and_notices_created_money(steady_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(crew, "INTERVALS_S", (0.3,))
     monkeypatch.setattr(crew, "PAUSES_S", (0.1,))
-    cluster, records = local_cluster(2, 2, shards=8), tmp_path / "bank"
+    cluster, records = steady_cluster(2, 2, shards=8), tmp_path / "bank"
     with AdminLink(cluster.manager) as link:
         job = MemberJob("teller", cluster.manager, records, time.monotonic_ns(), 1, 1.0, {}, 50.0, link.map().cluster)
     with WorkerPool() as pool:
@@ -38,6 +38,7 @@ def test_bank_survives_killed_clients_and_notices_created_money(local_cluster, t
 
         def has_done_everything():
             bank.step()
+            time.sleep(0.2)  # checking the records would otherwise take the processor from the tellers
             figures, _ = checked(records)
             kinds = (figures[name] for name in ("transfers", "audits", "list_transactions", "timer_exceptions"))
             return bank.counts["killed"] and bank.counts["paused"] and min(kinds) >= 3

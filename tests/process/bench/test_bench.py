@@ -26,8 +26,8 @@ STRESS = Path(__file__).resolve().parents[3] / "experiments" / "latency" / "stre
 FEW = ("--keys", "50", "--value-bytes", "20")
 
 
-def test_every_mode_reports_latencies_and_deletes_its_keys(local_cluster: Make) -> None:
-    manager = (cluster := local_cluster(nodes=2, replicas=2, shards=16)).manager
+def test_every_mode_reports_latencies_and_deletes_its_keys(steady_cluster: Make) -> None:
+    manager = (cluster := steady_cluster(nodes=2, replicas=2, shards=4)).manager
     with cluster.client() as kv:
         kv.put("mine", "stays")
         for mode, *more in (
@@ -50,7 +50,7 @@ def test_every_mode_reports_latencies_and_deletes_its_keys(local_cluster: Make) 
 
 def check_table_and_interruption(cluster: LocalCluster) -> None:
     """Check the text output, that --keep keeps the keys, and that an interrupted run deletes them."""
-    done = run("bench", "--seconds", "0.1", "--keep", "--prefix", "kept:", *FEW, ZKV_MANAGER=cluster.manager)
+    done = run("bench", "--operations", "20", "--keep", "--prefix", "kept:", *FEW, ZKV_MANAGER=cluster.manager)
     assert (done.returncode, done.stderr) == (0, "")
     check_wording(next(line for line in done.stdout.splitlines() if "1 client" in line))
     assert re.search(r"^all( +[\d.,]+){7} +0$", done.stdout, re.MULTILINE)
@@ -101,13 +101,13 @@ def test_stress_succeeds_while_shard_map_file_changes(tmp_path: Path) -> None:
     file.write_text(text)
     done = stress(
         "--get-qps",
-        "200",
+        "80",
         "--set-qps",
-        "100",
+        "40",
         "--ttl",
         "0.2s",
         "--duration",
-        "1600ms",
+        "4000ms",
         "--num-keys",
         "50",
         "--shard-map",

@@ -83,7 +83,7 @@ def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
 
 def test_ctrl_c_does_not_end_a_worker_that_is_starting(local_cluster: Any, tmp_path: Path) -> None:
     with WorkerPool() as pool:
-        pool.start(BulkLoader, WorkerJob("bulk", local_cluster(1, 1).manager, tmp_path, 0, 0, 1.0, {}))
+        pool.start(BulkLoader, WorkerJob("bulk", local_cluster(1, 1, shards=4).manager, tmp_path, 0, 0, 1.0, {}))
         pool.send_signal("bulk", signal.SIGINT)
         assert [report.failure for report in pool.stop(["bulk"])] == [""]
 

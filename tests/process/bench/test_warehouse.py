@@ -22,10 +22,10 @@ def checked(directory):
     return check_warehouse(ClusterRecords(directory, 0, evicts=False), lambda done, total: None)
 
 
-def test_warehouse_uses_every_type_and_notices_an_item_that_no_clerk_added(local_cluster, tmp_path, monkeypatch):
+def test_warehouse_uses_every_type_and_notices_an_item_that_no_clerk_added(steady_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(crew, "INTERVALS_S", (1.0,))
     monkeypatch.setattr(crew, "PAUSES_S", (0.1,))
-    cluster, records = local_cluster(2, 2, shards=8), tmp_path / "warehouse"
+    cluster, records = steady_cluster(2, 2, shards=8), tmp_path / "warehouse"
     with AdminLink(cluster.manager) as link:
         job = MemberJob("clerk", cluster.manager, records, time.monotonic_ns(), 1, 2.0, {}, 50.0, link.map().cluster)
     with WorkerPool() as pool:
@@ -35,6 +35,7 @@ def test_warehouse_uses_every_type_and_notices_an_item_that_no_clerk_added(local
 
         def has_done_everything():
             warehouse.step()
+            time.sleep(0.2)  # checking the records would otherwise take the processor from the clerks
             figures, _ = checked(records)
             counts = [count for counts in figures["types"].values() for count in counts.values()]
             faults = warehouse.counts["killed"], warehouse.counts["paused"], figures["timer_exceptions"]

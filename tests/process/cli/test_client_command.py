@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.conftest import long_lock_requests  # noqa: F401
+from tests.process.client.conftest import patient_client  # noqa: F401
 from tests.process.support import (
     STEADY,
     WAIT_S,
@@ -534,7 +534,6 @@ def test_lock_with_unrunnable_command_exits_126_or_127(shell: Shell, kv: Client,
     assert not kv.exists(LOCK_KEY)
 
 
-@pytest.mark.usefixtures("long_lock_requests")
 def test_lock_held_by_another_client_exits_75(shell: Shell, kv: Client, tmp_path: Path) -> None:
     trace = tmp_path / "trace"
 

@@ -11,7 +11,7 @@ import pytest
 from celery import Celery, exceptions, states
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
-from tests.process.support import WAIT_S, environment, eventually
+from tests.process.support import STEADY, WAIT_S, environment, eventually
 from zkv import LocalCluster
 from zkv.integrations.celery.chords import Chord, part_name
 from zkv.integrations.celery.result_waits import ResultWait
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 @pytest.fixture(scope="module")
 def url(nothing_is_left):  # noqa: F811
-    with LocalCluster(nodes=2, replicas=2, shards=16, history_bytes=256 * 1024) as cluster:
+    with LocalCluster(1, shards=16, history_bytes=256 * 1024, **STEADY) as cluster:
         yield f"{cluster.manager.replace('tcp', 'zkv')}/shop?timeout_s=30"
         close_all()
 
@@ -160,7 +160,10 @@ def test_group_yields_results_as_they_arrive_and_times_out_in_nested_groups(app)
 
 
 def test_wait_survives_the_loss_of_the_primary():
-    with LocalCluster(2, 2, shards=4) as cluster, Celery(backend=cluster.manager.replace("tcp", "zkv")) as app:
+    with (
+        LocalCluster(2, 2, shards=4, **STEADY) as cluster,
+        Celery(backend=cluster.manager.replace("tcp", "zkv")) as app,
+    ):
 
         def fail_over_and_finish():
             cluster.kill(app.backend.kv.locate("celery-task-meta-id"))

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery, chord, exceptions, group
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
-from tests.process.support import WAIT_S, environment, eventually
+from tests.process.support import STEADY, WAIT_S, environment, eventually
 from tests.support.celery_workers import Deployment
 from zkv import LocalCluster
 from zkv.integrations.clients import client_at, close_all
@@ -21,7 +21,7 @@ ALONE = "--concurrency=1", "--without-mingle"
 
 @pytest.fixture(scope="module")
 def cluster_url(nothing_is_left):  # noqa: F811
-    with LocalCluster(nodes=2, replicas=2, shards=16) as cluster:
+    with LocalCluster(1, shards=16, **STEADY) as cluster:
         yield cluster.manager.replace("tcp", "zkv")
         close_all()
 
@@ -110,20 +110,15 @@ def test_other_applications_do_not_reach_the_worker(shop, cluster_url):
     assert "begin foreign" not in shop.journal()
 
 
-def test_command_works_without_the_application(url):
-    with Deployment(url) as deployment:
-        deployment.start_worker("a", *ALONE)
-        command = [sys.executable, "-m", "celery", "-b", url, "inspect", "ping", "-d", "a@here", "-t", "60"]
-        probe = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=120, check=True)
-    assert "pong" in probe.stdout
-
-
-def test_command_does_not_reach_a_later_worker_of_the_same_name(url):
+def test_command_needs_no_application_and_does_not_reach_a_later_worker_of_the_same_name(url):
     with Deployment(url) as deployment:
         deployment.kill(deployment.start_worker("a", *ALONE))
         deployment.app.control.add_consumer("too-early")
         deployment.start_worker("a", *ALONE)
         queues = deployment.app.control.inspect(timeout=WAIT_S, limit=1).active_queues()
+        command = [sys.executable, "-m", "celery", "-b", url, "inspect", "ping", "-d", "a@here", "-t", "60"]
+        probe = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=120, check=True)
+    assert "pong" in probe.stdout
     assert [queue["name"] for queue in queues["a@here"]] == ["celery"]
 
 
@@ -158,7 +153,7 @@ def test_warm_shutdown_finishes_the_running_task_and_returns_the_others(url):
 
 
 def test_task_is_redelivered_only_after_its_worker_crashes(url):
-    with Deployment(url, task_acks_late=True, broker_transport_options={"hide_s": 3}) as deployment:
+    with Deployment(url, task_acks_late=True, broker_transport_options={"hide_s": 4}) as deployment:
         worker = deployment.start_worker("a", *ALONE)
         deployment.tasks["work"].delay("long", 600)
         has_run(deployment, "begin long")

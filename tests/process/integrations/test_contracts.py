@@ -14,8 +14,12 @@ from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 from kombu import Connection
 
-from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
+from tests.process.client.conftest import (
+    nothing_is_left,  # noqa: F401  # after the module, not after each test
+    patient_client,  # noqa: F401
+)
 from tests.process.integrations.support import django_site, flask_cache, log_in, passes, visit, with_async_client
+from tests.process.support import STEADY
 from zkv import LocalCluster, UsageError
 from zkv.integrations.cachelib import ZkvCache
 from zkv.integrations.clients import client_at, close_all
@@ -30,7 +34,7 @@ HOUR = timedelta(hours=1)
 
 @pytest.fixture(scope="module")
 def url():
-    with LocalCluster(nodes=1, replicas=1, shards=4) as cluster:
+    with LocalCluster(1, shards=4, **STEADY) as cluster:
         yield cluster.manager.replace("tcp://", "zkv://")
         close_all()
 

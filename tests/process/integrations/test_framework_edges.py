@@ -17,8 +17,11 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
-from tests.process.support import eventually
+from tests.process.client.conftest import (
+    nothing_is_left,  # noqa: F401  # after the module, not after each test
+    patient_client,  # noqa: F401
+)
+from tests.process.support import STEADY, eventually
 from zkv import AsyncClient, Client, LocalCluster
 from zkv.integrations.cachelib import ZkvCache
 from zkv.integrations.clients import close_all
@@ -30,7 +33,7 @@ pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=2, replicas=2, shards=16, secure=True) as cluster:
+    with LocalCluster(1, shards=16, secure=True, **STEADY) as cluster:
         yield cluster
         close_all()
 

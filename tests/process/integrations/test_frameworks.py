@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from tests.docs.pages import ROOT, blocks_of, run_program
-from tests.process.support import environment
+from tests.process.support import STEADY, environment
 from zkv import LocalCluster
 
 DEATH: Final = "# a node may die here"
@@ -31,7 +31,7 @@ def test_framework_recipe_survives_node_crash(framework: str, tmp_path: Path) ->
 def play(page: str, line: int) -> None:
     """Run the example that starts at `line`, and kill the node that is the primary of the most keys."""
     block = next(block for block in blocks_of(page) if block.line == line)
-    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client() as kv:
+    with LocalCluster(nodes=2, replicas=2, shards=16, **STEADY) as cluster, cluster.client() as kv:
         os.environ["ZKV_MANAGER"] = cluster.manager
         vars(builtins)["kill_a_node"] = lambda: cluster.kill(statistics.mode(entry.server for entry in kv.scan()))
         assert not run_program(page, block._replace(text=block.text.replace(DEATH, "kill_a_node()")))

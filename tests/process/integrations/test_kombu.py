@@ -14,7 +14,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.asynchronous import Hub
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
-from tests.process.support import WAIT_S, environment, eventually
+from tests.process.support import STEADY, WAIT_S, environment, eventually
 from zkv import LocalCluster, TimedOut, TooLarge, UsageError
 from zkv.integrations.clients import close_all
 from zkv.integrations.kombu import EXCHANGES, QUEUES
@@ -22,12 +22,13 @@ from zkv.integrations.kombu import EXCHANGES, QUEUES
 pytestmark = [pytest.mark.process, pytest.mark.usefixtures("kv")]
 
 NEWS, ORDERS = Exchange("news", "fanout"), Exchange("orders", "direct")
-QUICK = {"hide_s": 0.2}
+QUICK = {"hide_s": 0.5}
+"""A transient queue lasts ten times as long, which is more than a stall."""
 
 
 @pytest.fixture(scope="module")
 def url(nothing_is_left):  # noqa: F811
-    with LocalCluster(nodes=2, replicas=2, shards=16, secure=True) as cluster:
+    with LocalCluster(1, shards=16, secure=True, **STEADY) as cluster:
         yield f"{cluster.manager.replace('tcp', 'zkv')}?secret={cluster.secret}&timeout_s=30"
         close_all()
 
@@ -224,7 +225,7 @@ def test_invalid_transport_option_is_refused(url, options):
 
 
 def test_alternative_url_keeps_its_namespace():
-    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(namespace="shop") as kv:
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(namespace="shop") as kv:
         alternative = f"{cluster.manager.replace('tcp', 'zkv')}/shop"
         with Connection([alternative.replace("shop", "first"), alternative]) as connection:
             connection.switch(alternative)

@@ -11,7 +11,7 @@ import pytest
 from celery import chord
 from dogpile.cache import make_region
 
-from tests.compat.releases import ROOT, extract, is_available
+from tests.compat.releases import ROOT, is_available, source_of
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.integrations.support import django_site, flask_cache, log_in, passes, visit, with_async_client
 from tests.process.support import environment
@@ -36,7 +36,7 @@ from zkv import LocalCluster
 from zkv.integrations.django import SessionStore
 from zkv.integrations.starlette import rate_limit
 
-with LocalCluster(nodes=1, replicas=1, shards=4) as cluster:
+with LocalCluster(nodes=1, replicas=1, shards=4, suspect_ms=10_000, dead_ms=20_000) as cluster:
     url = cluster.manager
     with django_site(url, KEY_PREFIX="shop") as cache:
         cache.set("page", "django")
@@ -57,8 +57,8 @@ with LocalCluster(nodes=1, replicas=1, shards=4) as cluster:
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    source = extract("af4916d", tmp_path_factory.mktemp("release"))
+def old():
+    source = source_of("af4916d")
     variables = environment() | {"PYTHONPATH": f"{source}:{ROOT}"}
     command = [sys.executable, "-c", OLD_APPLICATION]
     with subprocess.Popen(command, cwd=source, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

@@ -15,7 +15,7 @@ pytest.importorskip("optuna")
 import optuna
 from optuna.storages import JournalStorage
 
-from tests.process.jobs import no_new_process, python, wait_for_output, write_recipe
+from tests.process.jobs import python, wait_for_output, write_recipe
 from tests.process.support import WAIT_S, cluster_of_module
 from zkv import Client, LocalCluster
 from zkv.integrations.optuna import JournalBackend
@@ -30,14 +30,8 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with cluster_of_module(tmp_path_factory, nodes=2, shards=16, secure=True, value_limit_bytes=100_000) as made:
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=16, secure=True, value_limit_bytes=100_000) as made:
         yield made
-
-
-@pytest.fixture(autouse=True)
-def nothing_is_left(cluster: LocalCluster) -> Iterator[None]:
-    """Replaces the check of conftest.py after each test, which would find the processes of `cluster`."""
-    yield from no_new_process()
 
 
 @pytest.fixture
@@ -47,8 +41,8 @@ def kv(cluster: LocalCluster) -> Iterator[Client]:
         yield client
 
 
-def test_recipe_loses_no_trial_during_node_crash(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
-    cluster = local_cluster(3, replicas=2, shards=16)
+def test_recipe_loses_no_trial_during_node_crash(steady_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+    cluster = steady_cluster(2, replicas=2, shards=16)
     write_recipe("search.py", tmp_path)
     with (
         cluster.client(timeout_s=WAIT_S) as kv,

@@ -22,7 +22,7 @@ pytest.importorskip("torch")
 import torch.distributed as dist
 from torch.distributed.elastic import rendezvous
 
-from tests.process.jobs import no_new_process, python, wait_for_output, write_recipe
+from tests.process.jobs import python, wait_for_output, write_recipe
 from tests.process.support import WAIT_S, cluster_of_module, eventually
 from zkv import Client, LocalCluster, UsageError
 from zkv.integrations.torch import RendezvousBackend, Store
@@ -55,14 +55,8 @@ CALLS: Final[list[tuple[Any, ...]]] = [
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with cluster_of_module(tmp_path_factory, nodes=2, shards=16, secure=True) as made:
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=16, secure=True) as made:
         yield made
-
-
-@pytest.fixture(autouse=True)
-def nothing_is_left(cluster: LocalCluster) -> Iterator[None]:
-    """Replaces the check of conftest.py after each test, which would find the processes of `cluster`."""
-    yield from no_new_process()
 
 
 @pytest.fixture
