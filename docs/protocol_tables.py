@@ -108,7 +108,7 @@ def _features() -> Iterator[Row]:
 
 def _verbs() -> Iterator[Row]:
     """Yield each verb with its effect, and with the names that its function gives to the arguments."""
-    effects = {code: name.lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
+    effects = {code: str(name).lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
     for name, verb in sorted(VERBS.items(), key=lambda item: item[1].kind):
         _, *arguments = inspect.signature(_FUNCTIONS[name]).parameters
         yield effects[verb.effect], name, ", ".join(arguments)
