@@ -95,10 +95,6 @@ def pytest_configure(config):
     gc.set_threshold(50_000)
 
 
-def pytest_collection_finish():
-    gc.freeze()  # modules and collected tests live until the end
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     """With ZKVTEST_CI set, fail a test that would skip because a program such as etcd is not installed."""
