@@ -38,7 +38,7 @@ DISK_SEEDS = (1, 2, 3, 4, 5)
 DISK_RULES = (34, 35, 36, 37, 41)
 """The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
-TRANSACTION_SEEDS = (300, 302, 303, 306, 307)
+TRANSACTION_SEEDS = (300, 302, 303, 306, 307, 1000)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 54))
 DUMP_RULES = (49,)
