@@ -259,11 +259,26 @@ def test_manually_started_node_joins_and_exits_after_drain(quick_cluster: Make) 
         node.wait()
 
 
-def test_autoscale_keeps_idle_cluster_at_minimum(steady_cluster: Make) -> None:
+ALWAYS_IDLE = """
+import sys
+
+if "zkv.cli.node" in sys.orig_argv:
+    from zkv.runtime.node import load_meter
+
+    load_meter.INTERVAL_MS = float("inf")
+"""
+"""Makes nodes keep their first measurement, which is 0. They would count waiting for a busy processor as load."""
+
+
+def test_autoscale_keeps_idle_cluster_at_minimum(
+    steady_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Idle nodes are drained down to the minimum. If a crash leaves fewer, a node is added.
 
     There is no hold time, which every late reply would restart. The cooldown lets the new node join.
     """
+    (tmp_path / "sitecustomize.py").write_text(ALWAYS_IDLE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     cluster = steady_cluster(nodes=3, replicas=2, shards=8, autoscale=Autoscale(2, 3, hold_s=0, cooldown_s=3))
 
     def nodes_in(state: str) -> list[str]:

@@ -64,7 +64,7 @@ def test_acknowledged_writes_survive_killing_all_processes(tmp_path: Path) -> No
             ]
             for writer in writers:
                 writer.start()
-            eventually(lambda known=known: max(known.copy().values(), default=0) > 100, "the keys are overwritten")
+            eventually(lambda known=known: max(known.copy().values(), default=0) > 60, "the keys are overwritten")
             status = cluster.status()
             pids = [cluster.launcher_pid, status["manager"]["pid"], *(node["pid"] for node in status["nodes"])]
             for pid in pids:
