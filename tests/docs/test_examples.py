@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from tests.process.support import WAIT_S, environment
+from tests.process.support import STEADY, WAIT_S, environment
 
 pytestmark = pytest.mark.process
 
@@ -29,6 +30,16 @@ SAYS: Final = {
 }
 """Lines that each must print in every run."""
 OF_PYTEST: Final = "test_with_fixtures"
+SITECUSTOMIZE: Final = f"""
+import sys
+from functools import partialmethod
+
+if sys.orig_argv[-1].endswith(".py"):
+    from zkv import LocalCluster
+
+    LocalCluster.__init__ = partialmethod(LocalCluster.__init__, shards=16, **{STEADY})
+"""
+"""Changes the defaults of an example's cluster. Few shards are quick to place and to copy after a crash."""
 
 
 def run(*arguments: str | Path) -> str:
@@ -47,7 +58,9 @@ def run(*arguments: str | Path) -> str:
 
 
 @pytest.mark.parametrize("name", SAYS)
-def test_example_prints_expected_results(name: str) -> None:
+def test_example_prints_expected_results(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     if name == "shared_arrays":
         pytest.importorskip("numpy")
     lines = run(EXAMPLES / f"{name}.py").splitlines()

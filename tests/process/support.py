@@ -103,19 +103,21 @@ def marked_processes() -> dict[int, str]:
 
 def own_listeners(pid: int | str = "self") -> set[str]:
     """Return the inodes of a process's listening sockets."""
-    inodes = set()
-    for table in ("tcp", "tcp6"):
-        try:
-            lines = Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]
-        except OSError:
-            continue
-        inodes |= {line.split()[9] for line in lines if line.split()[3] == "0A"}
     own = set()
     for fd in Path(f"/proc/{pid}/fd").glob("*"):
         try:
             own.add(os.readlink(fd))
         except OSError:
             continue
+    if not any(target.startswith("socket:") for target in own):
+        return set()  # the kernel takes long to list all connections of the machine
+    inodes = set()
+    for table in ("tcp", "tcp6"):
+        try:
+            lines = Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]
+        except OSError:
+            continue
+        inodes |= {line.split()[9] for line in lines if " 0A " in line and line.split()[3] == "0A"}
     return {inode for inode in inodes if f"socket:[{inode}]" in own}
 
 

@@ -310,22 +310,28 @@ def test_killed_launcher_leaves_no_process_and_allows_new_start(launch: Launch) 
     assert run("client", "get", "key1", ZKV_MANAGER=again.manager).returncode == 1  # a new, empty cluster
 
 
-@pytest.mark.parametrize("differs", ["nothing", "start_time", "directory", "program"])
 def test_start_kills_a_recorded_process_only_if_it_is_a_server_of_this_directory(
-    launch: Launch, tmp_path: Path, differs: str
+    launch: Launch, tmp_path: Path
 ) -> None:
     """After a copy or a reboot, the same pid and start time may belong to another directory or program."""
     run_dir = tmp_path / "run"
     run_dir.mkdir()
     (run_dir / "lock").touch()
-    program = [sys.executable, "-c", "input()", "other" if differs == "program" else "zkv.cli.node"]
-    with subprocess.Popen(program, stdin=subprocess.PIPE, cwd=tmp_path if differs == "directory" else run_dir) as left:
-        start_time = "1" if differs == "start_time" else start_time_of(left.pid)
-        entry = {"name": "server1", "pid": left.pid, "start_time": start_time}
-        (run_dir / "cluster.json").write_text(json.dumps({"format": 1, "manager": None, "nodes": [entry]}))
-        launch("--nodes", "1", "--shards", "4", "--port", "0")
-        assert left.poll() == (-signal.SIGKILL if differs == "nothing" else None)
-        left.kill()
+    left, entries = {}, []
+    with ExitStack() as stack:
+        for number, differs in enumerate(("nothing", "start_time", "directory", "program"), start=1):
+            program = [sys.executable, "-c", "input()", "other" if differs == "program" else "zkv.cli.node"]
+            directory = tmp_path if differs == "directory" else run_dir
+            left[differs] = process = stack.enter_context(
+                subprocess.Popen(program, stdin=subprocess.PIPE, cwd=directory)
+            )
+            stack.callback(process.kill)
+            start_time = "1" if differs == "start_time" else start_time_of(process.pid)
+            entries.append({"name": f"server{number}", "pid": process.pid, "start_time": start_time})
+        (run_dir / "cluster.json").write_text(json.dumps({"format": 1, "manager": None, "nodes": entries}))
+        launch()
+        statuses = {differs: process.poll() for differs, process in left.items()}
+    assert statuses == {"nothing": -signal.SIGKILL, "start_time": None, "directory": None, "program": None}
 
 
 # --- refused requests -------------------------------------------------------------------------------------------------
