@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
 import json
 import math
@@ -9,6 +10,7 @@ import os
 import re
 import signal
 import subprocess
+import termios
 import threading
 from collections.abc import Callable, Iterator
 from datetime import date
@@ -480,7 +482,7 @@ def test_interrupted_load_can_be_repeated(cluster: LocalCluster, kv: Client, tmp
         if not fed:
             fed.append((tmp_path / "pipe").open("wb", buffering=0))
             fed[0].write((tmp_path / "file").read_bytes())
-        return True
+        return not any(fcntl.ioctl(fed[0], termios.FIONREAD, bytes(4)))  # the load has read it all
 
     err = run_interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", cluster.manager)
     fed[0].close()
