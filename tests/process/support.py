@@ -32,9 +32,11 @@ WAIT_S = 30.0
 
 STEADY = {"suspect_ms": 10_000, "dead_ms": 20_000}
 """Settings with which a stalled node is neither suspected nor declared down. A killed node is still detected at once,
-because the launcher reports its exit. A restarted manager needs up to these times to learn the cluster's time, so they
-do not suit a test that restarts it.
+because the launcher reports its exit. A restarted manager needs up to these times to learn the cluster's time,
+and writes with a TTL wait for that.
 """
+BRIEFLY_STEADY = {"dead_ms": 5000}
+"""For a test that restarts the manager: a node that stalls for two seconds is suspected, but not declared down."""
 
 NO_FAILOVER = {"dead_ms": STEADY["dead_ms"]}
 """The part of `STEADY` for a cluster whose manager restarts, or which resumes from its data directory."""

@@ -42,7 +42,7 @@ def test_failure_names_the_stalled_process(pytester, monkeypatch):
         """
     )
     result = pytester.runpytest_subprocess("-p", "tests.support.stalls", "--stall=1", "--stall-at=0")
-    result.stdout.fnmatch_lines(["E *continued", "the process of the test was stopped for 0.05 s, 0.000 s after *"])
+    result.stdout.fnmatch_lines(["E *continued", "the process of the test was stopped for 0.05 s, * s after *"])
 
 
 def test_only_running_descendants_are_chosen(child):

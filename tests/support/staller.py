@@ -44,7 +44,7 @@ def has_test_ended(wait_s):
     return bool(select.select([0], [], [], wait_s)[0])
 
 
-def stall(root, at_s, for_s, seed):
+def stall(root, start_s, at_s, for_s, seed):
     if has_test_ended(at_s):
         return
     chance, descendants = random.Random(seed), running_descendants(root)
@@ -52,6 +52,7 @@ def stall(root, at_s, for_s, seed):
     pidfd = os.pidfd_open(pid)  # unlike a pid, it never comes to mean another process
     try:
         command = " ".join(Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ").split())
+        at_s = time.monotonic() - start_s
         who = "the process of the test" if pid == root else f"process {pid} ({command[:200]})"
         os.write(1, f"{who} was stopped for {for_s:g} s, {at_s:.3f} s after the start of the test\n".encode())
         hold(pid, pidfd, for_s)

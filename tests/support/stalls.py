@@ -62,7 +62,7 @@ class Stalls:
         if at_s is None:
             at_s = duration_s * fraction if duration_s else 0.005 * 400**fraction  # from 5 ms to 2 s
         self._stall, start_s = None, time.monotonic()
-        self._send({"at_s": at_s, "for_s": STALL_S, "seed": seed})
+        self._send({"start_s": start_s, "at_s": at_s, "for_s": STALL_S, "seed": seed})
         try:
             return (yield)
         finally:

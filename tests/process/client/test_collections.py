@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.process.support import STEADY, eventually
+from tests.process.support import BRIEFLY_STEADY, STEADY, eventually
 from zkv import AsyncClient, CollectionInfo, LocalCluster, OutOfMemory, TooLarge, UsageError, WrongType
 from zkv.core.protocol.collections import MAX_ITEMS
 
@@ -265,7 +265,7 @@ def entries(cluster):
 
 def test_members_survive_failover_and_restart_and_leave_no_garbage(tmp_path):
     with (
-        LocalCluster(2, 2, shards=2, data_dir=tmp_path, tombstone_ms=100) as cluster,
+        LocalCluster(2, 2, shards=2, data_dir=tmp_path, tombstone_ms=100, **BRIEFLY_STEADY) as cluster,
         cluster.client(timeout_s=30) as kv,
     ):
         for name in ("kept", "replaced"):

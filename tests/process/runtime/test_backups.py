@@ -11,7 +11,7 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from tests.process.support import eventually, succeed
+from tests.process.support import BRIEFLY_STEADY, eventually, succeed
 from tests.support.wording import check_wording
 from zkv import LocalCluster
 from zkv.cli.commands.datadir import recover, verify
@@ -30,7 +30,7 @@ def command(which, path):
 def backup(tmp_path_factory):
     """Create a dump, and a hot copy whose two nodes were copied 1,000 writes apart and before their extent files."""
     top = tmp_path_factory.mktemp("backup")
-    with LocalCluster(2, 2, shards=8, data_dir=top / "live") as cluster, cluster.client() as kv:
+    with LocalCluster(2, 2, shards=8, data_dir=top / "live", **BRIEFLY_STEADY) as cluster, cluster.client() as kv:
         kv.mput(DATA)
         succeed("admin", "dump", str(top / "dump.zkv"), "--manager", cluster.manager)
         shutil.copytree(top / "live", top / "data", ignore=shutil.ignore_patterns("server2"))

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 import zmq
 
-from tests.process.support import WAIT_S
+from tests.process.support import BRIEFLY_STEADY, WAIT_S
 from zkv import LocalCluster
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Welcome
@@ -43,7 +43,7 @@ def wait_for_broadcast(subscriber: zmq.Socket[bytes], kind: int) -> None:
 
 def test_cluster_leaves_idle_mode_for_node_death_and_for_client() -> None:
     with (
-        LocalCluster(nodes=3, replicas=2, shards=16, dead_ms=6000) as cluster,
+        LocalCluster(nodes=3, replicas=2, shards=16, **BRIEFLY_STEADY) as cluster,
         subscribed(cluster.manager) as subscriber,
     ):
         wait_for_broadcast(subscriber, wire.REST)

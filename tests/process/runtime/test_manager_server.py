@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import zmq
 
-from tests.process.support import STEADY, WAIT_S, eventually, run, succeed, with_growing_timeout
+from tests.process.support import BRIEFLY_STEADY, STEADY, WAIT_S, eventually, run, succeed, with_growing_timeout
 from tests.support.wording import check_wording
 from zkv import Client, LocalCluster
 from zkv.core.protocol import wire
@@ -162,7 +162,7 @@ def test_damaged_or_deleted_state_is_recovered_from_nodes() -> None:
     """The manager gets the shard map from the nodes, and the cluster still heals after the next node failure."""
     keys = [f"key{number}" for number in range(100)]
     with (
-        LocalCluster(nodes=3, replicas=2, shards=16, dead_ms=STEADY["dead_ms"]) as cluster,
+        LocalCluster(nodes=3, replicas=2, shards=16, **BRIEFLY_STEADY) as cluster,
         cluster.client(timeout_s=WAIT_S) as kv,
     ):
         kv.mput(dict(zip(keys, range(100), strict=True)))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.process.support import WAIT_S, eventually
+from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually
 from zkv import LocalCluster
 
 pytestmark = pytest.mark.process
@@ -18,7 +18,7 @@ def wait_for_entries(cluster, total):
 def test_flushed_cluster_has_no_entries_also_after_a_new_node_and_a_restart(tmp_path):
     """The WAL brings the tombstones back at the first two nodes. The third, a primary by then, has never had them."""
     with (
-        LocalCluster(2, 2, shards=8, data_dir=tmp_path, tombstone_ms=100) as cluster,
+        LocalCluster(2, 2, shards=8, data_dir=tmp_path, tombstone_ms=100, **BRIEFLY_STEADY) as cluster,
         cluster.client(timeout_s=WAIT_S) as kv,
     ):
         kv.mput({key: 1 for number in range(50) for key in (f"k{number}", b"k%d" % number, ("k", number))})
