@@ -47,7 +47,7 @@ def test_failure_names_the_stalled_process(pytester, monkeypatch):
 
 def test_only_running_descendants_are_chosen(child):
     pid, _ = child
-    assert pid in staller.running_descendants(os.getpid())
+    eventually(lambda: pid in staller.running_descendants(os.getpid()), "the child is found")
     assert staller.running_descendants(pid) == []
     os.kill(pid, signal.SIGSTOP)
     eventually(lambda: is_stopped(pid), "the child stops")

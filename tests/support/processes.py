@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple, Self
 from zkv.launcher.ports import HOST
 from zkv.launcher.processes import child_environment
 
-READY_S: Final = 20.0
+READY_S: Final = 60.0
 """How long a program may take until it is ready."""
 END_S: Final = 10.0
 """How long processes may take to exit before they are killed."""

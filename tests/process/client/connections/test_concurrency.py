@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import ctypes
+import gc
 import importlib
 import multiprocessing
 import os
@@ -121,7 +122,8 @@ def test_concurrent_calls_are_batched(kv: Client, front_end: FrontEnd) -> None:
     front_end.run(kv, [user(number) for number in range(64)])
     after = kv.stats()
     retries = after["retries"] - before["retries"]
-    assert after["operations"] - before["operations"] - retries == 64 * 20
+    repeated = after["operations"] - before["operations"] - 64 * 20
+    assert 0 <= repeated <= 64 * retries  # a request holds at most one operation of each user
     assert after["requests"] - before["requests"] < 64 * 20
 
 
@@ -325,6 +327,7 @@ def test_interrupt_while_connecting_propagates(cluster: LocalCluster, alarm: Cal
             open_connection(Connection, cluster.manager, subscribe=True, hedging=True, sticky=False).close()
             time.sleep(0.01)  # the signal has arrived by now; a few are lost in finalizers
     assert files() == before
+    gc.collect()  # or a later test would get the warnings about sockets that were interrupted at their creation
 
 
 # --- forks ---------------------------------------------------------------------------------------------------------
@@ -608,3 +611,4 @@ def test_async_exception_in_one_thread_does_not_close_client(cluster: LocalClust
             over.set()
         worker.join(WAIT_S)
         assert not worker.is_alive()
+    gc.collect()  # or a later test would get the warnings about such sockets
