@@ -48,7 +48,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "retries": [("failures/retries.py", 100)],
     "acknowledgement": [("failures/acknowledgement.py --puts 2000 --deaths 3", 110)],
     "striping": [("failures/striping.py", 110)],
-    "respawn": [("failures/respawn.py --trials 1", 70)],
+    "respawn": [("failures/respawn.py --trials 6", 300)],
     "elasticity": [("elasticity/elasticity.py --keys 100000 --trials 1", 100)],
     "stress": [
         ("latency/stress.py --duration 10s", 45),

@@ -202,13 +202,40 @@ def striping(records: Records) -> Values:
 
 
 def respawn(records: Records) -> Values:
-    """Return the totals of all trials. Each record is one trial."""
+    """Return the trials in which the second crash interrupted a backfill. Each record is one trial."""
+    trials = [trial for trial in records if trial["interrupted_shards"]]
+    others = [trial for trial in records if not trial["interrupted_shards"]]
+
+    def span(field: str, group: Records, form: Callable[[Any], str]) -> str:
+        lowest, highest = (form(pick(trial[field] for trial in group)) for pick in (min, max))
+        return lowest if lowest == highest else f"{lowest} to {highest}"
+
+    def lost(group: Records) -> int:
+        return sum(trial["lost"] + trial["missing"] for trial in group)
+
+    def row(role: str) -> list[str]:
+        group = [trial for trial in trials if trial["role"] == role]
+        return [
+            role,
+            str(len(group)),
+            span("interrupted_shards", group, str),
+            f"{span('healed_s', group, number)} s",
+            str(sum(trial["errors"] for trial in group)),
+            f"{lost(group):,} of {sum(trial['keys'] + trial['acknowledged'] for trial in group):,}",
+        ]
+
+    head = ["second node", "trials", "backfills interrupted", "recovery time", "failed calls", "writes lost"]
     return {
-        "trials": counted(len(records), "trial"),
         "keys": counted(records[-1]["keys"], "key"),
-        "longest": number(max(seconds for record in records for seconds in record["healed_s"]), "s"),
-        "acknowledged": f"{sum(record['acknowledged'] for record in records):,}",
-        "lost": f"{sum(record['lost'] + record['missing'] for record in records):,}",
+        "delay": f"{span('second_crash_s', trials, number)} s",
+        "table": table(head, map(row, ("source", "learner"))),
+        "whole": f"{sum(trial['whole'] for trial in trials)} of {counted(len(trials), 'trial')}",
+        "others": (
+            f"\nThe table omits {counted(len(others), 'trial')} in which the second crash interrupted no backfill, "
+            f"with {counted(lost(others), 'lost write')}."
+            if others
+            else ""
+        ),
     }
 
 

@@ -269,27 +269,27 @@ def failover_interruptions(drawn: Figure, line: Line) -> None:
     right.set_title("pause or partition")
 
 
-def moment_of(line: Line) -> Hashable:
-    """Return the time of a trial, which identifies its line."""
-    return line["when"]
+def counted_trial(line: Line) -> Hashable:
+    """Return the number of a trial, or None if its second crash interrupted no backfill."""
+    return line["trial"] if line["interrupted_shards"] else None
 
 
-@figure("respawn", each=moment_of)
+@figure("respawn", each=counted_trial)
 def respawn(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
-    lines = line["lines"]
+    trials = line["lines"]
     bars(
         axes,
-        ["+".join(name.removeprefix("server") for name in trial["victims"]) for trial in lines],
+        [f"{trial['role']}\n{trial['interrupted_shards']}" for trial in trials],
         {
-            "first crash": ([trial["healed_s"][0] for trial in lines], BLUE),
-            "second crash": ([trial["healed_s"][1] for trial in lines], ORANGE),
+            "second crash": ([trial["second_crash_s"] for trial in trials], ORANGE),
+            "recovered": ([trial["healed_s"] for trial in trials], BLUE),
         },
         "{:.1f}",
     )
-    axes.set_xlabel("nodes killed in each trial")
-    axes.set_ylabel("recovery time, s")
-    axes.set_title("Time to restore three replicas after two successive crashes")
+    axes.set_xlabel("role of the second node, and backfills interrupted")
+    axes.set_ylabel("time after the first crash, s")
+    axes.set_title("A second crash during recovery")
     axes.set_ylim(0, axes.get_ylim()[1] * 1.15)
     axes.legend(ncols=2, loc="upper center")
 
