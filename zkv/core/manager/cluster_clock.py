@@ -110,12 +110,10 @@ class ClusterClock:
                 return None
             self._offset_ms = self._best_ms
             return "from the members"
-        if (
-            now_ms - self._since_ms < self._settings.dead_ms
-            or living is None
-            or not self._without_time.issuperset(living)
-        ):
+        if living is None or not self._without_time.issuperset(living):
             return None
+        if not living and now_ms - self._since_ms < self._settings.dead_ms:
+            return None  # no node needs the time yet, and a member that was wrongly declared dead may know it
         if (cluster_ms := self.anchor.by_boot_clock(now_ms, self._clock_id)) is not None:
             self._offset_ms = cluster_ms - now_ms
             return "from this host's boot clock, because no member knows it"

@@ -49,3 +49,13 @@ def test_manager_stores_the_anchor_when_its_wall_clock_is_stepped():
     effects = harness.manager.step([], harness.now_ms, (), int(harness.now_ms) + HOUR_MS)
     stored = StatePages(StatePages({}).write([Persist(None, harness.disk), *effects])).stored
     assert stored.anchor.by_wall_clock(int(harness.now_ms) + HOUR_MS) == harness.manager.clock.at(harness.now_ms)
+
+
+def test_time_resumes_as_soon_as_every_member_has_said_that_it_does_not_know_it():
+    clock = ClusterClock(ClusterSettings(dead_ms=60_000), is_new=False, now_ms=0.0, anchor=anchor_after(0, ""))
+    assert clock.resolve(10.0, WALL_MS, ()) is None
+    clock.observe(1, 0, 20.0)
+    assert clock.resolve(20.0, WALL_MS, (1, 2)) is None
+    clock.observe(2, 0, 30.0)
+    assert clock.resolve(30.0, WALL_MS, (1, 2))
+    assert clock.at(30.0) == WALL_MS
