@@ -13,10 +13,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any, Final
 
-import zkv
 from zkv import (
-    AsyncClient,
-    AsyncTransaction,
     CallReport,
     Client,
     CollectionInfo,
@@ -34,9 +31,9 @@ from zkv import (
     Transaction,
     Watch,
     WorkQueue,
-    codecs,
     errors,
 )
+from zkv.client.collections.factories import BlockingCollections
 from zkv.client.operations import KeyOperations, Operations
 from zkv.client.options import ClientBase
 from zkv.client.pipelines import Pipeline
@@ -45,7 +42,6 @@ from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.mirrors import Mirror
 from zkv.client.recipes.queues.transactional import TransactionQueue
 from zkv.client.scan import ScanOperations
-from zkv.codecs import Codec, PickleCodec
 
 HEAD: Final = """\
 # Python reference
@@ -62,16 +58,21 @@ accept a number or a `timedelta`.
 
 ASYNC: Final = """\
 `AsyncClient` has the same constructor and methods as [`Client`](#client), with the same arguments, results and errors.
-Its methods return coroutines, except for these, which return immediately:
+Tasks may share it, and it is bound to the loop in which it is first used. Its methods return coroutines, except for
+these, which return immediately:
 
 - `pipeline()`: use the pipeline with `async with`, or call `await p.execute()`.
 - `scan()`: iterate with `async for`.
-- `lock()`, `watch()`, `queue()`, `hash()`, `deque()` and `sorted_set()`: await the methods of the result.
-- `ephemeral()`: use it with `async with`.
-- `mirror()`: use the mirror with `async with`.
+- `lock()`, `watch()` and `queue()` return an `AsyncLock`, `AsyncWatch` and `AsyncWorkQueue`. Await their methods, and
+  use `async with` and `async for`. A watch starts when its block is entered or the first event is requested.
+- `hash()`, `deque()` and `sorted_set()` return an `AsyncHash`, `AsyncDeque` and `AsyncSortedSet`, whose
+  [methods are coroutines](../guide/collections.md#asyncio) too.
+- `ephemeral()` and `mirror()`: use the result with `async with`.
 - `stats()`.
 
-`Map` has no asynchronous version.
+The function of `transact` receives an `AsyncTransaction`, which has the methods of `Transaction` as coroutines. `Map`
+has no asynchronous version. The guide describes the effects of a
+[cancellation](../guide/client.md#interrupts-and-cancellation).
 """
 
 PIPELINE: Final = """\
@@ -79,6 +80,8 @@ A pipeline has the single-key methods `get`, `entry`, `exists`, `put`, `cas`, `g
 `touch`, `persist` and `ttl`. They take the same arguments as in [`Client`](#client), except for `read`, `timeout_s` and
 `ack`. Each returns a [`Handle`](#handle) for its result.
 """
+
+TRANSACTION: Final = "It has `hash`, `deque` and `sorted_set` as in [`Client`](#client), and these methods:"
 
 LOCAL_CLUSTER: Final = """\
 The arguments work like the [flags of `zkv start`](settings.md), but the default `port` is any free one, and the data is
@@ -90,7 +93,15 @@ The attribute `manager` is the manager's endpoint, which stays the same after a 
 """
 
 OPTIONS: Final = """\
-[The client guide](../guide/client.md) explains most of these options. Any call may raise a [`ZkvError`](#errors).
+[The client guide](../guide/client.md) explains the options, apart from those below. Any call may raise a
+[`ZkvError`](#errors).
+"""
+
+OPTIONS_NOT_IN_GUIDE: Final = ("subscribe", "secret", "on_call")
+
+CODECS: Final = """\
+A `Codec` is any object with the methods `encode` and `decode`; see [Codecs](../guide/client.md#codecs). `PickleCodec`
+stores any picklable object. **Use it only if you trust every client that can write to the cluster.**
 """
 
 GUIDES: Final[dict[type, tuple[int, str]]] = {
@@ -100,8 +111,6 @@ GUIDES: Final[dict[type, tuple[int, str]]] = {
     Job: (2, "[A work queue](../guide/recipes.md#a-work-queue)"),
     TransactionQueue: (1, "[Jobs in transactions](../guide/recipes.md#jobs-in-transactions)"),
     Mirror: (1, "[Settings in every process](../guide/recipes.md#settings-in-every-process)"),
-    Codec: (1, "[Codecs](../guide/client.md#codecs)"),
-    PickleCodec: (1, "[Codecs](../guide/client.md#codecs)"),
 }
 """Class -> how many paragraphs of its docstring the page shows, and a link to the guide that says the rest."""
 
@@ -124,29 +133,22 @@ def to_markdown() -> str:
     ]
     sections = {
         "Client": client,
-        "AsyncClient": ["## AsyncClient", ASYNC, *_prose(_introduction(AsyncClient))[1:]],
+        "AsyncClient": ["## AsyncClient", ASYNC],
         "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute"])],
         "Handle": [*_class(Handle, _doc(Handle), signature=False), *_methods(Handle, _public(Handle))],
         "Transaction": [
-            *_class(Transaction, _doc(Transaction), signature=False),
-            *_methods(Transaction, _public(Transaction)),
-            "### AsyncTransaction",
-            *_doc(AsyncTransaction),
+            *_class(Transaction, _doc(Transaction), [TRANSACTION], signature=False),
+            *_methods(Transaction, [name for name in _public(Transaction) if name not in vars(BlockingCollections)]),
         ],
         **{
             cls.__name__: [
                 *_class(cls, _doc(cls), signature=False),
                 *_methods(cls, [name for name in _public(cls) if hasattr(cls.__bases__[0], name)]),
-                *_async_class(cls),
             ]
             for cls in (Hash, Deque, SortedSet)
         },
         **{
-            cls.__name__: [
-                *_class(cls, _summary(cls), signature=False),
-                *_methods(cls, _public(cls)),
-                *_async_class(cls),
-            ]
+            cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, _public(cls))]
             for cls in (Lock, Watch, WorkQueue)
         },
         **{
@@ -159,11 +161,7 @@ def to_markdown() -> str:
         },
         "Map": _class(Map, _doc(Map)),
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
-        "Codecs": [
-            "## Codecs",
-            *_doc(codecs)[:1],
-            *(part for cls in (Codec, PickleCodec) for part in (f"### {cls.__name__}", *_summary(cls))),
-        ],
+        "Codecs": ["## Codecs", CODECS],
         "Errors": _errors(),
         "LocalCluster": [
             *_class(LocalCluster, _doc(LocalCluster), [LOCAL_CLUSTER]),
@@ -185,25 +183,20 @@ def _class(cls: type, *about: Section, signature: bool = True) -> Section:
     return parts + [part for section in about for part in section]
 
 
-def _async_class(cls: type) -> Section:
-    """Format the asyncio counterpart of a class. Its methods are not repeated."""
-    name = f"Async{cls.__name__}"
-    return [f"### {name}", *_doc(getattr(zkv, name))]
-
-
 def _introduction(cls: type) -> str:
     """Return a client's docstring without the options, which both clients share."""
     return (cls.__doc__ or "").partition("Args:")[0]
 
 
 def _options(cls: type) -> Section:
-    """Format the `Args:` of a class's docstring as a list, with the first sentence of each."""
+    """Format the `Args:` of a class's docstring that the guide omits as a list, with the first sentence of each."""
     arguments = inspect.cleandoc(cls.__doc__ or "").partition("Args:\n")[2].partition("\n\n")[0]
+    texts = dict(re.findall(r"(?m)^ {4}(\w+): (.*(?:\n {5,}.*)*)", arguments))
     items = []
-    for name, text in re.findall(r"(?m)^ {4}(\w+): (.*(?:\n {5,}.*)*)", arguments):
-        first_sentence = " ".join(text.split()).partition(". ")[0].removesuffix(".")
+    for name in OPTIONS_NOT_IN_GUIDE:
+        first_sentence = " ".join(texts[name].split()).partition(". ")[0].removesuffix(".")
         items.append(f"- `{name}`: {first_sentence}.")
-    return ["\n".join(items), OPTIONS]
+    return [OPTIONS, "\n".join(items)]
 
 
 def _summary(cls: type) -> Section:
@@ -223,7 +216,7 @@ def _result(cls: type) -> Section:
 
 
 def _errors() -> Section:
-    return ["## Errors", *_doc(errors)[1:3], "### ZkvError", *_doc(errors.ZkvError)]
+    return ["## Errors", *_doc(errors)[1:2], "### ZkvError", *_doc(errors.ZkvError)]
 
 
 # --- methods -------------------------------------------------------------------------------------------------------

@@ -22,8 +22,11 @@ def test_page_is_current_and_short(name, generator, limit):
     assert len(text.encode()) <= limit
 
 
-def test_every_exported_name_has_a_heading_or_is_in_the_tree_of_errors():
-    described = re.findall(r"(?m)^(?:#{2,3} |.*── )(\w+)", reference.to_markdown())
+def test_every_exported_name_is_described():
+    """A name has a heading, is in the tree of errors, or is the asyncio counterpart of a class that has a heading."""
+    page = reference.to_markdown()
+    described = re.findall(r"(?m)^(?:#{2,3} |.*── )(\w+)", page)
+    described += [f"Async{name}" for name in described if f"`Async{name}`" in page]
     assert set(zkv.__all__) - set(described) == {"__version__"}
 
 
