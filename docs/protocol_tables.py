@@ -42,10 +42,16 @@ _BODIES: Final = {
 }
 """The bodies that are not an array of the fields of a record."""
 
+_INTERNAL_KINDS: Final = (
+    "JOIN HEARTBEAT ACTIVE ACTIVE_ACK DEAD DEAD_ACK FILLED FILLED_ACK RENEW RELAY BATCH ACK LEASE GRANT TAIL_PULL "
+    "TAILS FENCE FENCED READ_LEASE READ_GRANT READ_RECALL READ_RETURN OFFER RESOLVE"
+)
+"""The messages that only nodes, managers and launchers exchange. The page leaves them to `messages`."""
+
 _LIMITS: Final = {
     "core.protocol.wire": "FRAGMENT_BYTES",
     "core.transport.reassembly": "FRAGMENTS_LIMIT",
-    "core.limits": "SHORT_BYTES REQUEST_BYTES REPLY_QUEUE_BYTES TTL_LIMIT_MS",
+    "core.limits": "SHORT_BYTES TTL_LIMIT_MS",
     "runtime.transport.sockets": "NODE_LIMIT_BYTES MANAGER_LIMIT_BYTES MESSAGE_LIMIT_BYTES",
     "core.node.serving.validation": "OPS_LIMIT PAGES_LIMIT",
     "core.node.serving.scan": "PAGE_KEYS PAGE_BYTES REPLY_BYTES MAX_SCANS",
@@ -54,7 +60,6 @@ _LIMITS: Final = {
     "core.node.serving.fair_queue": "SENDER_BYTES WAITING_BYTES",
     "core.node.replication.primary": "REPLIES_LIMIT",
     "core.node.replication.streams": "WINDOW_BATCHES WINDOW_BYTES",
-    "core.manager.membership.admission": "MEMBER_LIMIT",
     "values": "DEPTH_LIMIT",
 }
 """Module below `zkv` -> its constants that the page lists."""
@@ -84,7 +89,8 @@ def _fields(record: Any) -> str:
     return f"[{', '.join(record._fields)}]" if record._fields else "nil"
 
 
-def _kinds() -> Iterator[Row]:
+def kinds() -> Iterator[Row]:
+    """Yield the number, the name and the body of every kind of message."""
     records = {kind: record for record, kind in reversed(messages.KIND_OF.items())}  # the first of two records wins
     for kind, name in sorted(wire.KIND_NAMES.items()):
         yield kind, name + "*" * (kind in wire.LONG), f"`{_BODIES.get(kind) or _fields(records[kind])}`"
@@ -123,7 +129,7 @@ def _limits() -> Iterator[Row]:
 def _tables() -> dict[str, Iterable[Row]]:
     return {
         "header": _header(),
-        "kinds": _kinds(),
+        "kinds": [row for row in kinds() if str(row[1]).rstrip("*") not in _INTERNAL_KINDS.split()],
         "refusals": _from_to("BAD_REQUEST", "REASON_CHARS"),
         "extensions": _matching(codes, "CODE_.*"),
         "states": [(getattr(shardmap, name.upper()), name.upper()) for name in shardmap.STATE_NAMES],
@@ -133,7 +139,6 @@ def _tables() -> dict[str, Iterable[Row]]:
         "scans": _matching(wire, "SCAN_[A-Z]+"),
         "events": _matching(wire, "[A-Z]+_EVENT"),
         "verbs": _verbs(),
-        "parts": [(number, part.__name__, f"`{_fields(part)[1:-1]}`") for number, part in messages.PART_TYPES.items()],
         "limits": _limits(),
         "features": _features(),
     }

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 import xxhash
 
-from docs.protocol_tables import PAGE, TABLE, cells, updated
+from docs.protocol_tables import PAGE, TABLE, cells, kinds, updated
 from zkv import values
 from zkv.core import operations, shardmap
 from zkv.core.client.calls import Call
@@ -139,7 +139,7 @@ def test_frame_vectors_match_sent_frames() -> None:
 
 
 def test_sent_bodies_have_documented_fields() -> None:
-    fields = {row[1].rstrip("*"): row[2].strip("`") for row in TABLES["kinds"]}
+    fields = {row[1].rstrip("*"): row[2].strip("`") for row in (*kinds(), *TABLES["kinds"])}
     seen = set()
     for exchange in conversation():
         name = wire.KIND_NAMES[exchange.kind]

@@ -1,4 +1,4 @@
-"""The wire protocol, as specified in docs/internals/protocol.md.
+"""The wire protocol, which docs/internals/protocol.md specifies for clients.
 
 wire        the frame header, message kinds, statuses, and packed columns
 messages    a typed record for each message

@@ -1,8 +1,12 @@
 """Define every message as a record: its fields, their encoding, and their validation on arrival.
 
-The records are in the order of docs/internals/protocol.md, which explains them; a test compares the two. `packed`
-encodes the body of a message, and `read` decodes it from a frame. Decoding checks the range of every number, but the
-receiver must check that a shard, member or epoch exists.
+docs/internals/protocol.md specifies the frames, and the messages that clients and operators use. The records here are
+the specification of the other messages: `wire` numbers their kinds, the safety rules say when each is sent, and the
+module that sends it defines how often it is repeated. Unless its decorator says otherwise, a body is an array of the
+record's fields.
+
+`packed` encodes the body of a message, and `read` decodes it from a frame. Decoding checks the range of every number,
+but the receiver must check that a shard, member or epoch exists.
 
 The shard map has its own encoding (`ShardMap.to_wire`, `Delta.to_wire`), because its parts are also stored in files.
 """
@@ -330,7 +334,8 @@ class WatchEvents(NamedTuple):
 class Join(NamedTuple):
     """A node's request to become or remain a member. It is sent as a map, so the field names must not change.
 
-    It is repeated until the node is in the map, and again after the manager has restarted or fallen silent.
+    It is repeated until the node is in the map, and again after the manager has restarted or fallen silent. The manager
+    replies with WELCOME and MAP, or with REFUSED. The node takes its settings from the first WELCOME.
     """
 
     name: Text
@@ -391,7 +396,10 @@ class MemoryReport(NamedTuple):
 
 @_body(wire.HELLO, partial(open_ended, appended=1))
 class Announcement(NamedTuple):
-    """The body of the HELLO that a member regularly sends to its manager. A manager of zkv 0.1 ignores it."""
+    """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
+
+    From the WELCOME that answers it, the node takes the enabled features and the settings that `--amend` can change.
+    """
 
     version: _ShortText
     features: Texts
@@ -595,7 +603,10 @@ Rows = Annotated[Sequence[Row], array_of(Row)]
 
 
 class WritesPart(NamedTuple):
-    """Outcomes of one client batch for one replica group, as columns of equal length."""
+    """Outcomes of one client batch for one replica group, as columns of equal length.
+
+    For expiry and eviction, `client` is 0 and `batch` is the kind of the watch event.
+    """
 
     client: Number
     batch: Number
@@ -619,7 +630,10 @@ class WritesPart(NamedTuple):
 
 
 class SuffixesPart(NamedTuple):
-    """A `WritesPart` in which some values are only the suffix that an append has added (SAFETY 41)."""
+    """A `WritesPart` in which some values are only the suffix that an append has added (SAFETY 41).
+
+    It needs the feature `append-suffix`.
+    """
 
     client: Number
     batch: Number
@@ -731,7 +745,7 @@ class NoOpResultsPart(NamedTuple):
     """Results of operations that changed nothing and were followed by a write to the same key in the same batch.
 
     They are replicated so that a retry gets the same results. If executed again, the operations would see the later
-    write.
+    write. A part without rows passes on a client's release (SAFETY 24).
     """
 
     client: Number
@@ -770,7 +784,10 @@ CODECS.factories[HistoryPart] = partial(as_array, own_length=_EVENT_COLUMNS)
 
 
 def packed_parts(parts: Iterable[Part]) -> bytes:
-    """Return the body of a BATCH, which follows the stream header."""
+    """Return the body of a BATCH: an array of parts, each an array of its number and its fields.
+
+    A primary sends it to a backup, after the frame's header and `wire.STREAM`. Sequence numbers start at 1.
+    """
     return wire.pack([[_NUMBER_OF[type(part)], *CODECS[type(part)].encode(part)] for part in parts])
 
 
@@ -798,7 +815,7 @@ class Ack(NamedTuple):
 
     received: Number
     gap: Flag
-    """Whether a batch has arrived out of order, which means that an earlier one is missing."""
+    """Whether a batch has arrived out of order, which means that an earlier one must be resent at once."""
     refusals: Annotated[Sequence[Refusal], array_of(Refusal)]
 
 

@@ -6,8 +6,8 @@ cluster, for an earlier process on its port, or from a sender with another map (
 no connection state, so ZeroMQ may reconnect at any time.
 
 Integer columns are packed little-endian (`pack_u16`, `pack_u64`), which decodes ten times faster than a MessagePack
-array. docs/internals/protocol.md specifies every body. The names of message kinds and statuses appear in JSON and in
-metrics, so they must not change.
+array. docs/internals/protocol.md and `messages` specify the bodies. The names of message kinds and statuses appear in
+JSON and in metrics, so they must not change.
 """
 
 from __future__ import annotations
