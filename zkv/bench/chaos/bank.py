@@ -1,4 +1,7 @@
-"""The bank of a chaos test: open its accounts, run its tellers, and check the state that they leave."""
+"""The bank of a chaos test: open its accounts, run its tellers, and check the state that they leave.
+
+The bank has 24 accounts in many shards. `teller` describes its transactions.
+"""
 
 from __future__ import annotations
 

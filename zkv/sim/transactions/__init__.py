@@ -11,4 +11,13 @@
 - `derived_state`: a store's indexes, locks and size equal what its tables imply, and no garbage is left.
 
 The workload uses only bytes and tuple keys, so it shares shards but no keys with the standard workload.
+
+Exceptions and cancellations interrupt the client's code wherever Python can run a signal handler, and clients send
+ABORT at random moments. Three checks judge the results, until the first reset of a shard:
+
+- Lists of appends, as the clients saw them, must be strictly serializable.
+- Every transaction must have read the state of one moment, including its ranges, expiries and evictions.
+- Every call on a collection or queue must agree with the model. These keys are often empty.
+
+After healing, no record or intent may remain, unless it depends on a shard that is lost or cannot be written.
 """

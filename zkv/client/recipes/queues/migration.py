@@ -6,6 +6,10 @@ at the same time, because each move is a transaction that checks the versions of
 
 A scan covers a 64th of the shards, or all shards in a namespace. A worker that has new jobs to work on scans large
 shards in the background, and slow scans are repeated less often.
+
+A later scan is made during a call that reads the queue, and by a kombu consumer also while it waits. Old clients seem
+to be active if a scan finds an old job, or if the first scan finds the key `zkv:clock` of the 0.1 workers. Any client
+then also scans while it waits.
 """
 
 from __future__ import annotations

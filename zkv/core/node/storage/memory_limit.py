@@ -11,6 +11,9 @@ other primaries. Values that can be spilled to disk (see `overflow`) do not coun
    entries have been evicted, it waits. Otherwise it is refused.
 
 A write waits at its client, which gets the status BUSY and tries again.
+
+Memory that is about to be freed counts as free, and every replica knows the size of each collection, so a node evicts
+only what it needs.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Only the encodings for the stream and the WAL are shortened, as a `SuffixesPart`. The store, the tails and the watch
 history hold whole values, so takeovers, backfills and watches never see a suffix. The entry that a suffix extends is
 its *base*. A version names exactly one value in its shard, so a base is identified by its version.
+
+Each append copies the value in memory at every replica. Replay copies it once per batch.
 """
 
 from __future__ import annotations

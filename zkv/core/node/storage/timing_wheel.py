@@ -6,6 +6,9 @@ entries never move. Entries that expire later go into wider slots, and move down
 one. Each slot is a dict, so an overwritten entry can be removed at once and the wheel holds exactly the entries that
 have an expiry.
 
+An entry moves down at most twice, so distant expiries cost an idle node almost nothing. A heap would need logarithmic
+time to add or remove an entry.
+
 See Varghese & Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987).
 """
 
