@@ -1,8 +1,8 @@
 """`zkv-client`: read and write keys from a shell.
 
 Each operation runs in a new process. To keep that cheap, a command imports only what it needs, and only long-running
-commands subscribe to the shard map. Operations on named keys are in `zkv.cli.commands.keys`, operations on a prefix are
-in `zkv.cli.commands.scans`, and `wait` and `lock` are here.
+commands subscribe to the shard map. `wait` and `lock` are here, and the other commands are in
+`zkv.cli.commands.client`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli.commands import keys as key_commands
-from zkv.cli.commands import scans, transfer
+from zkv.cli.commands.client import keys as key_commands
+from zkv.cli.commands.client import scans, transfer
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
     ClientContext,
@@ -159,7 +159,7 @@ def lock(
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
             echo("interrupted: the command was not run", err=True)
             raise
-        from zkv.cli.commands.lock import run_locked  # imported late: only needed once the lock is held
+        from zkv.cli.commands.client.lock import run_locked  # imported late: only needed once the lock is held
 
         try:
             outcome = run_locked(kv, held, command, context.environment())

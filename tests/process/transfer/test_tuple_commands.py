@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from tests.process.support import cluster_of_module
 from zkv.cli.client import main
-from zkv.cli.commands import scans
+from zkv.cli.commands.client import scans
 
 pytestmark = pytest.mark.process
 

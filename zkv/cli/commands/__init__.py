@@ -10,9 +10,7 @@ zkv-admin:
     datadir          verify, recover
 
 zkv-client:
-    keys             operations on named keys: put, get, delete and others
-    scans            operations on a prefix: keys, scan, count, flush, watch
-    lock             runs the command of `lock` and renews its lock
+    client/          the commands for keys
 
 zkv-launch:
     start            start
