@@ -7,6 +7,7 @@ import click
 from zkv import __version__
 from zkv.cli.commands import datadir, dump, nodes, shards, status
 from zkv.cli.commands.secret import secret
+from zkv.cli.commands.settings import set_settings
 from zkv.cli.common.options import CONTEXT, CommandGroup
 
 EPILOG = """\
@@ -19,6 +20,7 @@ Examples:
   zkv-admin drain server3              move all data off a node and remove it
   zkv-admin rebalance --dry-run        show what a rebalance would move
   zkv-admin advise                     recommend whether to add or remove nodes
+  zkv-admin set --memory-limit 2GiB    change the memory limit of the running cluster
   zkv-admin declare-dead server3       declare an unresponsive node permanently dead
   zkv-admin dump backup.zkv            write all keys to a file that any cluster can load
   zkv-admin secret new cluster.secret  create a secret for authentication and encryption
@@ -38,7 +40,15 @@ def main() -> None:
     """Inspect and administer a zkv cluster."""
 
 
-for _command in (*status.COMMANDS, *nodes.COMMANDS, *shards.COMMANDS, *dump.COMMANDS, secret, *datadir.COMMANDS):
+for _command in (
+    *status.COMMANDS,
+    *nodes.COMMANDS,
+    *shards.COMMANDS,
+    *dump.COMMANDS,
+    secret,
+    set_settings,
+    *datadir.COMMANDS,
+):
     main.add_command(_command)
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.common.options import CONTEXT, Command, select_settings, setting_options
+from zkv.cli.common.options import CONTEXT, Command, select_settings, setting_options, was_given
 from zkv.cli.common.output import start_logging
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
@@ -43,7 +43,8 @@ def main(**options: Any) -> None:
     Reads and writes do not pass through the manager. A cluster keeps serving without it until a node fails.
     """
     cluster = ClusterSettings(**select_settings(ClusterSettings, options))
-    config = ManagerConfig(**select_settings(ManagerConfig, options), cluster=cluster)
+    given = frozenset(name for name in options if was_given(click.get_current_context(), name))
+    config = ManagerConfig(**select_settings(ManagerConfig, options), cluster=cluster, given=given)
 
     from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 

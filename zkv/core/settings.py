@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import re
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import lru_cache
@@ -388,6 +389,14 @@ class ClusterSettings:
         high=2**40,
         flag="--watch-history",
     )
+    oldest_client: str = _setting(
+        (
+            "Oldest release of the clients that scan or watch the keys of collections. 0.1: clients before 0.3 see a "
+            "collection as the tuple (kind, length); see docs/operating/upgrading.md."
+        ),
+        "0.2",
+        choices=("0.1", "0.2"),
+    )
 
     def __post_init__(self) -> None:
         self.check()
@@ -400,9 +409,14 @@ class ClusterSettings:
                 values = ", ".join(f"{name} is {format_number(getattr(self, name))}" for name in constraint.names)
                 raise SettingError(f"{values}, but {constraint.text} must hold: {constraint.reason}")
 
-    def amended(self, others: ClusterSettings) -> ClusterSettings:
-        """Return these settings with the `CHANGEABLE` ones taken from `others`. Raises SettingError."""
-        return replace(self, **{name: getattr(others, name) for name in CHANGEABLE})
+    def amended(self, changes: Mapping[str, Any]) -> ClusterSettings:
+        """Return these settings with those of `changes` that are `CHANGEABLE`. Raises SettingError."""
+        return replace(self, **{name: value for name, value in changes.items() if name in CHANGEABLE})
+
+    @property
+    def live_fingerprint(self) -> int:
+        """A checksum of the `LIVE` settings, by which a node shows the manager that it has applied them."""
+        return zlib.crc32(" ".join(str(getattr(self, name)) for name in LIVE).encode())
 
     def to_wire(self) -> dict[str, int | float | str]:
         """Return the settings as a plain dict, for MessagePack, JSON and the manager's state store."""
@@ -419,10 +433,12 @@ class ClusterSettings:
         return cls(**{entry.name: wire[entry.name] for entry in settings_of(cls) if entry.name in wire})
 
 
-CHANGEABLE: Final = frozenset(
-    ("replicas", "on_loss", "loss_grace_s", "memory_limit_bytes", "eviction", "overflow", "fill_bytes_per_s")
-)
+LIVE: Final = ("memory_limit_bytes", "eviction", "oldest_client")
+"""Settings that `zkv admin set` changes while the cluster runs."""
+CHANGEABLE: Final = frozenset((*LIVE, "replicas", "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))
 """Settings that can be changed when the manager restarts, because it is safe for members to disagree on them."""
+MIN_MEMORY_BYTES: Final = 16 * 1024
+"""A lower memory limit for existing data is assumed to be a number whose unit was forgotten."""
 
 
 SECRET_ENV: Final = "ZKV_SECRET_FILE"
@@ -596,6 +612,11 @@ class ManagerConfig:
         False,
         env=None,
     )
+    keep: str = _setting(
+        "Names of settings, separated by commas, that --amend leaves as they are stored although they are given.",
+        "",
+        env=None,
+    )
     shard_map: str | None = _setting(
         (
             "JSON file that assigns shards to nodes; reloaded when it changes. Without it, the manager places the "
@@ -618,9 +639,17 @@ class ManagerConfig:
         env=None,
     )
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
+    given: frozenset[str] = CHANGEABLE
+    """The names of the settings in `cluster` that the operator has given."""
 
     def __post_init__(self) -> None:
         self.check()
+
+    @property
+    def amendments(self) -> dict[str, Any]:
+        """The settings that must be applied to a stored cluster, by name."""
+        names = (self.given & CHANGEABLE).difference(self.keep.split(",")) if self.amend else ()
+        return {name: getattr(self.cluster, name) for name in sorted(names)}
 
     def check(self) -> None:
         """Raise SettingError if a setting is out of bounds or malformed."""
@@ -634,6 +663,8 @@ class ManagerConfig:
             raise SettingError("the manager has no state store: give `state_dir`, `state` or `in_memory`")
         if self.advertise is not None:
             check_connectable("advertise", self.advertise)
+        if self.keep and not CHANGEABLE.issuperset(self.keep.split(",")):
+            raise SettingError(f"keep is {self.keep!r} but must list some of {', '.join(sorted(CHANGEABLE))}")
 
 
 def _check_bounds(config: ClusterSettings | NodeConfig | ManagerConfig) -> None:

@@ -79,7 +79,7 @@ class LocalSupervisor(Supervisor):
         state = self.run_dir.state if self.spec.data_dir is None else Path(self.spec.data_dir, MANAGER)
         command += ["--state-dir", str(state), "--listen-fd", str(listen_fd), *self.spec.manager_flags()]
         if self._manager is None:
-            command.append("--amend" if self._is_resuming else "--founding")
+            command += self.spec.amend_flags() if self._is_resuming else ["--founding"]
         self._manager_backoff.record_start(time.monotonic())
         self._manager = self._start(MANAGER, command, pass_fds=(listen_fd,))
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from zkv.core.placement.layout import LayoutError, parse
-from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
+from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
 from zkv.runtime.manager.placement_file import read_layout
 
@@ -114,6 +114,8 @@ class ClusterSpec:
     """The manager's port on the loopback interface; 0 takes any free one."""
     settings: dict[str, int | float | str] = field(default_factory=dict)
     """Other cluster settings that differ from their defaults, by name, such as `lease_ms` or `shards`."""
+    given_settings: tuple[str, ...] = ()
+    """The names of those `settings` that were given for this start, and not inherited from the last one."""
     manager_restart: bool = True
     """Whether a manager that dies is restarted."""
     zones: tuple[str, ...] = ()
@@ -213,10 +215,19 @@ class ClusterSpec:
 
     def manager_flags(self) -> list[str]:
         """Return the flags of `zkv-manager` that describe the cluster."""
-        named = {"nodes": self.nodes, "replicas": self.replicas, **self.settings}
-        flags = {setting.name: setting.flag for setting in settings_of(ClusterSettings)}
         placed = ["--shard-map", self.shard_map] if self.shard_map is not None else []
-        return [part for name, value in named.items() for part in (flags[name], str(value))] + placed
+        return _setting_flags({"nodes": self.nodes, "replicas": self.replicas, **self.settings}) + placed
+
+    def amend_flags(self) -> list[str]:
+        """Return the further flags with which a manager applies this spec to a stored cluster.
+
+        The manager's state has the newest value of a setting that `zkv admin set` can change, so an inherited value
+        does not replace it.
+        """
+        defaults = ClusterSettings().to_wire()
+        omitted = {name: defaults[name] for name in sorted(CHANGEABLE - {"replicas", *LIVE, *self.settings})}
+        kept = [name for name in LIVE if name not in self.given_settings]
+        return ["--amend", "--keep", ",".join(kept), *_setting_flags(omitted)]
 
     def to_json(self) -> str:
         """Return the spec as one line of JSON."""
@@ -229,7 +240,12 @@ class ClusterSpec:
         if body["autoscale"] is not None:
             body["autoscale"] = Autoscale(**body["autoscale"])
         body["remote"] = body["remote"] and Remote(*body["remote"])
-        return cls(**body | {name: tuple(body[name]) for name in ("zones", "weights")})
+        return cls(**body | {name: tuple(body[name]) for name in ("given_settings", "zones", "weights")})
+
+
+def _setting_flags(settings: Mapping[str, object]) -> list[str]:
+    flags = {setting.name: setting.flag for setting in settings_of(ClusterSettings)}
+    return [part for name, value in settings.items() for part in (flags[name], str(value))]
 
 
 def nodes_of_shard_map(path: str, nodes: int | None, replicas: int | None) -> tuple[str, int, int]:

@@ -89,7 +89,7 @@ def _argument(names: list[str]) -> str:
 
 def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield the remedies for nodes that refuse writes. The replicas of one large key share a remedy."""
-    from zkv.core.manager.admin.full_nodes import describe_remedy
+    from zkv.core.manager.admin.full_nodes import RAISE_LIMIT, describe_remedy
     from zkv.core.manager.event_log import join_names
 
     refusing = status["memory"].get("refusing", ())
@@ -101,7 +101,7 @@ def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
             if status["layout"]
             else f"add a node with `zkv launch add`; shards move off {join_names(names)} if other nodes have room"
         )
-        yield f"delete keys, raise --memory-limit, or {moves}"
+        yield f"delete keys, {RAISE_LIMIT}, or {moves}"
 
 
 def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:

@@ -5,6 +5,7 @@ zkv-admin:
     nodes            drain, prepare-stop, join, declare-dead, drill
     drill            the fault injection and measurement behind `drill`
     shards           rebalance, reset-shards
+    settings         set
     dump             dump, load
     secret           secret new, client, add, switch, retire
     datadir          verify, recover

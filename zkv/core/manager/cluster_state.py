@@ -25,6 +25,7 @@ from zkv.core.manager.shards.reconfigure import referenced, subset_violation
 from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
 from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol.messages import Active
+from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Delta
 
 
@@ -49,6 +50,8 @@ class ClusterState:
         and `connected` whether the members are already connected. See `Manager` for the other arguments.
         """
         settings = self.settings = stored.settings
+        """The components keep the object that they start with, so they must read no `LIVE` setting from it."""
+        self._stored_settings = settings
         self.map = stored.map
         self.resets = stored.resets
         self.log = log
@@ -123,6 +126,11 @@ class ClusterState:
         roster = self.roster
         changed = self.pressure.update(self.map, roster.eligible_members(), roster.load, busy, roster.awake_ms)
         return self.pressure.factors if changed else None
+
+    def take_changed_settings(self) -> ClusterSettings | None:
+        """Return the settings if an operator has changed them since the last call. The caller must store them."""
+        stored, self._stored_settings = self._stored_settings, self.settings
+        return None if stored is self.settings else self.settings
 
     def apply(self, delta: Delta) -> None:
         """Advance the map to the next version."""

@@ -70,6 +70,7 @@ class Persist(NamedTuple):
     factors: Mapping[str, float] | None = None
     features: frozenset[str] | None = None
     anchor: Anchor | None = None
+    settings: ClusterSettings | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -88,6 +89,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, features=persist.features)
     if persist.anchor is not None:
         stored = replace(stored, anchor=persist.anchor)
+    if persist.settings is not None:
+        stored = replace(stored, settings=persist.settings)
     if persist.delta is not None:
         before = stored.map
         resets = count_resets(before, persist.delta)

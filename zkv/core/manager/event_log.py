@@ -40,6 +40,7 @@ KINDS: Final = frozenset(
         "pardoned",  # an "isolated" or "shunned" member is no longer reported as unreachable
         "shunned",  # a member is excluded from being primary because clients cannot reach it
         "features",
+        "settings",  # an operator has changed them
         "protocol",  # a peer with another protocol version was refused
         "disk",
     )

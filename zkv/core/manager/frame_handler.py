@@ -194,11 +194,13 @@ class FrameHandler:
         """Record the release and the state of disk and memory in a member's HELLO. zkv 0.1 sends only a number."""
         if type(wire.decode_body(frame)) is not list:
             self._features.record(member.boot, Release.announced(None, None))
+            state.memory.settings[member.boot] = None
             return
-        version, supported, disk_trouble, enabled, memory = read(Announcement, frame)
+        version, supported, disk_trouble, enabled, memory, settings = read(Announcement, frame)
         self._features.record(member.boot, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
         state.memory.record(member.boot, memory)
+        state.memory.settings[member.boot] = settings
 
     def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:
         """Queue a WELCOME, and also the map unless the peer has that version or gets its maps from a relay."""

@@ -196,7 +196,15 @@ class Manager:
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
         enabled = self._features.advance(state.roster.members) if knows_members else None
         anchor = state.clock.renew_anchor(state.now_ms, wall_ms)
-        return Persist(delta, layout=layout, backfilled=backfilled, factors=factors, features=enabled, anchor=anchor)
+        return Persist(
+            delta,
+            layout=layout,
+            backfilled=backfilled,
+            factors=factors,
+            features=enabled,
+            anchor=anchor,
+            settings=state.take_changed_settings(),
+        )
 
     def _next_delta(self) -> Delta | None:
         """Return this step's change of the map. The simulator overrides this to add random changes."""
@@ -242,7 +250,8 @@ class Manager:
         roster, members = state.roster, state.roster.members
         full = explain_full_nodes(state.map, members, roster.load, state.memory) if state.memory.refusing else {}
         refusing = [why for boot, why in full.items() if boot in state.memory.refusing]
-        reports = NodeReports(roster.load, self._features.version_of, self._disks.troubles(members), refusing)
+        troubles = self._disks.troubles(members)
+        reports = NodeReports(roster.load, self._features.version_of, troubles, refusing, state.memory.settings)
         weighted = state.pressure.weighted(members.values())
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
         waiting = state.recovery.describe_wait(members) if state.map.version else self._foreign.describe_conflict()

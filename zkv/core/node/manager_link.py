@@ -19,7 +19,7 @@ from zkv.core.node.memory_survey import MemorySurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.core.protocol.messages import Accuse, Announcement, Awake, Join, Load, Welcome
+from zkv.core.protocol.messages import Accuse, Announcement, Awake, Join, Load, SettingsReport, Welcome
 from zkv.core.shardmap import DEAD, UP
 
 MAX_FORMER_MANAGERS: Final = 64
@@ -142,11 +142,14 @@ class ManagerLink:
         return min(joins_ms, self._heartbeat_ms) if self._joined and not self.is_idle else joins_ms
 
     def _announce(self, state: NodeState) -> None:
-        """Send a HELLO that reports this node's release, disk and memory, and requests the time and the features."""
+        """Send a HELLO that reports this node's release and state, and requests the time, settings and features."""
         self._announced_trouble = state.wal.disk.trouble
         supported, enabled = self.join_template.features or (), sorted(self._ever_enabled)
         memory = self._survey.report(state.storage.store)
-        state.outbox.send(MANAGER, Announcement(__version__, supported, state.wal.disk.trouble, enabled, memory))
+        settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
+        state.outbox.send(
+            MANAGER, Announcement(__version__, supported, state.wal.disk.trouble, enabled, memory, settings)
+        )
         state.clock.record_request(state.now_ms)
 
     def request_rejoin(self) -> None:

@@ -394,7 +394,16 @@ class MemoryReport(NamedTuple):
     """The memory of the key, including the members of its collection, or 0 if no key was found."""
 
 
-@_body(wire.HELLO, partial(open_ended, appended=1))
+class SettingsReport(NamedTuple):
+    """The settings that a node uses."""
+
+    fingerprint: _Count
+    """`ClusterSettings.live_fingerprint`."""
+    own_limit_bytes: _Count | None
+    """The memory limit with which the node was started, which replaces the cluster's."""
+
+
+@_body(wire.HELLO, partial(open_ended, appended=2))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -408,6 +417,7 @@ class Announcement(NamedTuple):
     enabled: Texts
     """The features that a manager of this cluster has told the node are enabled."""
     memory: Annotated[MemoryReport, nested(MemoryReport)] | None = None
+    settings: Annotated[SettingsReport, nested(SettingsReport)] | None = None
 
 
 DURABILITIES: Final = ("none", "process", "disk")

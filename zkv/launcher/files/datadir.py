@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.core.placement.initial import natural_order
-from zkv.core.settings import CHANGEABLE, ClusterSettings
+from zkv.core.settings import CHANGEABLE, MIN_MEMORY_BYTES, ClusterSettings
 from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.files.data_check import check_data, node_directories
 from zkv.launcher.files.dir_lock import DirectoryLock
@@ -38,8 +38,6 @@ LOCATIONS_FILE: Final = "places.json"
 """Says where the nodes' data is, if it is on other machines (`zkv.launcher.remote.data_locations`)."""
 _SECURE_MARKER: Final = ".zkv-closed"
 """A second record that the cluster has a secret, so that losing `SPEC_FILE` cannot turn encryption off."""
-_MIN_MEMORY_BYTES: Final = 16 * 1024
-"""A lower memory limit for existing data is assumed to be a number whose unit was forgotten."""
 
 
 STORED_FIELDS: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
@@ -239,7 +237,7 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
         return {}
     given = spec.cluster_settings().to_wire()
     limit = int(given["memory_limit_bytes"])
-    if 0 < limit < _MIN_MEMORY_BYTES and limit != previous["settings"].get("memory_limit_bytes"):
+    if 0 < limit < MIN_MEMORY_BYTES and limit != previous["settings"].get("memory_limit_bytes"):
         raise LaunchError(f"a memory limit of {limit} bytes is too small: did you mean {limit}MiB?", exit_status=2)
     inherited = ClusterSettings().to_wire() | previous["settings"]
     other = [name for name in given if given[name] != inherited[name] and name not in (*CHANGEABLE, "nodes")]

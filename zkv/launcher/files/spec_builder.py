@@ -67,6 +67,7 @@ def build_spec(
     spec = ClusterSpec(
         run_dir=run_dir,
         data_dir=data_dir,
+        given_settings=tuple(sorted(settings)),
         remote=remote,
         fresh=options.fresh,
         restore=options.restore,

@@ -427,7 +427,9 @@ class RemoteSupervisor(Supervisor):
     def _start_manager(self, machine: AgentLink, name: str) -> None:
         state = f"{self._remote.state}/{self._locations.name}" if self._remote.state else f"launcher:{STORE_SOCKET}"
         endpoint = join_endpoint(machine.address, self._ports.pop(machine.host.name, self.spec.port))
-        mode = ["--founding"] if self._is_new else ["--amend"]
+        mode = []  # the replacement of a manager must not undo what an operator has set since the start
+        if self.phase == "starting":
+            mode = ["--founding"] if self._is_new else self.spec.amend_flags()
         credentials = {name: value for name, value in os.environ.items() if name.startswith("ETCDCTL_")}
         self._manager_processes[name] = manager = RemoteProcess(name, machine, self.spec.manager_flags())
         manager.start("zkv.cli.manager", ["--bind", endpoint, "--state", state, *mode], credentials)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -207,8 +207,7 @@ class AdminLink:
         return ClusterSettings.from_wire(self._request(Hello(None), Welcome).settings)
 
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
-        """Send an admin request and return the manager's reply. docs/internals/protocol.md lists the verbs and their
-        arguments.
+        """Send an admin request and return the manager's reply. `zkv.core.manager.admin.commands` has the verbs.
 
         Raises AdminRefused, ManagerUnreachable or ProtocolError.
         """
@@ -292,6 +291,10 @@ class AdminLink:
                     f"the manager has no placement after {_PLANNING_S} s: try again when no shards are moving"
                 )
         return answer
+
+    def change_settings(self, changes: Mapping[str, Any]) -> dict[str, Any]:
+        """Change some of the `LIVE` settings, and return all of those. Raises the same errors as `ask`."""
+        return self._request_change("set", lambda: None, **changes)
 
     def advise(self) -> dict[str, Any]:
         """Return the manager's scaling advice. Raises the same errors as `ask`.

@@ -95,6 +95,19 @@ def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> I
         time.sleep(POLL_S)
 
 
+def poll_until_settings_apply(link: AdminLink) -> Iterator[list[dict[str, Any]]]:
+    """Yield the status of the nodes that are up, until none of them reports other settings than the manager's.
+
+    Raises ManagerUnreachable if the manager does not reply (see `with_retries`).
+    """
+    while True:
+        nodes = [node for node in with_retries(link.status)["nodes"] if node["state"] == "up"]
+        yield nodes
+        if all(node["has_settings"] is not False for node in nodes):
+            return
+        time.sleep(POLL_S)
+
+
 def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) -> int:
     """Count the shards for which stopping the node `name` would be worse than the loss of one replica.
 

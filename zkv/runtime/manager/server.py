@@ -60,7 +60,7 @@ def run(config: ManagerConfig) -> None:
             server: _ManagerServer | None = None
             try:
                 server = _ManagerServer(config)
-                config = replace(config, bind=server.endpoint, ready_fd=None)
+                config = replace(config, bind=server.endpoint, ready_fd=None, amend=False)
                 server.serve(termination)
             except StateUnwritable as error:
                 trouble = str(error)
@@ -111,8 +111,6 @@ class _ManagerServer:
 
     def _create_manager(self, pages: StatePages, now: float) -> Manager:
         config, settings = self._config, self._config.cluster
-        if config.amend:
-            pages.amend(settings)
         self._placement_file = PlacementFile(config.shard_map) if config.shard_map else None
         if self._placement_file is not None and pages.stored is None:
             settings = self._placement_file.settings(settings)
@@ -205,12 +203,12 @@ class _ManagerServer:
 
 def _open_ownership(config: ManagerConfig, bound: str) -> SoleOwnership | ElectedOwnership:
     if config.state is None:
-        return SoleOwnership(config.state_dir)
+        return SoleOwnership(config.state_dir, config.amendments)
     if config.state.startswith("sqlite:") and (directory := config.state.removeprefix("sqlite:")):
-        return SoleOwnership(directory)
+        return SoleOwnership(directory, config.amendments)
     host, port = split_endpoint(bound)
     own = join_endpoint(gethostname(), port) if host in WILDCARDS else bound
-    return ElectedOwnership(config.state, config.advertise or own, config.cluster)
+    return ElectedOwnership(config.state, config.advertise or own, config.cluster, config.amendments)
 
 
 def _bind_router(listeners: Listeners, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:

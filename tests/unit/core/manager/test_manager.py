@@ -269,6 +269,8 @@ def test_status_describes_nodes_memory_and_health() -> None:
         "fetched": 0,
         "disk": False,
         "secrets": 0,
+        "has_settings": False,
+        "own_limit_bytes": None,
         "rejected": {},
         "boot": f"{boot_of('A'):016x}",
     }

@@ -22,7 +22,9 @@ from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol.messages import Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
+from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, is_large
+from zkv.errors import SettingError
 
 MOVES_SHOWN: Final = 1000
 """Maximum number of moves listed in a preview (its totals count all moves), and of events in one reply."""
@@ -237,6 +239,33 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
     return {"dead": [{"name": roster.members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
 
 
+def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Change `LIVE` settings, and return all of those. A node gets them in the reply to its next HELLO."""
+    _require_formed(state)
+    if fixed := [name for name in args if name not in LIVE]:
+        raise CommandRefused(f"{str(fixed[0])[:40]!r} cannot be set while the cluster runs; {', '.join(LIVE)} can")
+    old = state.settings
+    try:
+        new = old.amended(args)
+    except SettingError as error:
+        raise CommandRefused(str(error)) from None
+    if new.memory_limit_bytes != old.memory_limit_bytes:
+        _check_memory_limit(new)
+    if changed := {name: getattr(new, name) for name in LIVE if getattr(new, name) != getattr(old, name)}:
+        state.settings = new
+        text = ", ".join(f"{name} from {getattr(old, name)} to {value}" for name, value in changed.items())
+        state.log.add("settings", f"an operator changed {text}", settings=changed)
+    return {name: getattr(new, name) for name in LIVE}
+
+
+def _check_memory_limit(settings: ClusterSettings) -> None:
+    limit = settings.memory_limit_bytes
+    if 0 < limit < MIN_MEMORY_BYTES:
+        raise CommandRefused(f"a memory limit of {limit} bytes is too small: did you mean {limit}MiB?")
+    if not limit and settings.overflow == "disk":
+        raise CommandRefused("this cluster has --overflow disk, which needs a memory limit: set a higher one instead")
+
+
 def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Return a page of the event log."""
     after, limit = args.get("after", 0), args.get("limit", MOVES_SHOWN)
@@ -253,6 +282,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "advise": _advise,
     "reset": _reset,
     "declare-dead": _declare_dead,
+    "set": _set,
     "events": _events,
 }
 

@@ -16,6 +16,8 @@ from zkv.core.text import one_line
 KEY_CAUSE_FRACTION: Final = 0.5
 """A key is the cause if it makes up this fraction of the shard that fills a node."""
 
+RAISE_LIMIT: Final = "raise the limit with `zkv admin set --memory-limit`"
+
 
 def explain_full_nodes(
     map: ShardMap, members: Mapping[int, Member], load: Mapping[int, Load], reports: MemoryReports
@@ -61,4 +63,4 @@ def describe_remedy(full: Mapping[str, Any]) -> str:
         remedy = f"shrink or delete the key {full['largest_key']}, split it into several keys"
     else:
         remedy = f"delete keys of shard {full['heavy_shard']}, spread its tuple keys over more partitions"
-    return f"{remedy}, or raise --memory-limit; adding a node gives this {full['cause']} no more room"
+    return f"{remedy}, or {RAISE_LIMIT}; adding a node gives this {full['cause']} no more room"

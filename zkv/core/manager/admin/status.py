@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.manager.admin.failure_impact import failure_impact
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.membership.disk_reports import NOT_DURABLE
-from zkv.core.protocol.messages import DURABILITIES, Load
+from zkv.core.protocol.messages import DURABILITIES, Load, SettingsReport
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap
+
+_NOT_REPORTED: Final = SettingsReport(fingerprint=-1, own_limit_bytes=None)
 
 
 class NodeReports(NamedTuple):
@@ -23,6 +25,7 @@ class NodeReports(NamedTuple):
     disk_troubles: Mapping[int, str]
     refusing: Sequence[Mapping[str, Any]]
     """The nodes that refuse writes for lack of memory, as described by `explain_full_nodes`."""
+    settings: Mapping[int, SettingsReport | None]
 
 
 def status(
@@ -38,7 +41,7 @@ def status(
     `members` are those of the map, or those that have joined so far. `weighted` holds the same members with the weight
     factors of `MemoryPressure` applied.
     """
-    load = reports.load
+    load, fingerprint = reports.load, settings.live_fingerprint
     primaries, copies = count_copies(map)
     # Omit the earlier processes of a restarted node, unless they still hold copies.
     back = {member.name for member in members if member.state == UP}
@@ -48,6 +51,7 @@ def status(
         if member.state != UP and not copies[member.boot] and member.name in back:
             continue
         held = load.get(member.boot, Load())
+        applied = reports.settings.get(member.boot, _NOT_REPORTED)
         disk_trouble = reports.disk_troubles.get(member.boot, "")
         durability = 0 if disk_trouble in NOT_DURABLE else min(held.durability, len(DURABILITIES) - 1)
         nodes.append(
@@ -85,6 +89,8 @@ def status(
                 "loose_bytes": held.loose_bytes,
                 "fetched": held.fetched,
                 "secrets": held.secrets,
+                "has_settings": None if applied is None else applied.fingerprint == fingerprint,
+                "own_limit_bytes": None if applied is None else applied.own_limit_bytes,
                 "rejected": held.rejected or {},
                 "boot": f"{member.boot:016x}",
             }

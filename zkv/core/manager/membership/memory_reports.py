@@ -1,4 +1,4 @@
-"""Track which nodes refuse writes for lack of memory, and what they report about their largest shards and keys."""
+"""Track which nodes refuse writes for lack of memory, and what they report about their data and their limits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from math import inf
 from typing import Final
 
 from zkv.core.manager.event_log import EventLog
-from zkv.core.protocol.messages import NEARLY_FULL, Load, MemoryReport
+from zkv.core.protocol.messages import NEARLY_FULL, Load, MemoryReport, SettingsReport
 from zkv.core.shardmap import UP, Member
 
 REFUSED_MS: Final = 10_000.0
@@ -23,6 +23,8 @@ class MemoryReports:
         self._log = log
         self.largest: dict[int, MemoryReport] = {}
         """By boot id, the last report of each node that is nearly full."""
+        self.settings: dict[int, SettingsReport | None] = {}
+        """By boot id, the settings that each node has last reported, or None if its release does not report them."""
         self.refusing: dict[int, float] = {}
         """By boot id, the time of the last refusal of each node that currently refuses writes."""
         self._refused: dict[int, int] = {}
@@ -39,6 +41,7 @@ class MemoryReports:
     def update(self, members: Mapping[int, Member], load: Mapping[int, Load], now_ms: float) -> None:
         """Determine which nodes refuse writes. Call this once per tick."""
         self.largest = {boot: report for boot, report in self.largest.items() if boot in members}
+        self.settings = {boot: report for boot, report in self.settings.items() if boot in members}
         self._logged_ms = {boot: at_ms for boot, at_ms in self._logged_ms.items() if now_ms - at_ms < LOG_INTERVAL_MS}
         counted, before, self._refused, self.refusing = self._refused, self.refusing, {}, {}
         for boot, held in load.items():

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from zkv.core import features
@@ -75,10 +74,11 @@ class StatePages:
         self._events = list(self.stored.events[-PAGE_EVENTS:]) if self.stored else []
         """The most recent events, which are needed to rewrite the last page."""
 
-    def amend(self, settings: ClusterSettings) -> None:
-        """Apply those of `settings` that may change in a running cluster. They are written with the next change."""
-        if self.stored is not None:
-            self.stored = replace(self.stored, settings=self.stored.settings.amended(settings))
+    def amend(self, changes: Mapping[str, Any]) -> dict[str, bytes]:
+        """Change settings of the stored cluster, if there is one, and return the pages that this changes."""
+        if self.stored is None or (settings := self.stored.settings.amended(changes)) == self.stored.settings:
+            return {}
+        return self.write([Persist(None, settings=settings)])
 
     def write(self, effects: Iterable[Effect]) -> dict[str, bytes]:
         """Apply `effects`, and return the pages that they change. Raises ZkvError if versions or epochs would not

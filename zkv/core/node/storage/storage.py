@@ -57,7 +57,8 @@ class Storage:
         self.history = History(settings.history_bytes)
         self.overflow = Overflow(self.store)
         self.chains = Chains(self.store)
-        self._own_limit_bytes = limit_bytes
+        self.own_limit_bytes = limit_bytes
+        """The memory limit with which this node was started, or None if it uses the cluster's."""
         self.has_seen_eviction = False
         """Whether another primary has evicted entries of this node's backups since `Share` last looked."""
         self.wanted_bytes = 0
@@ -70,7 +71,7 @@ class Storage:
 
     def update_limit(self) -> None:
         """Apply the memory limit of the cluster settings, unless this node has a limit of its own."""
-        settings, own_bytes = self._context.settings, self._own_limit_bytes
+        settings, own_bytes = self._context.settings, self.own_limit_bytes
         self.limit_bytes = settings.memory_limit_bytes if own_bytes is None else own_bytes
         self.overflow.set_limit(self.limit_bytes if settings.overflow == "disk" and self._wal.exists else 0)
 

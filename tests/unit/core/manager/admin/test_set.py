@@ -1,0 +1,123 @@
+"""The command "set", and the amendments with which a manager starts."""
+
+import pytest
+
+from tests.mutations.test_time_and_recovery import JOIN, StateStore
+from tests.unit.core.manager.harness import CLUSTER, ManagerHarness
+from zkv.core import features
+from zkv.core.manager.effects import Persist, Send
+from zkv.core.manager.manager import Manager
+from zkv.core.manager.state.leadership import Leadership
+from zkv.core.manager.state.pages import StatePages
+from zkv.core.protocol import wire
+from zkv.core.settings import ClusterSettings, ManagerConfig
+from zkv.errors import SettingError
+
+MIB = 2**20
+
+
+def test_change_is_stored_before_the_reply_and_survives_a_restart():
+    harness = ManagerHarness()
+    effects = harness.step([harness.frame(wire.ADMIN, "F", ["set", {"memory_limit_bytes": MIB}], cluster=0)])
+    assert [type(effect) for effect in effects if isinstance(effect, Persist | Send)] == [Persist, Send]
+    assert harness.admin("set", eviction="lru") == {
+        "memory_limit_bytes": MIB,
+        "eviction": "lru",
+        "oldest_client": "0.2",
+    }
+    harness.start_manager(2)
+    assert (harness.manager.settings.memory_limit_bytes, harness.manager.settings.eviction) == (MIB, "lru")
+
+
+def test_repeated_command_is_one_event():
+    harness = ManagerHarness()
+    assert harness.admin("set", eviction="ttl") == harness.admin("set", eviction="ttl")
+    assert [event.data for event in harness.events_of("settings")] == [{"settings": {"eviction": "ttl"}}]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"replicas": 1},
+        {"eviction": "random"},
+        {"memory_limit_bytes": "1GiB"},
+        {"memory_limit_bytes": -1},
+        {"memory_limit_bytes": 512},
+        {"memory_limit_bytes": 0},
+    ],
+)
+def test_invalid_command_changes_nothing(changes):
+    harness = ManagerHarness(memory_limit_bytes=MIB, overflow="disk")
+    before = harness.manager.settings
+    harness.refusal("set", **{"oldest_client": "0.1", **changes})
+    assert harness.manager.settings == harness.disk.settings == before
+
+
+def test_status_says_which_nodes_have_applied_a_change():
+    harness = ManagerHarness("ABCD")
+    old = harness.manager.settings
+    harness.admin("set", eviction="lru")
+    new = harness.manager.settings
+    release = ["0.3.0", sorted(features.SUPPORTED), "", [], None]
+    harness.request(wire.HELLO, "A", [*release, [new.live_fingerprint, MIB]])
+    harness.request(wire.HELLO, "B", [*release, [old.live_fingerprint, None]])
+    harness.request(wire.HELLO, "C", release[:4])
+    nodes = [(node["has_settings"], node["own_limit_bytes"]) for node in harness.manager.status()["nodes"]]
+    assert nodes == [(True, MIB), (False, None), (None, None), (False, None)]
+
+
+def test_amendments_are_the_given_settings_that_are_not_kept():
+    cluster = ClusterSettings(replicas=2, eviction="lru", lease_ms=500)
+    options = {"in_memory": True, "cluster": cluster, "given": frozenset(("replicas", "eviction", "lease_ms"))}
+    assert ManagerConfig(**options).amendments == {}
+    assert ManagerConfig(**options, amend=True).amendments == {"eviction": "lru", "replicas": 2}
+    assert ManagerConfig(**options, amend=True, keep="eviction").amendments == {"replicas": 2}
+    with pytest.raises(SettingError, match="keep"):
+        ManagerConfig(**options, amend=True, keep="evict")
+
+
+class Managers:
+    """Managers that share a state store. `run` steps some of them, and sends its frames to the first."""
+
+    settings = ClusterSettings(nodes=1, replicas=1, shards=2)
+
+    def __init__(self):
+        self.store, self.now_ms, self.boots = StateStore(), 50_000, 0
+        self.requests = {}
+
+    def start(self, **amendments):
+        self.boots += 1
+        boot = self.boots
+
+        def make_manager(pages, now_ms):
+            return Manager(self.settings, boot, "tcp://m:1", "tcp://m:2", pages.stored, CLUSTER, now_ms, founding=True)
+
+        return Leadership(boot, f"tcp://m{boot}:1", self.settings, make_manager, amendments)
+
+    def run(self, *managers, frames=(JOIN,)):
+        for _ in range(100):
+            self.now_ms += 50
+            for manager in managers:
+                request = self.requests.get(manager)
+                reply = None if request is None else self.store.execute(request)
+                _, self.requests[manager] = manager.step(
+                    frames if manager is managers[0] else (), self.now_ms, wall_ms=self.now_ms, reply=reply
+                )
+
+    @property
+    def eviction(self):
+        return StatePages(self.store.pages).stored.settings.eviction
+
+
+def test_change_of_leader_does_not_repeat_an_amendment():
+    managers = Managers()
+    managers.run(managers.start())
+    first, second = managers.start(eviction="lru"), managers.start(eviction="lru")
+    managers.run(first)
+    managers.run(first, second)
+    assert (first.election.leads, managers.eviction) == (True, "lru")
+    command = b"F", wire.encode(wire.ADMIN, 0, 77, 0, 0, ["set", {"eviction": "ttl"}])
+    managers.run(first, second, frames=[command])
+    for leader in (second, first):
+        managers.run(leader)
+        assert (leader.election.leads, leader.manager.settings.eviction, managers.eviction) == (True, "ttl", "ttl")

@@ -1,0 +1,125 @@
+"""`zkv-admin set`: show or change the settings that can change while the cluster runs."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zkv.cli.common.admin_context import open_admin_link, reporting_change, slow_admin_options
+from zkv.cli.common.options import Command, Size, confirm_or_exit, yes_option
+from zkv.cli.common.output import echo
+from zkv.cli.common.partial_work import print_result
+from zkv.core.node.storage.memory_limit import WRITE_THRESHOLD
+from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings, settings_of
+from zkv.core.units import exact_size
+from zkv.errors import TimedOut, UsageError
+from zkv.text.render import as_json, byte_count
+
+if TYPE_CHECKING:
+    from zkv.runtime.client.admin_link import AdminLink
+
+_SETTINGS: Final = {setting.name: setting for setting in settings_of(ClusterSettings) if setting.name in LIVE}
+
+NodeStatus = Mapping[str, Any]
+
+
+def _live_options(command: Any) -> Any:
+    """Add an option for each `LIVE` setting. They read no environment variables, which describe a start."""
+    for setting in reversed(_SETTINGS.values()):
+        kind = click.Choice(setting.choices) if setting.choices else Size()
+        command = click.option(setting.flag, setting.name, type=kind, help=setting.help)(command)
+    return command
+
+
+@click.command(
+    "set",
+    cls=Command,
+    epilog="""\
+The manager stores the new values, so the next start keeps them. The command returns when all nodes that are up have
+applied them. It asks before it lowers the memory limit below what a node holds.
+
+Examples:
+
+  zkv-admin set                                      show the current values
+  zkv-admin set --memory-limit 2GiB
+  zkv-admin set --memory-limit 512MiB --eviction lru --yes
+""",
+)
+@_live_options
+@yes_option
+@slow_admin_options
+def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
+    """Change the memory limit or the eviction policy of a running cluster."""
+    changes = {name: value for name, value in options.items() if value is not None}
+    with open_admin_link(manager, timeout) as link:
+        old = link.settings()
+        new, nodes = old.amended(changes), _nodes_up(link)
+        if changes:
+            _require_support(nodes)
+            _confirm_lower_limit(old, new, nodes, yes=yes, json_=json_)
+            with reporting_change(len(changes), "setting", "changed", json_):
+                new = new.amended(link.change_settings(changes))
+            nodes = _wait_for_nodes(link, timeout)
+    values = {name: getattr(new, name) for name in LIVE}
+    own_limits = {node["name"]: limit for node in nodes if (limit := node.get("own_limit_bytes")) is not None}
+    unconfirmed = [node["name"] for node in nodes if changes and node["has_settings"] is None]
+    show = print_result if changes else echo
+    if json_:
+        show(as_json({"settings": values, "own_limits": own_limits, "unconfirmed": unconfirmed}))
+        return
+    show(" ".join(f"{_SETTINGS[name].flag} {_shown(value)}" for name, value in values.items()))
+    for name, limit in own_limits.items():
+        echo(f"{name} keeps the memory limit with which it was started: {_shown(limit) if limit else 'none'}")
+    if unconfirmed:
+        echo(f"These nodes run an earlier release, and cannot confirm the change: {', '.join(unconfirmed)}")
+
+
+def _nodes_up(link: AdminLink) -> Sequence[NodeStatus]:
+    return [node for node in link.status()["nodes"] if node["state"] == "up"]
+
+
+def _require_support(nodes: Sequence[NodeStatus]) -> None:
+    """Raise UsageError if the status comes from a manager that lacks the command."""
+    if any("has_settings" not in node for node in nodes):
+        raise UsageError("the manager runs a release that cannot change settings while it runs: upgrade the cluster")
+
+
+def _confirm_lower_limit(
+    old: ClusterSettings, new: ClusterSettings, nodes: Sequence[NodeStatus], *, yes: bool, json_: bool
+) -> None:
+    """Ask before a new limit leaves a node with more than it may hold. Raises UsageError if nobody can be asked."""
+    limit = new.memory_limit_bytes
+    if limit < MIN_MEMORY_BYTES or 0 < old.memory_limit_bytes <= limit:  # the manager refuses a tiny limit
+        return
+    # Values that overflow to disk need not be evicted.
+    used = {node["name"]: node["bytes"] - node["loose_bytes"] for node in nodes if node["own_limit_bytes"] is None}
+    if not used or max(used.values()) <= WRITE_THRESHOLD * limit:
+        return
+    name = max(used, key=used.__getitem__)
+    result = "refuse writes" if new.eviction == "none" else "evict keys"
+    warning = f"{name} holds {byte_count(used[name])}, and would {result} under a limit of {_shown(limit)}"
+    if not yes and (json_ or not sys.stdin.isatty()):
+        raise UsageError(f"{warning}: pass --yes to set it anyway")
+    confirm_or_exit(f"{warning}. Set it anyway?", yes=yes)
+
+
+def _wait_for_nodes(link: AdminLink, timeout_s: float) -> Sequence[NodeStatus]:
+    """Return the nodes that are up, once they have applied the manager's settings. Raises TimedOut."""
+    from zkv.runtime.client.admin_waits import poll_until_settings_apply
+
+    deadline_s = time.monotonic() + timeout_s
+    for nodes in poll_until_settings_apply(link):
+        late = [node["name"] for node in nodes if node["has_settings"] is False]
+        if late and time.monotonic() > deadline_s:
+            raise TimedOut(
+                f"the manager has stored the settings, but {', '.join(late)} did not apply them within {timeout_s:g} s"
+            )
+    return nodes
+
+
+def _shown(value: int | str) -> str:
+    return exact_size(value) if isinstance(value, int) else value
