@@ -27,6 +27,7 @@ from zkv.core.durations import Duration
 from zkv.core.keys import PARTITION_TYPES, TUPLE_PREFIX, is_tuple
 from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from
 from zkv.core.protocol import messages, wire
+from zkv.core.protocol.stand_ins import with_headers
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError, Unavailable
 from zkv.values import Encoding
@@ -369,7 +370,7 @@ def _parse_page(version: int, value: Any, server: str, prefix: StoredKey | None)
     """
     try:
         raw = messages.Page(*value)
-        keys, values = list(raw.keys or ()), list(raw.values or ())
+        keys, values = list(raw.keys or ()), with_headers(list(raw.values or ()))
         versions, expiries = _unpack_numbers(raw.versions), _unpack_numbers(raw.expiries)
         if prefix is not None:
             keys, versions, values, expiries = strip_namespace(prefix, keys, versions, values, expiries)

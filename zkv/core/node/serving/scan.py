@@ -36,6 +36,7 @@ from zkv.core.node.storage.store import TableView
 from zkv.core.node.transactions.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
+from zkv.core.protocol.stand_ins import with_stand_ins
 
 PAGE_KEYS: Final = 512
 PAGE_BYTES: Final = 256 * 1024
@@ -297,6 +298,8 @@ class Scans:
         result = page_of(keys, values, after)
         if is_dump:
             result = result._replace(count=scan.mark)
+        if result.values and scan.mode == wire.SCAN_ENTRIES:
+            result = result._replace(values=with_stand_ins(state.settings, prefix, result.values))
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
             self._scans[name] = scan

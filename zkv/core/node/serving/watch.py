@@ -25,6 +25,7 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WatchEvents
+from zkv.core.protocol.stand_ins import with_stand_ins
 
 WAIT_MS: Final = 300.0
 """How long a request waits for an event. It is shorter than the client's retry timeout."""
@@ -190,8 +191,9 @@ class Watches:
         if found:
             assert reply.values is not None
             versions, kinds, keys, values, expiries = zip(*found, strict=True)
+            shown = with_stand_ins(self.state.settings, prefix, values)
             reply.values[index] = WatchEvents(
-                wire.pack_u64(versions), bytes(kinds), keys, values, wire.pack_u64(expiries)
+                wire.pack_u64(versions), bytes(kinds), keys, shown, wire.pack_u64(expiries)
             )
         return size
 

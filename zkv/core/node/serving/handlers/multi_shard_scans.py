@@ -32,6 +32,7 @@ from zkv.core.node.storage.sizes import size_of, size_of_all
 from zkv.core.node.transactions.lock_queue import Blocker
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
+from zkv.core.protocol.stand_ins import with_stand_ins
 from zkv.core.protocol.wire import Malformed
 
 SMALL_SCAN_KEYS: Final = 1024
@@ -184,8 +185,10 @@ class MultiScanHandler(RequestHandler):
         if oversized:
             left += oversized
             rows = [row for row in rows if row[0] not in oversized]
-        keys = [key for _, key, _ in rows]
-        return page_of(keys, None if mode == wire.SCAN_KEYS else [entry for *_, entry in rows]), left, examined
+        page = page_of([key for _, key, _ in rows], [entry for *_, entry in rows] if with_values else None)
+        if page.values:
+            page = page._replace(values=with_stand_ins(self.state.settings, prefix, page.values))
+        return page, left, examined
 
 
 def _oversized_shards(rows: Sequence[Row], *, with_values: bool) -> list[int]:
