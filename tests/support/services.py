@@ -7,6 +7,7 @@ outside.
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -16,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -62,6 +64,19 @@ def missing(program: str) -> str | None:
     return None if shutil.which(program) else f"there is no {program} here (apt install {PACKAGES[program]})"
 
 
+@cache
+def recent_etcd() -> str | None:
+    """Return the path of etcd 3.5 or later: the one that `.ci/unpack-etcd` has unpacked, or the system's."""
+    for program in filter(None, map(shutil.which, (str(Path(__file__).parents[2] / "build/etcd/etcd"), "etcd"))):
+        command = ["env", "ETCD_UNSUPPORTED_ARCH=arm64", program, "--version"]
+        found = re.search(
+            r"Version: (\d+)\.(\d+)", subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        )
+        if found and (int(found[1]), int(found[2])) >= (3, 5):
+            return program
+    return None
+
+
 def until(holds: Callable[[], Any], what: str) -> Any:
     """Wait until `holds()` is true, and return that. Raises TimeoutError."""
     deadline_s = time.monotonic() + WAIT_S
@@ -73,14 +88,19 @@ def until(holds: Callable[[], Any], what: str) -> Any:
 
 
 def start_etcd(
-    children: Children, members: int = 3, host: str = "127.0.0.1", scheme: str = "http", flags: Sequence[str] = ()
+    children: Children,
+    members: int = 3,
+    host: str = "127.0.0.1",
+    scheme: str = "http",
+    flags: Sequence[str] = (),
+    program: str = "etcd",
 ) -> tuple[str, list[subprocess.Popen[bytes]]]:
     """Start etcd and wait until it responds. Return the URL for --state and the processes."""
     ports = free_ports(2 * members)
     peers = {f"etcd{place}": f"http://127.0.0.1:{ports.pop()}" for place in range(members)}
     processes = []
     for (name, peer), port in zip(peers.items(), ports, strict=True):
-        command = ["etcd", f"--name={name}", f"--initial-cluster={','.join(map('='.join, peers.items()))}", *flags]
+        command = [program, f"--name={name}", f"--initial-cluster={','.join(map('='.join, peers.items()))}", *flags]
         command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
         command += [f"--{flag}-client-urls={scheme}://{host}:{port}" for flag in ("listen", "advertise")]
         processes.append(children.start(name, ["env", "ETCD_UNSUPPORTED_ARCH=arm64", *command]))

@@ -14,7 +14,7 @@ import pytest
 
 from tests.process.support import WAIT_S, run
 from tests.support.processes import Children, free_ports
-from tests.support.services import QUICK_ETCD, missing, start_etcd, until
+from tests.support.services import QUICK_ETCD, missing, recent_etcd, start_etcd, until
 from zkv import Client
 from zkv.core.manager.effects import Persist, StoredState
 from zkv.core.manager.state.election import HEAD
@@ -88,10 +88,13 @@ def use_certificates(children, monkeypatch):
         monkeypatch.setenv(f"ETCDCTL_{variable}", str(children.directory / file))
 
 
+def tls_flags(server="both"):
+    return [f"--cert-file={server}.crt", f"--key-file={server}.key", "--client-cert-auth", "--trusted-ca-file=ca.crt"]
+
+
 def start_tls(children, monkeypatch, server="both", host="127.0.0.1"):
     use_certificates(children, monkeypatch)
-    flags = [f"--cert-file={server}.crt", f"--key-file={server}.key", "--client-cert-auth", "--trusted-ca-file=ca.crt"]
-    return start_etcd(children, 1, host, "https", [*QUICK_ETCD, *flags])[0]
+    return start_etcd(children, 1, host, "https", [*QUICK_ETCD, *tls_flags(server)])[0]
 
 
 def start_without_gateway(children, host="127.0.0.1"):
@@ -177,6 +180,26 @@ def test_store_without_grpcio_uses_the_gateway_or_names_the_extra(children, url,
         check_store(connect(url))
         with pytest.raises(NeedsGrpc, match=r"enable-grpc-gateway.*zkv\[etcd\]"):
             connect(closed).read()
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_recent_etcd_works_on_its_grpc_only_port_and_on_its_http_port(children, monkeypatch, connect, scheme):
+    if not (program := recent_etcd()):
+        pytest.skip("there is no etcd 3.5 or later here (apt install etcd-server, or .ci/unpack-etcd build/etcd)")
+    if scheme == "https":
+        use_certificates(children, monkeypatch)
+    http_url = f"{scheme}://127.0.0.1:{free_ports(1)[0]}"
+    flags = [*QUICK_ETCD, f"--listen-client-http-urls={http_url}", *(tls_flags() if scheme == "https" else ())]
+    url = start_etcd(children, 1, scheme=scheme, flags=flags, program=program)[0]
+    check_store(connect(url))
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "grpc", None)
+        check_store(connect(f"{http_url.replace('http', 'etcd')}/test"))
+        with pytest.raises(NeedsGrpc, match=r"listen-client-http-urls.*zkv\[etcd\]"):
+            connect(url).read()
+    enable_auth(url)
+    monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
+    check_store(connect(url))
 
 
 def test_server_certificate_of_another_ca_is_refused(children, monkeypatch, connect):

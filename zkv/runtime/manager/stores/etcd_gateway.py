@@ -8,8 +8,8 @@ import socket
 import ssl
 from contextlib import suppress
 from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException
-from typing import Any
+from http.client import BadStatusLine, HTTPConnection, HTTPException
+from typing import Any, Final
 
 from zkv.core.settings import join_endpoint
 from zkv.errors import SettingError
@@ -17,6 +17,7 @@ from zkv.runtime.transport import address_selection, resolver
 
 Message = dict[str, Any]
 """A request or response in the gateway's form: bytes are base64, and a number may be a string."""
+_NO_HTTP_RESPONSE: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
 
 
 class EtcdError(Exception):
@@ -56,8 +57,14 @@ class Gateway:
 
         A large first request would only get its connection reset, which does not show the cause.
         """
-        with suppress(EtcdError):
-            self.call("kv/range", {"key": "AA==", "serializable": True}, "", timeout_s)
+        try:
+            with suppress(EtcdError):
+                self.call("kv/range", {"key": "AA==", "serializable": True}, "", timeout_s)
+        except _NO_HTTP_RESPONSE as error:
+            # A gRPC server sends its HTTP/2 settings and hangs up. Which error that causes depends on the timing.
+            raise NoGateway(
+                "it does not respond in HTTP/1.1, so it may speak only gRPC (try its --listen-client-http-urls)"
+            ) from error
 
     def call(self, path: str, request: Message, token: str, timeout_s: float) -> Message:
         """Send a request and return the response. Raises EtcdError, NoGateway or another OSError."""
@@ -70,6 +77,8 @@ class Gateway:
             connection.request("POST", f"/v3/{path}", json.dumps(request).encode(), headers)
             response = connection.getresponse()
             text = response.read().decode(errors="replace")
+        except BadStatusLine as error:
+            raise ConnectionResetError("it closed the connection without an HTTP response") from error
         except (HTTPException, UnicodeError) as error:
             raise OSError(str(error)) from error
         with suppress(ValueError, TypeError, LookupError):
