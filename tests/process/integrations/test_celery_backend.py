@@ -43,6 +43,17 @@ def test_backend_is_picklable_and_results_expire(app, url, kv):
     assert inf not in map(kv.ttl, kv.keys())
 
 
+@pytest.mark.parametrize("has_broker", [True, False])
+def test_celery_report_shows_a_url_with_several_managers_and_hides_other_passwords(has_broker):
+    several = "zkv://127.0.0.1:1,127.0.0.1:2/shop"
+    broker = several if has_broker else "memory://user:sesame@localhost/"
+    command = [sys.executable, "-m", "celery", "--broker", broker, "--result-backend", several, "report"]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=WAIT_S)
+    assert done.returncode == 0, done.stderr
+    assert f"results:{several}" in done.stdout
+    assert "sesame" not in done.stdout
+
+
 def test_failures_expire_by_their_own_setting(app, kv):
     app.conf.update(result_expires=100, result_failure_expires=10_000)
     app.backend.mark_as_done("good", 1)
