@@ -18,6 +18,7 @@ from zkv.errors import SettingError
 from zkv.launcher.dashboard import PORT, derive_token, page_url
 from zkv.launcher.spec import check_web_installed
 from zkv.runtime.client.discovery import default_run_dir, find_secret, is_launched
+from zkv.runtime.signals import hangup_means_exit
 from zkv.runtime.transport.resolver import wait_for_addresses
 
 EPILOG = """\
@@ -85,6 +86,8 @@ def main(
     echo(f"Serving the page of the cluster at {manager} on {address}")
     if location.namespace is not None:
         echo(f"Only keys of the namespace {location.namespace} are listed; the other sections show the whole cluster.")
+    if not hangup_means_exit():
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
     if ready_fd is not None:
         os.write(ready_fd, f"{address}\n".encode())
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -37,6 +37,7 @@ from zkv.launcher.processes import Child, Process
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
+from zkv.runtime.signals import hangup_means_exit
 from zkv.runtime.system import open_pidfd, start_time_of
 from zkv.runtime.wal.node_directory import needs_rewrite
 
@@ -98,6 +99,7 @@ class Supervisor(ABC):
         self._killed_at_stop: list[str] = []
         self._not_saved: dict[str, str] = {}
         """Node -> why its WAL was not up to date when it stopped."""
+        self._exit_signals = (signal.SIGTERM, signal.SIGHUP) if hangup_means_exit() else (signal.SIGTERM,)
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._log.write)
 
@@ -159,7 +161,8 @@ class Supervisor(ABC):
         cleanup = ExitStack()
         self._files = FileWriter(self._log.write)
         try:
-            self._loop.on_signals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
+            self._loop.on_signals((signal.SIGHUP,), lambda: None)
+            self._loop.on_signals((signal.SIGINT, *self._exit_signals), self._on_signal)
             # Exits are also reported by pidfds where the kernel has them. The handler is needed anyway, because a
             # launcher that inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)

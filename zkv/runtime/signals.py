@@ -1,4 +1,4 @@
-"""Turn SIGTERM and SIGINT into an event that a poll loop can wait for."""
+"""Turn SIGTERM and SIGINT into an event that a poll loop can wait for, and decide what SIGHUP means."""
 
 from __future__ import annotations
 
@@ -25,12 +25,28 @@ def exit_on_signals_as_pid_1() -> None:
         signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 
 
+def hangup_means_exit() -> bool:
+    """Return whether SIGHUP should end this server: it has a terminal that may be closed, and was not run by nohup.
+
+    Without a terminal, the signal comes from log rotation or from a request to reload. A server must survive that,
+    because systemd counts a death by SIGHUP as a clean exit and does not restart the service.
+    """
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN
+
+
 class Terminated(Exception):
     """Raised to abandon a long operation after SIGTERM or SIGINT."""
 
 
 class Termination:
-    """A context in which SIGTERM and SIGINT set `requested` and make `fd` readable. Use it only in the main thread."""
+    """A context in which SIGTERM and SIGINT set `requested` and make `fd` readable. Use it only in the main thread.
+
+    SIGHUP is ignored, unless `hangup_means_exit`.
+    """
 
     def __init__(self) -> None:
         self.requested = False
@@ -72,6 +88,8 @@ class Termination:
 
     def __enter__(self) -> Self:
         self._former = {number: signal.signal(number, self._on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
+        if not hangup_means_exit():
+            self._former[signal.SIGHUP] = signal.signal(signal.SIGHUP, signal.SIG_IGN)
         self._former_fd = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         return self
 

@@ -1,8 +1,11 @@
-"""The unit files in launch/systemd: systemd accepts them, and their commands form a cluster."""
+"""The unit files in launch/systemd: systemd accepts them, and their commands form a cluster. Also SIGHUP."""
 
+import json
+import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -10,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import WAIT_S, command, environment, eventually, succeed
+from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, eventually, gone, succeed
 from zkv import Client
 
 pytestmark = pytest.mark.process
@@ -26,7 +29,7 @@ def test_systemd_accepts_the_units_without_a_warning(tmp_path):
     assert (done.returncode, [line for line in done.stderr.splitlines() if "zkv" in line]) == (0, [])
 
 
-def test_commands_and_settings_of_the_units_form_a_cluster(tmp_path):
+def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(tmp_path):
     secret = str(tmp_path / "cluster.secret")
     succeed("admin", "secret", "new", secret)
 
@@ -41,7 +44,9 @@ def test_commands_and_settings_of_the_units_form_a_cluster(tmp_path):
         log = tmp_path / f"{instance or 'manager'}.log"
         with log.open("w") as output:
             words = command(program.rpartition("zkv-")[2], *arguments)
-            process = subprocess.Popen(words, env=environment(**variables | overrides), stderr=output)
+            process = subprocess.Popen(
+                words, env=environment(**variables | overrides), stderr=output, start_new_session=True
+            )
         stack.enter_context(process)
         stack.callback(process.terminate)
         return process, log
@@ -52,5 +57,40 @@ def test_commands_and_settings_of_the_units_form_a_cluster(tmp_path):
         nodes = [start(stack, "zkv-node@.service", "node.env", name, ZKV_MANAGER=endpoint)[0] for name in "abc"]
         with Client(endpoint, timeout_s=WAIT_S, secret=secret) as kv:
             assert kv.put("key", 1).server in "abc"
+            for process in (manager, *nodes):
+                process.send_signal(signal.SIGHUP)
+            assert kv.incr("key") == 2
     assert [process.returncode for process in (manager, *nodes)] == [0] * 4
     assert sorted(file.parent.name for file in tmp_path.glob("nodes/*/format")) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("has_terminal", [False, True])
+def test_sighup_stops_a_launcher_only_if_it_has_a_terminal(tmp_path, has_terminal):
+    variables = {"ZKV_RUN_DIR": str(tmp_path / "run")}
+    words = command("launch", "start", "--nodes=1", "--shards=4", "--port=0", *as_flags(STEADY))
+    with ExitStack() as stack:
+        controller, terminal = (stack.enter_context(open(fd, "rb", buffering=0)) for fd in os.openpty())
+        launcher = subprocess.Popen(
+            ["setsid", *["--ctty"] * has_terminal, *words],
+            env=environment(**variables),
+            stdin=terminal,
+            stdout=subprocess.PIPE,
+        )
+        stack.enter_context(launcher)
+        stack.callback(launcher.terminate)
+        assert b"is ready" in launcher.stdout.readline()
+
+        def pids():
+            status = json.loads(succeed("launch", "status", "--json", **variables))
+            return [process["pid"] for process in (status["manager"], *status["nodes"])]
+
+        before = pids()
+        if has_terminal:
+            controller.close()
+            assert launcher.wait(WAIT_S) == 0
+            assert all(map(gone, before))
+        else:
+            for pid in (launcher.pid, *before):
+                os.kill(pid, signal.SIGHUP)
+            succeed("client", "put", "key", "value", **variables)
+            assert pids() == before

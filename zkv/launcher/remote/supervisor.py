@@ -184,7 +184,7 @@ class RemoteSupervisor(Supervisor):
             return
         self._is_new = self._reattaching = False
         if self._backend.persistent:  # a shutdown or a closed terminal here must not stop the other machines
-            for number in (signal.SIGTERM, signal.SIGHUP):
+            for number in self._exit_signals:
                 signal.signal(number, signal.SIG_DFL)
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
