@@ -64,6 +64,7 @@ zkv-admin advise --json
 zkv-admin rebalance --dry-run --json
 zkv-admin ready
 zkv-admin slow --json
+zkv-admin top --json
 zkv-admin dump backup.zkv --json
 zkv-admin load backup.zkv --dry-run --json
 zkv-admin load backup.zkv --yes --json

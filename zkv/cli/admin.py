@@ -8,6 +8,7 @@ from zkv import __version__
 from zkv.cli.commands import datadir, dump, nodes, shards, status
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
+from zkv.cli.commands.top import top
 from zkv.cli.common.options import CONTEXT, CommandGroup
 
 EPILOG = """\
@@ -15,6 +16,7 @@ Examples:
 
   zkv-admin status                     show the cluster's health and its nodes
   zkv-admin status --watch             show them live, with progress bars and events
+  zkv-admin top                        show the hottest and largest keys, and the namespaces
   zkv-admin map                        show which nodes hold which shards
   zkv-admin events --follow            print joins, failures, takeovers and backfills as they happen
   zkv-admin drain server3              move all data off a node and remove it
@@ -42,6 +44,7 @@ def main() -> None:
 
 for _command in (
     *status.COMMANDS,
+    top,
     *nodes.COMMANDS,
     *shards.COMMANDS,
     *dump.COMMANDS,

@@ -28,8 +28,8 @@ Examples:
   zkv-web --allow-faults                   add buttons that kill and pause nodes
   zkv-web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0
 
-If the cluster has a secret, the page requires the token in the printed URL; /metrics does not. The server uses
-plain HTTP. On an untrusted network, use `ssh -L 8550:localhost:8550` or a TLS proxy.
+If the cluster has a secret, the page requires the token in the printed URL; /metrics needs it only to name
+keys. The server uses plain HTTP. On an untrusted network, use `ssh -L 8550:localhost:8550` or a TLS proxy.
 
 Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use.
 """

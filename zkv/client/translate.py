@@ -7,7 +7,6 @@ from typing import Any
 
 from msgpack import ExtType
 
-from zkv.client.namespaces import user_key
 from zkv.client.plans import FetchMap, Many, One
 from zkv.client.results import CollectionInfo, Key
 from zkv.core import operations
@@ -26,6 +25,7 @@ from zkv.core.client.calls import (
     OpResult,
 )
 from zkv.core.client.fast_path import single_call
+from zkv.core.key_names import KeyName, name_of
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import KIND_NAMES, header_of, is_header
@@ -143,16 +143,16 @@ def rejection_of(status: int, details: Any, source: int, key: Key, shard_map: Sh
 
     Otherwise return None.
     """
-    if not isinstance(key, tuple):
-        key = user_key(key)  # the caller may only have the packed form of a tuple
+    name = KeyName(None, key) if isinstance(key, tuple) else name_of(key)  # the caller may only have the stored form
     if status == wire.WRONG_TYPE:
-        return WrongType(f"the value under {key!r} has the wrong type for this operation")
+        return WrongType(f"the value under {name.describe()} has the wrong type for this operation")
     if status == wire.TOO_LARGE:
-        return _too_large(details, key)
+        return _too_large(details, name)
     return out_of_memory(details, source, shard_map) if status == wire.NO_ROOM else None
 
 
-def _too_large(details: Any, key: Key) -> TooLarge:
+def _too_large(details: Any, name: KeyName) -> TooLarge:
+    key = name.key
     key_limit, value_limit, prefix_bytes = [*(details if isinstance(details, list) else ()), 0, 0, 0][:3]
     if isinstance(key, tuple):
         length, encoded = len(pack_tuple(key)), " when encoded"
@@ -166,7 +166,7 @@ def _too_large(details: Any, key: Key) -> TooLarge:
             + (f", of which the namespace uses {prefix_bytes}" if prefix_bytes else "")
         )
     return TooLarge(
-        f"the value under {key!r} would be too large: the cluster's limit (--value-limit-bytes) is "
+        f"the value under {name.describe()} would be too large: the cluster's limit (--value-limit-bytes) is "
         f"{exact_size(value_limit)}, and numbers are limited to 64 bits"
     )
 

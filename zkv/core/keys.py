@@ -142,14 +142,6 @@ def is_member(key: Any) -> bool:
     return type(key) is bytes and key.startswith(MEMBER_PREFIX)
 
 
-def tuple_text(stored: bytes) -> str:
-    """Return a stored tuple key as text for a report. A prefix that ends within an element is shown as `(…)`."""
-    try:
-        return repr(unpack_tuple(stored))
-    except ValueError:
-        return "(…)"
-
-
 def any_special(keys: Sequence[Any]) -> bool:
     """Return whether a column has a tuple key or an internal key. For most columns this is one pass in C."""
     try:

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
-from zkv.client.namespaces import user_key
 from zkv.client.plans import Many
 from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
 from zkv.core.durations import Duration
+from zkv.core.key_names import name_of
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import ByteSource
@@ -41,7 +41,6 @@ from zkv.dump.sorting import SortedCollections
 from zkv.dump.tally import WriteCounts, WriteTally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock
-from zkv.values.codes import short
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -131,7 +130,7 @@ def _check_size(settings: ClusterSettings, what: str, size: int, key: str | byte
     limit = settings.key_limit_bytes if what == "key" else settings.value_limit_bytes
     if size > limit:
         raise TooLarge(
-            f"{part or f'the {what}'} of the entry {short(user_key(key))} has {size:,} bytes, and this "
+            f"{part or f'the {what}'} of the entry {name_of(key).describe()} has {size:,} bytes, and this "
             f"cluster's limit is {limit:,}: load into a cluster with a higher --{what}-limit-bytes, or select "
             "other keys with --prefix"
         )

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgpack
 
 from zkv.client.collections.stored_items import Item
-from zkv.client.namespaces import user_key
+from zkv.core.key_names import name_of
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import (
@@ -25,7 +25,6 @@ from zkv.core.protocol.collections import (
 )
 from zkv.dump.format import BadDump, Members
 from zkv.dump.rebuilding import Copy
-from zkv.values.codes import short
 
 _MEMBERS: Final = "SELECT suffix, value FROM members WHERE owner = ? ORDER BY suffix"
 _JOBS: Final = "SELECT id, state FROM jobs WHERE owner = ? ORDER BY sequence"
@@ -87,4 +86,4 @@ def _complete(key: Any, items: Iterator[Item], length: int) -> Iterator[Item]:
         found += 1
         yield item
     if found != length:
-        raise BadDump(f"the dump is damaged: it has {found} of the {length} items of {short(user_key(key))}")
+        raise BadDump(f"the dump is damaged: it has {found} of the {length} items of {name_of(key).describe()}")

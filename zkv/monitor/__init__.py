@@ -4,6 +4,8 @@ observer       polls the manager and the nodes, and keeps a few minutes of histo
 rates          throughput and latency percentiles from two reports of a node
 summaries      a one-line summary of the cluster's state, and a timeline of its events
 transactions   the totals of transactions, and the largest partitions
+top            the hottest and largest keys, and the share of each namespace
+slow_requests  the keys in the slow requests of earlier releases
 canary         a small write load that detects lost writes, duplicated writes and stalls
 fault_guards   safety checks before a fault is injected on purpose
 """

@@ -16,6 +16,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
 from zkv.monitor.rates import Rate, combine_rates, rates_between
 from zkv.monitor.summaries import Summarizer, TimelineEntry
+from zkv.monitor.top import combine_usage, usage_reports
 from zkv.runtime.clock import now_ms
 
 POLL_S: Final = 1.0
@@ -26,6 +27,13 @@ NODE_TIMEOUT_S: Final = 0.25
 SAMPLES: Final = 180
 """Number of samples kept as history."""
 ALL: Final = "all"
+TOP_POLL_S: Final = 4.5
+"""Poll interval for the hottest and largest keys."""
+EXACT_CENSUS_AGE_MS: Final = 3000
+SAMPLED_CENSUS_AGE_MS: Final = 30_000
+"""The age at which a census is repeated. One that needs a sample costs the nodes more."""
+TOP_KEYS: Final = 10
+TOP_NAMESPACES: Final = 50
 
 
 class StatusSource(Protocol):
@@ -34,7 +42,9 @@ class StatusSource(Protocol):
     def status(self) -> dict[str, Any]: ...
     def map(self) -> ShardMap: ...
     def events(self, after: int) -> tuple[list[dict[str, Any]], int]: ...
-    def timings(self, status: dict[str, Any], wait_s: float) -> dict[str, dict[str, Any]]: ...
+    def timings(
+        self, status: dict[str, Any], wait_s: float, *, census_age_ms: int | None
+    ) -> dict[str, dict[str, Any]]: ...
 
 
 class Speed(NamedTuple):
@@ -73,6 +83,10 @@ class View:
     timeline: Sequence[TimelineEntry] = ()
     counts: Mapping[str, int] = field(default_factory=dict)
     """Number of events of each kind since this process started to observe the cluster."""
+    usage: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)
+    """The latest of the `usage_reports` of each node."""
+    top: Mapping[str, Any] = field(default_factory=dict)
+    """The result of `combine_usage`, or empty while no node has finished a census."""
 
 
 class Observer:
@@ -85,6 +99,8 @@ class Observer:
         self._last_event = 0
         self._wakeup = threading.Event()
         self._fast_until_s = 0.0
+        self._top_ms = 0
+        """When the nodes were last asked for their hottest and largest keys."""
 
     def run(self) -> None:
         """Poll until the process exits."""
@@ -132,9 +148,18 @@ class Observer:
             counts=dict(self._summarizer.counts),
         )
 
+    def _census_age_ms(self, view: View, now_ms: int) -> int | None:
+        """Return the age of a census to ask for, or None if this poll does not ask for the hottest and largest keys."""
+        is_counting = any(report and report["next_census_ms"] == 0 for report in view.usage.values())
+        if not is_counting and abs(now_ms - self._top_ms) < 1000 * TOP_POLL_S:
+            return None
+        self._top_ms = now_ms
+        return EXACT_CENSUS_AGE_MS if view.top.get("is_exact") else SAMPLED_CENSUS_AGE_MS
+
     def _poll_nodes(self, view: View, now_ms: int) -> View:
         names = {node["boot"]: node["name"] for node in view.status["nodes"] if node["state"] == "up"}
-        reports = self._source.timings(view.status, NODE_TIMEOUT_S)
+        reports = self._source.timings(view.status, NODE_TIMEOUT_S, census_age_ms=self._census_age_ms(view, now_ms))
+        view = _with_usage(view, reports)
         rates: dict[tuple[str, str], list[Rate]] = {}
         for boot in reports.keys() & view.reports:
             for op, rate in rates_between(view.reports[boot], reports[boot]).items():
@@ -143,3 +168,16 @@ class Observer:
         sample = Sample(now_ms, {group: Speed.of(some) for group, some in rates.items()})
         known = {boot: report for boot, report in {**view.reports, **reports}.items() if boot in names}
         return replace(view, reports=known, samples=(*view.samples[1 - SAMPLES :], sample))
+
+
+def _with_usage(view: View, replies: Mapping[str, Mapping[str, Any]]) -> View:
+    """Add what the replies say about the hottest and largest keys. A node that is up keeps its last report."""
+    up = {node["boot"] for node in view.status["nodes"] if node["state"] == "up"}
+    usage = {boot: report for boot, report in {**view.usage, **usage_reports(replies)}.items() if boot in up}
+    if usage == view.usage:
+        return view
+    is_first_census = not view.top and any(report and not report["census"] for report in usage.values())
+    has_top = any(usage.values()) and not is_first_census  # partial sums would look like a loss of data
+    return replace(
+        view, usage=usage, top=combine_usage(view.status, usage, TOP_KEYS, TOP_NAMESPACES) if has_top else {}
+    )

@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from zkv.client import Client
 
 
-def scan_records(kv: Client, prefix: Key, on_change: Callable[[Key], object] = lambda _: None) -> Iterator[Record]:
+def scan_records(kv: Client, prefix: Key, on_change: Callable[[str], object] = lambda _: None) -> Iterator[Record]:
     """Yield the keys that start with `prefix` in the client's namespace.
 
     A str prefix selects str and bytes keys, and the tuple keys whose partition starts with it. If there is neither a
     prefix nor a namespace, yield the keys of all namespaces.
 
-    `on_change` is called for each collection that was written while it was being read.
+    `on_change` is called with the name of each collection that was written while it was being read.
     """
     everything = not prefix and kv.namespace is None
     for start in ALL_PREFIXES if everything and prefix != () else _prefixes(prefix):
@@ -40,7 +40,7 @@ def scan_records(kv: Client, prefix: Key, on_change: Callable[[Key], object] = l
                         pages = ItemPages(kv, stored, header.kind, stored=everything)
                         yield from in_parts(record, header.kind, pages)
                         if pages.has_changed:
-                            on_change(record.key)
+                            on_change(record.name)
                     else:
                         yield record
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from zkv.client.arguments import TTL_LIMIT_S
 from zkv.client.collections.stored_items import Item
 from zkv.client.results import Key
+from zkv.core.key_names import KeyName
 from zkv.errors import UsageError
 from zkv.values import Wire
 from zkv.values.codes import short
@@ -34,6 +35,11 @@ class Record(NamedTuple):
     """The time to live, which starts when the record is written."""
     line: int = 0
     """The line of the file at which the record starts, or 0 if it is not from a file."""
+
+    @property
+    def name(self) -> str:
+        """The key and its namespace, for messages."""
+        return KeyName(self.namespace, self.key).describe()
 
 
 def in_parts(record: Record, kind: int, pages: Iterable[list[Item]]) -> Iterator[Record]:

@@ -21,7 +21,6 @@ from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_siz
 from zkv.dump.rebuilding import Copy
 from zkv.errors import UsageError
 from zkv.transfer.records import BadInput, CollectionPart, Record
-from zkv.values.codes import short
 
 
 class ImportStaging:
@@ -83,7 +82,7 @@ class ImportStaging:
             is_collection = isinstance(record.value, CollectionPart)
             if is_collection or earlier[:-1] != row[:-1]:
                 what = "already appears" if is_collection else "has another value or TTL"
-                cause = f"the key {short(record.key)} {what} in line {earlier[-1]}"
+                cause = f"the key {record.name} {what} in line {earlier[-1]}"
                 raise BadInput(f"{cause}: remove one of them, or pass --duplicates with first or last", record.line)
         return self._duplicates == "last"
 
@@ -94,10 +93,10 @@ class ImportStaging:
         if before and isinstance(before.value, CollectionPart):
             expected = before.key, before.namespace, before.value.kind, before.value.number + 1
             if not (record and part and (record.key, record.namespace, part.kind, part.number) == expected):
-                cause = f"part {expected[-1]} of the collection {short(before.key)} does not follow this line"
+                cause = f"part {expected[-1]} of the collection {before.name} does not follow this line"
                 raise BadInput(f"{cause}: {advice}", before.line)
         elif record and part and part.number > 1:
-            cause = f"part {part.number - 1} of the collection {short(record.key)} does not precede this line"
+            cause = f"part {part.number - 1} of the collection {record.name} does not precede this line"
             raise BadInput(f"{cause}: {advice}", record.line)
         self._unfinished = record if part and part.has_more else None
 
@@ -146,11 +145,9 @@ class ImportStaging:
 
     def _check(self, record: Record, key: str | bytes) -> None:
         if not isinstance(record.key, tuple) and is_reserved(record.key):
-            raise BadInput(
-                f"the key {short(record.key)} has the prefix reserved for namespaces: rename it", record.line
-            )
+            raise BadInput(f"the key {record.name} has the prefix reserved for namespaces: rename it", record.line)
         if record.expires_ms and record.expires_ms > self._now_ms() + 1000 * TTL_LIMIT_S:
-            raise BadInput(f"the key {short(record.key)} expires in over 100 years: remove its expiry", record.line)
+            raise BadInput(f"the key {record.name} expires in over 100 years: remove its expiry", record.line)
         sizes = [("the key", "key", stored_size(key))]
         if isinstance(record.value, CollectionPart):
             sizes.append(("the name of an item", "key", max(len(item[0]) for item in record.value.items)))
@@ -160,7 +157,7 @@ class ImportStaging:
         for subject, what, size in sizes:
             if size > (limit := self._key_limit if what == "key" else self._value_limit):
                 raise BadInput(
-                    f"{subject} of the entry {short(record.key)} has {size:,} bytes, and the limit is {limit:,}: "
+                    f"{subject} of the entry {record.name} has {size:,} bytes, and the limit is {limit:,}: "
                     f"shorten it, or use a cluster with a higher --{what}-limit-bytes",
                     record.line,
                 )

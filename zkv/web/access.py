@@ -16,7 +16,12 @@ from zkv.core.settings import is_loopback, join_endpoint
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 METRICS_PATH: Final = "/metrics"
-"""This path needs no token, because metrics expose neither keys nor values."""
+"""This path needs no token, because the metrics name keys only if `is_authorized`."""
+
+
+def is_authorized(header: str, token: str) -> bool:
+    """Return whether the page needs no token, or the `Authorization` header has it as a bearer token."""
+    return not token or hmac.compare_digest(header.encode(), f"Bearer {token}".encode())
 
 
 def with_access_control(app: App, token: str, *, any_name: bool) -> App:

@@ -24,11 +24,13 @@ from zkv.client.collections.previews import first_items
 from zkv.client.namespaces import user_key
 from zkv.client.results import Key, StoredKey
 from zkv.client.scan import Scan
+from zkv.core.key_names import name_of
 from zkv.core.keys import TUPLE_PREFIX, partitions_starting_with
 from zkv.core.namespaces import MARKER, MARKER_BYTES, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import KIND_NAMES, PAGE_BYTES, Header, header_of
 from zkv.core.shardmap import shard_of
+from zkv.core.text import one_line
 from zkv.errors import UsageError, ZkvError
 from zkv.monitor.observer import Observer
 from zkv.monitor.summaries import format_duration
@@ -90,10 +92,8 @@ def _tuple_prefix(text: str) -> StoredKey | None:
 
 
 def _display_name(stored: StoredKey) -> str:
-    namespace, key = split(stored)[0], user_key(stored)
-    is_plain = isinstance(key, str) and key.isprintable() and key.strip() and _tuple_prefix(key) is None
-    name = str(key) if is_plain else repr(key)
-    return name if namespace is None else f"[{namespace}] {name}"
+    name = name_of(stored)
+    return name.label() if name.namespace is None else f"[{one_line(name.namespace)}] {name.label()}"
 
 
 def _format_value(stored: Any, size: int) -> tuple[str, str, bool]:

@@ -13,6 +13,7 @@ from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
+from zkv.web.top_metrics import top_metrics
 
 HEALTHS: Final = ("healthy", "healing", "degraded", "unavailable", "forming")
 NODE_METRICS: Final = (
@@ -62,12 +63,15 @@ def _histograms(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequ
 class Metrics(Collector):
     """A Prometheus collector for one `View`."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, *, with_keys: bool = False) -> None:
+        """`with_keys` allows the names of keys in labels."""
         self._view = view
+        self._with_keys = with_keys
 
     def collect(self) -> Iterator[Metric]:
         view = self._view
         yield _family("manager_up", "Whether a manager replied to the last poll.", [], [[view.is_fresh]])
+        yield from top_metrics(view.top, with_keys=self._with_keys)
         # If several members have the same name, prefer the one that is up.
         nodes = {
             node["name"]: node for node in sorted(view.status.get("nodes", ()), key=lambda node: node["state"] == "up")

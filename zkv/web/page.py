@@ -1,7 +1,7 @@
 """The page of one visitor.
 
-Its sections are, in order: health, nodes and shards, performance, events, keys, and fault injection. A timer compares
-the observer's view with the previous one, and only the changed parts are sent to the browser.
+Its sections are, in order: health, nodes and shards, performance, events, keys, top keys, and fault injection. A timer
+compares the observer's view with the previous one, and only the changed parts are sent to the browser.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from zkv.text.render import counted
 from zkv.web import charts
 from zkv.web.faults import FaultActions, FaultsSection
 from zkv.web.keys import KeysSection
+from zkv.web.top import TopSection
 from zkv.web.widgets import choice, html, section, set_choices
 
 TICK_S: Final = 0.2
@@ -59,6 +60,7 @@ class DashboardPage:
         with section("Events"):
             self._timeline = html().classes("scroll").props("tabindex=0")
         KeysSection(kv, observer, allow_changes=allow_changes)
+        self._top = TopSection()
         self._faults = None if injector is None else FaultsSection(injector)
         self._show()
         ui.timer(TICK_S, self._show)
@@ -72,6 +74,7 @@ class DashboardPage:
             return
         self._view, status = view, view.status
         self._headline.content = charts.headline(view)
+        self._top.show(view)
         if self._faults is not None:
             self._faults.show(view)
         if not status:

@@ -9,13 +9,13 @@ import traceback
 from typing import Final
 
 import uvicorn
-from fastapi import FastAPI, Response
+from fastapi import FastAPI, Request, Response
 from nicegui import ui
 from prometheus_client import generate_latest
 
 from zkv.client import Client
 from zkv.monitor.observer import Observer
-from zkv.web.access import METRICS_PATH, with_access_control
+from zkv.web.access import METRICS_PATH, is_authorized, with_access_control
 from zkv.web.faults import FaultActions
 from zkv.web.metrics import Metrics
 from zkv.web.page import DashboardPage
@@ -40,8 +40,11 @@ def serve(
     app = FastAPI(openapi_url=None)
 
     @app.get(METRICS_PATH)
-    async def metrics() -> Response:
-        return Response(generate_latest(Metrics(observer.view)), media_type="text/plain; version=0.0.4")
+    async def metrics(request: Request) -> Response:
+        with_keys = is_authorized(request.headers.get("authorization", ""), token)
+        return Response(
+            generate_latest(Metrics(observer.view, with_keys=with_keys)), media_type="text/plain; version=0.0.4"
+        )
 
     @ui.page("/")
     def page() -> None:

@@ -212,6 +212,7 @@ def test_metrics_are_public_and_page_requires_token() -> None:
         used = "".join(
             path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), ROOT / "docs/operating/monitoring.md"]
         )
+        eventually(lambda: total("zkv_top_key_info"), "the largest keys are known")
         assert set(re.findall(r"\bzkv_\w+", used)) <= {
             name for sample in samples() for name in (sample.name, sample.name.removesuffix("_sum"))
         }

@@ -60,6 +60,7 @@ def test_program_help_prints_examples_verbatim(name: str) -> None:
         "reset-shards",
         "declare-dead",
         "slow",
+        "top",
         "drill",
     ],
 )

@@ -35,7 +35,7 @@ def test_latency_reports_give_rates_and_expire_slow_requests() -> None:
     after: dict[str, Any] = stats.report(2000) | {"clock_ms": 2000}
     assert (after["operations"], after["refusals"]) == ({"get": 981, "put": 3}, {"busy": 1})
     assert (after["waits"][-1], after["commits"][-1], len(after["slow"])) == (100, 300, SLOWEST)
-    assert [*after["slow"][0].values()] == [300, 100, 1000, "put", 1, "b'slow'"]
+    assert [*after["slow"][0].values()] == [300, 100, 1000, "put", 1, "b'slow'", None, "b'slow'"]
     rate = combine_rates(rates_between(before, after).values())
     assert (rate.per_s, rate.percentile_ms(0.5), rate.percentile_ms(0.99)) == (492, 1.51, 100)
     assert combine_rates(rates_between(after, after).values()).percentile_ms(0.5) is None
@@ -46,7 +46,7 @@ def test_slow_request_shows_a_tuple_key_unpacked() -> None:
     stats = LatencyStats()
     stats.replied = [(PUT, 1, pack_tuple(("a", 1)), 0, 0, None), (PUT, 1, pack_tuple(("a", 1))[:-1], 1, 1, None)]
     stats.record_sent(1000)
-    assert [request["key"] for request in stats.report(1000)["slow"]] == ["('a', 1)", "(…)"]
+    assert [request["key"] for request in stats.report(1000)["slow"]] == ["('a', 1)", "('…',)"]
 
 
 @pytest.mark.parametrize(("how", "least_ms", "most_ms"), [("crash", 0, 100), ("pause", 800, 999)])

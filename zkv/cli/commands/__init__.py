@@ -2,6 +2,7 @@
 
 zkv-admin:
     status           status, ready, slow, map, events, advise
+    top              top
     nodes            drain, prepare-stop, join, declare-dead, drill
     drill            the fault injection and measurement behind `drill`
     shards           rebalance, reset-shards

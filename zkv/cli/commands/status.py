@@ -17,8 +17,10 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core import features
 from zkv.errors import ManagerUnreachable
+from zkv.monitor.slow_requests import with_namespace
 from zkv.monitor.transactions import transaction_status
 from zkv.text.render import as_json, table
+from zkv.text.top import NO_NAMESPACE
 
 if TYPE_CHECKING:
     from zkv.cli.common.live import Screen
@@ -199,7 +201,11 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
     names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
     for boot in names.keys() - reports:
         echo(f"Warning: {names[boot]} did not reply", err=True)
-    known = [{"node": names[boot], **request} for boot, report in reports.items() for request in report["slow"]]
+    known = [
+        {"node": names[boot], **with_namespace(request)}
+        for boot, report in reports.items()
+        for request in report["slow"]
+    ]
     slowest = sorted(known, key=lambda request: -request["took_ms"])[:limit]
     rows = [
         (
@@ -209,11 +215,12 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
             request["node"],
             request["op"],
             request["keys"],
-            request["key"],
+            request["namespace"] or NO_NAMESPACE,
+            request["label"],
         )
         for request in slowest
     ]
-    text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
+    text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "namespace", "first key"), rows)
     nothing = "no requests in the last five minutes" if reports else "no node replied"
     echo(as_json(slowest) if json_ else text if rows else nothing)
 

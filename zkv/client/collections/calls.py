@@ -8,12 +8,13 @@ from typing import Any
 
 from msgpack import ExtType
 
-from zkv.client.namespaces import stored_key, user_key
+from zkv.client.namespaces import stored_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, One, Procedure, Protected, Step
 from zkv.client.results import StoredKey
 from zkv.client.translate import call_error, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.key_names import name_of
 from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import READS, VERBS
@@ -21,7 +22,6 @@ from zkv.core.shardmap import ShardMap, shard_of
 from zkv.core.units import exact_size
 from zkv.errors import LockLost, TimedOut, TooLarge, WrongType, ZkvError
 from zkv.runtime.clock import now_s
-from zkv.values.codes import short
 
 
 def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
@@ -35,7 +35,7 @@ def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
 
 def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvError | None:
     """Return the error for a call that was rejected for its type, its size or lack of memory, or else None."""
-    name, details = short(user_key(key)), reply.value[1]
+    name, details = name_of(key).describe(), reply.value[1]
     if reply.status == wire.WRONG_TYPE:
         return WrongType(f"{name} holds a value or another kind of collection, or `incr` found no number")
     if reply.status == wire.TOO_LARGE and details is None:

@@ -17,6 +17,7 @@
 - `collections/`: hashes, deques, sorted sets and work queues.
 - `storage/`: entries, expiration and the memory limit.
 - `eviction/`: the choice of the entries to evict.
+- `usage/`: the hottest and the largest keys, and the share of each namespace.
 - `wal/`: WAL records, recovery, compaction, and the interface to the runtime that writes the files.
 
 A write passes through these modules in order:

@@ -54,6 +54,7 @@ class FastPath:
         self.backup = backup
         self.expiration = expiration
         self.manager_link = manager_link
+        self._sampler = self.state.stats.traffic.singles
         settings = self.state.settings
         self._max_frame_bytes = min(wire.SMALL_BYTES, settings.value_limit_bytes)
         """Largest frame that may use the fast path. No value in such a frame can exceed the value limit."""
@@ -126,6 +127,10 @@ class FastPath:
             self.memory.record_access(shards, keys)
         self.manager_link.last_request_ms = now_ms
         state.stats.operations += 1
+        sampler = self._sampler
+        sampler.countdown -= 1
+        if not sampler.countdown:
+            sampler.take(key, op)
         self.admission.deferred.record_request(client)
         return True
 

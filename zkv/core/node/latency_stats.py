@@ -14,7 +14,7 @@ from heapq import heappush, heappushpop
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.keys import is_tuple, tuple_text
+from zkv.core.key_names import abbreviated, name_of, shortened
 from zkv.core.protocol import wire
 
 BOUNDS_MS: Final = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
@@ -50,6 +50,15 @@ def _add(counts: list[float], took_ms: float) -> None:
     counts[-1] += took_ms
 
 
+def _key_fields(stored: str | bytes) -> dict[str, Any]:
+    name = name_of(stored)
+    return {
+        "key": str(name.key)[:KEY_CHARS],
+        "namespace": name.namespace,
+        "label": shortened(name.label(), KEY_CHARS) if name.key else "",
+    }
+
+
 class LatencyStats:
     """Request statistics since the node started."""
 
@@ -65,8 +74,11 @@ class LatencyStats:
         self._requests: defaultdict[int, list[float]] = defaultdict(histogram)
         self._waits, self._commits = histogram(), histogram()
         """Histograms of the time from arrival to execution and, for writes, from execution to the reply."""
-        self._slowest: dict[int, list[tuple[float, float, float, int, int, str]]] = {}
-        """Minute -> min-heap of its slowest requests: (duration, wait, reply time, operation, count, first key)."""
+        self._slowest: dict[int, list[tuple[float, float, float, int, int, int, Any]]] = {}
+        """Minute -> min-heap of its slowest requests: (duration, wait, reply time, operation, count, serial
+        number, first key). The number keeps keys of different types from being compared.
+        """
+        self._serial = 0
 
     def record_arrival(self, frame: bytes, now_ms: float) -> None:
         if len(self.arrivals) >= MAX_ARRIVALS:
@@ -113,8 +125,8 @@ class LatencyStats:
             if writes:
                 _add(self._commits, now_ms - executed_ms)
             if len(slowest) < SLOWEST or took_ms > slowest[0][0]:
-                shown = tuple_text(key) if is_tuple(key) else key
-                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, str(shown[:KEY_CHARS])
+                self._serial += 1
+                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, self._serial, abbreviated(key)
                 (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
 
     def report(self, now_ms: float) -> dict[str, Any]:
@@ -129,7 +141,7 @@ class LatencyStats:
             "refusals": dict(self._refusals),
             "slow": [
                 {"took_ms": took, "waited_ms": waited, "ago_ms": now_ms - at, "op": operations.label_of(op)}
-                | {"keys": count, "key": key}
-                for took, waited, at, op, count, key in sorted(recent, reverse=True)[:SLOWEST]
+                | {"keys": count, **_key_fields(key)}
+                for took, waited, at, op, count, _, key in sorted(recent, reverse=True)[:SLOWEST]
             ],
         }

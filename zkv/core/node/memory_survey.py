@@ -14,8 +14,8 @@ from itertools import islice
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core import namespaces
-from zkv.core.keys import is_internal, is_tuple, member_prefix, split_member, tuple_text
+from zkv.core.key_names import name_of
+from zkv.core.keys import is_internal, member_prefix, split_member
 from zkv.core.node.storage.entries import is_tombstone
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
@@ -89,7 +89,7 @@ class MemorySurvey:
             return None
         shards = nlargest(REPORTED_SHARDS, sizes, key=lambda shard: sizes[shard].bytes)
         largest = max(sizes.values(), key=lambda size: size.key_bytes)
-        name = "" if largest.key is None else _key_text(largest.key)
+        name = "" if largest.key is None else name_of(largest.key).describe(REPORTED_KEY_CHARS)
         return MemoryReport(shards, [min(sizes[shard].bytes, store.bytes) for shard in shards], name, largest.key_bytes)
 
 
@@ -136,15 +136,3 @@ def _probe_collections(store: Store, shard: int) -> list[Key]:
         if (name := store.value(shard, member_prefix(shard, generation))) is not None:
             names.append(name)
     return names
-
-
-def _key_text(stored: Key) -> str:
-    """Return a key as printable text of at most `REPORTED_KEY_CHARS` characters."""
-    namespace, key = namespaces.split(stored)
-    if isinstance(key, bytes) and is_tuple(key):
-        text = tuple_text(key)
-    else:
-        text = repr(key[:REPORTED_KEY_CHARS])
-    if namespace is not None:
-        text += f" in the namespace {namespace!r}"
-    return text if len(text) <= REPORTED_KEY_CHARS else text[: REPORTED_KEY_CHARS - 1] + "…"

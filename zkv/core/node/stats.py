@@ -5,6 +5,7 @@ from __future__ import annotations
 from zkv.core.node.context import NodeContext
 from zkv.core.node.latency_stats import LatencyStats
 from zkv.core.node.storage.storage import Storage
+from zkv.core.node.usage.traffic import Traffic
 from zkv.core.protocol.access import Rejections
 from zkv.core.protocol.messages import Load
 
@@ -21,6 +22,7 @@ class NodeStats:
     def reset(self) -> None:
         """Clear the figures that describe the work in one cluster."""
         self.latency = LatencyStats()
+        self.traffic = Traffic()
         self.operations = 0
         self.busy_until_ms = float("-inf")
         """Clients count as active until this time. `DeferredRequests` sets it, and backfills slow down until then."""

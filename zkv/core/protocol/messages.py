@@ -567,9 +567,16 @@ class DeadAck(Dead):
     __slots__ = ()
 
 
-@_body(wire.STATUS_PULL, as_nil)
+REPORTED_KEYS: Final = 30
+"""Length of the lists of hot and of large keys in a node's STATUS."""
+
+
+@_body(wire.STATUS_PULL, as_single_field)
 class StatusPull(NamedTuple):
     """Requests the status of the cluster from the manager, or the detailed statistics of a node."""
+
+    census_age_ms: Number | None = None
+    """If set, a node adds the field `top`, and starts a census unless its last is younger. zkv 0.2 ignores this."""
 
 
 @_body(wire.STATUS, as_single_field)

@@ -133,10 +133,15 @@ class AdminLink:
         """
         return self._request(StatusPull(), Status).report
 
-    def timings(self, status: dict[str, Any], wait_s: float | None = None) -> dict[str, dict[str, Any]]:
-        """Return the latency report of each node in `status` that is up and replies in time, by boot id in hex."""
+    def timings(
+        self, status: dict[str, Any], wait_s: float | None = None, *, census_age_ms: int | None = None
+    ) -> dict[str, dict[str, Any]]:
+        """Return the latency report of each node in `status` that is up and replies in time, by boot id in hex.
+
+        See `StatusPull` for `census_age_ms`.
+        """
         endpoints = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
-        requests = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in endpoints}
+        requests = {boot: encode(StatusPull(census_age_ms), 0, random_id(), boot, 0) for boot in endpoints}
         replies = self._request_each(endpoints, requests, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
         return {f"{boot:016x}": _parse(partial(read, Status), reply).report for boot, reply in replies.items()}
 

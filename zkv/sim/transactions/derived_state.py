@@ -20,7 +20,7 @@ from zkv.core.keys import (
     split_member,
 )
 from zkv.core.node.collections.registry import ANCHOR_BYTES
-from zkv.core.node.storage.entries import ABSENT, is_tombstone, unpack_entry
+from zkv.core.node.storage.entries import ABSENT, is_tombstone, spilled_length, unpack_entry
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SORTED_SET, header_of
 from zkv.sim.processes import NodeProcess
@@ -75,6 +75,10 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
             garbage.add(anchor)
         else:
             _compare(process, f"size of {name!r}", registry.size_of(shard, name), sizes[anchor])
+    spilled: Counter[bytes] = Counter()
+    for key in members:
+        spilled[anchor_of(key)] += spilled_length(table[key])
+    _compare(process, f"spilled members of shard {shard}", registry.spilled.get(shard, {}), dict(+spilled))
     _compare(process, f"garbage of shard {shard}", sorted(registry.garbage.get(shard, ())), sorted(garbage))
     garbage_bytes = sum(sizes[anchor] for anchor in garbage)
     _compare(process, f"size of the garbage of shard {shard}", registry.garbage_bytes.get(shard, 0), garbage_bytes)

@@ -83,9 +83,11 @@ def test_one_large_value_is_not_taken_for_the_usual_size(storage: Storage) -> No
         (b"\xff", r"b'\xff'"),
         (pack_tuple(("user", 7)), "('user', 7)"),
         (namespaces.prefix_of("app") + "log", "'log' in the namespace 'app'"),
+        (namespaces.prefix_of("app") + "k" * 1000, "'" + "k" * 75 + "… in the namespace 'app'"),
+        ("zkv:queue:a%3Ab:1", "queue 'a:b'"),
         ("k" * 1000, "'" + "k" * (REPORTED_KEY_CHARS - 2) + "…"),
     ],
-    ids=["controls", "bytes", "tuple", "namespace", "long"],
+    ids=["controls", "bytes", "tuple", "namespace", "long in a namespace", "queue", "long"],
 )
 def test_key_is_reported_as_short_printable_text(storage: Storage, key: Any, text: str) -> None:
     put(storage.store, 0, {key: "x" * 5000, "small": "v", "deleted" * 1000: None})

@@ -17,7 +17,6 @@ from zkv.cli.common.options import UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
 from zkv.errors import Unavailable, UsageError
-from zkv.text.key_lines import key_text
 from zkv.text.render import as_json, counted
 
 TYPE_CHECKING = False
@@ -79,9 +78,9 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
     (print_result if target else partial(echo, err=True))(summary)
 
 
-def _warn_of_change(key: Any) -> None:
+def _warn_of_change(name: str) -> None:
     advice = "items may be missing or repeated; `zkv admin dump` takes a snapshot"
-    echo(f"the collection {key_text(key)} changed while it was exported: {advice}", err=True)
+    echo(f"the collection {name} changed while it was exported: {advice}", err=True)
 
 
 def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str | None:

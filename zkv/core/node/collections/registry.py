@@ -15,6 +15,7 @@ from typing import Any, Final
 from zkv.core.keys import anchor_of, is_anchor, member_prefix
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import add_to
+from zkv.core.node.usage.large_keys import LargeKeys
 from zkv.core.protocol.collections import QUEUE, header_of
 
 ANCHOR_BYTES: Final = 480
@@ -35,8 +36,10 @@ class Registry:
         "anchors",
         "garbage",
         "garbage_bytes",
+        "large",
         "members",
         "queue_bytes",
+        "spilled",
     )
 
     def __init__(self, value_of: Callable[[int, Key], Any]) -> None:
@@ -59,11 +62,34 @@ class Registry:
         """Anchor -> the key of its collection."""
         self._sizes: dict[int, dict[bytes, int]] = {}
         """Shard -> anchor -> the memory of the generation's members. During a backfill, the anchor may be missing."""
+        self.spilled: dict[int, dict[bytes, int]] = {}
+        """Shard -> anchor -> the length of the generation's values that are spilled to disk."""
+        self.large = LargeKeys(self._whole_size)
+        """The anchors of the largest generations."""
 
     def size_of(self, shard: int, name: Key) -> int:
         """Return the memory of the members of the collection under a key, or 0 if there is none."""
         anchor = self._live.get((shard, name))
         return 0 if anchor is None else self._sizes[shard][anchor]
+
+    def spilled_size_of(self, shard: int, name: Key) -> int:
+        """Return the length of the spilled values of the collection under a key."""
+        return self.spilled[shard].get(self._live.get((shard, name), b""), 0) if shard in self.spilled else 0
+
+    def _whole_size(self, shard: int, anchor: bytes) -> int:
+        size = self._sizes[shard].get(anchor, 0) if shard in self._sizes else 0
+        return size + self.spilled[shard].get(anchor, 0) if shard in self.spilled else size
+
+    def largest(self) -> list[tuple[int, int, Key]]:
+        """Return (size, shard, key) of the collections that `large` remembers, largest first."""
+        named = ((size, shard, anchor, self._names.get(anchor, "")) for size, shard, anchor in self.large.ranked())
+        return [(size, shard, name) for size, shard, anchor, name in named if self._live.get((shard, name)) == anchor]
+
+    def record_spill(self, shard: int, member: bytes, spilled_bytes: int) -> None:
+        """Record that a member has `spilled_bytes` more on disk."""
+        add_to(self.spilled.setdefault(shard, {}), anchor_of(member), spilled_bytes)
+        if not self.spilled[shard]:
+            del self.spilled[shard]
 
     def update_member(self, shard: int, key: bytes, grown_bytes: int, *, exists: bool) -> int:
         """Record the new entry of a member, which is `grown_bytes` larger. Return the growth of this registry."""
@@ -81,6 +107,10 @@ class Registry:
         add_to(sizes, anchor, grown_bytes)
         if not sizes:
             del self._sizes[shard]
+        elif grown_bytes > 0:
+            size = self._whole_size(shard, anchor) if self.spilled else sizes.get(anchor, 0)
+            if size > self.large.floor:
+                self.large.add(shard, anchor)
         if anchor in self.garbage.get(shard, ()):
             add_to(self.garbage_bytes, shard, grown_bytes)
         elif anchor in self._queues:
@@ -152,5 +182,6 @@ class Registry:
         for anchor in anchors:
             del self._names[anchor]
         self._sizes.pop(shard, None)
+        self.spilled.pop(shard, None)
         self.garbage_bytes.pop(shard, None)
         return KEY_BYTES * self.members.clear(shard) + ANCHOR_BYTES * len(anchors)

@@ -102,6 +102,7 @@ class Admission:
         else:
             self._execute_admitted(request, reply, execute)
         self.state.stats.operations += len(request.keys)
+        self.state.stats.traffic.add(request.op, request.keys, request.values)
         if throttles_scans:
             self.deferred.record_request(request.client)
         self.primary.flush_if_large(len(request.arrival.frame))

@@ -52,6 +52,8 @@ SPILLED: Final = object()
 """The value that `unpack_entry` returns for a spilled entry."""
 SPILLED_ENTRY_BYTES: Final = BYTES_HEAD + VALUE_OFFSET + 1 + _LOCATION.size
 
+MAX_PACKED_ENTRY_BYTES: Final = BYTES_HEAD + VALUE_OFFSET + MAX_PACKED_BYTES
+
 ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + bytes((_NIL,))
 """The entry of a key that was never written."""
 
@@ -204,10 +206,16 @@ def size_of_stored(entry: StoredEntry) -> int:
 
 def size_of_all_stored(entries: Sequence[StoredEntry]) -> int:
     """Return the sum of `size_of_stored` over `entries`."""
+    size = size_of_all_packed(entries)
+    return sum(map(size_of_stored, entries)) if size is None else size
+
+
+def size_of_all_packed(entries: Sequence[StoredEntry]) -> int | None:
+    """Return the sum of `size_of_stored` over `entries` if all are packed, and otherwise None."""
     size = BYTES_HEAD * len(entries)
     try:  # joining checks the types and adds the lengths four times as fast as two passes do
         for start in range(0, len(entries), _JOINED_AT_ONCE):
             size += len(b"".join(entries[start : start + _JOINED_AT_ONCE]))  # type: ignore[arg-type]
     except TypeError:  # some entry is a tuple
-        return sum(map(size_of_stored, entries))
+        return None
     return size

@@ -21,6 +21,7 @@ from zkv.core.keys import PREFIX, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.collections.registry import Registry
 from zkv.core.node.storage.entries import (
     ABSENT,
+    MAX_PACKED_ENTRY_BYTES,
     Entry,
     StoredEntry,
     expires_ms_of,
@@ -28,6 +29,7 @@ from zkv.core.node.storage.entries import (
     pack_entries,
     pack_entry,
     reallocate,
+    size_of_all_packed,
     size_of_all_stored,
     size_of_stored,
     spilled_length,
@@ -38,6 +40,7 @@ from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
 from zkv.core.node.storage.timing_wheel import TimingWheel
+from zkv.core.node.usage.large_keys import LargeKeys
 from zkv.core.protocol.messages import Row
 
 MEMORY_OVERHEAD_BYTES: Final = {str: 151, bytes: 134}
@@ -69,6 +72,7 @@ class Store:
         "committed",
         "expiry",
         "index",
+        "large_values",
         "locks",
         "positions",
         "spilled_bytes",
@@ -89,6 +93,7 @@ class Store:
         self.expiry = TimingWheel(self.expires_ms)
         self.index = OrderedIndex()
         self.collections = Registry(self.value)
+        self.large_values = LargeKeys(self._size_of_value, MAX_PACKED_ENTRY_BYTES)
         self.locks = Locks()
         """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
 
@@ -191,7 +196,10 @@ class Store:
             self.collections.record_writes(shards, keys)
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
-        size = size_of_all_stored(entries)
+        if (size := size_of_all_packed(entries)) is None:
+            sizes = list(map(size_of_stored, entries))
+            size = sum(sizes)
+            self.large_values.add_columns(shards, keys, sizes)
         self.bytes += size - size_of_all_stored(former) + size_of_all(fresh) + ENTRY_BYTES * len(fresh)
         return size
 
@@ -219,6 +227,8 @@ class Store:
         if value is None or shard in self.tombstone_bytes or (type(key) is bytes and key.startswith(PREFIX)):
             self._derive(shard, key, known)
         size = size_of_stored(entry)
+        if size > self.large_values.floor:
+            self.large_values.add(shard, key)
         if known is None:
             self.bytes += size + size_of(key) + ENTRY_BYTES
         else:
@@ -245,6 +255,8 @@ class Store:
             grown_bytes = self.size_of_entry(key, entry) if exists else 0
             if former is not None and not was_tombstone:
                 grown_bytes -= self.size_of_entry(key, former)
+                if shard in self.collections.spilled:
+                    self.collections.record_spill(shard, key, -spilled_length(former))
             self.bytes += self.collections.update_member(shard, key, grown_bytes, exists=exists)
         elif is_internal(key):
             self.locks.update(shard, key, *unpack_entry(entry)[:2])
@@ -263,6 +275,8 @@ class Store:
         self._account(shard, key, entry, 1)
         self.collections.record_writes((shard,), (key,))
         self._derive(shard, key, known)
+        if type(entry) is tuple and size_of_stored(entry) > self.large_values.floor:
+            self.large_values.add(shard, key)
 
     def size_of_entry(self, key: str | bytes, entry: StoredEntry) -> int:
         """Return the memory used by an entry and its key."""
@@ -273,6 +287,21 @@ class Store:
         """Return the memory used by a key and its value, which for a collection includes its members."""
         entry = self.tables[shard].get(key)
         return 0 if entry is None else self.size_of_entry(key, entry) + self.collections.size_of(shard, key)
+
+    def sizes_of(self, shard: int, key: str | bytes) -> tuple[int, int]:
+        """Return the size of a key in memory and on disk together, and the part on disk. A missing key has 0."""
+        entry = self.entry(shard, key)
+        if is_tombstone(entry):
+            return 0, 0
+        disk_bytes = spilled_length(entry) + self.collections.spilled_size_of(shard, key)
+        return self.size_of_key(shard, key) + disk_bytes, disk_bytes
+
+    def _size_of_value(self, shard: int, key: str | bytes) -> int:
+        """Return the size by which `large_values` ranks an entry."""
+        entry = self.tables[shard].get(key, ABSENT)
+        if is_internal(key):
+            return 0
+        return size_of_stored(entry) + spilled_length(entry) if self.spilled_bytes else size_of_stored(entry)
 
     def _account(self, shard: int, key: str | bytes, entry: StoredEntry | None, sign: int) -> None:
         """Add an entry to `bytes` and to the timing wheel (`sign` 1), or remove it from them (-1)."""
@@ -291,6 +320,7 @@ class Store:
         grown_bytes = size_of_stored(entry) - size_of_stored(known)
         self.bytes += grown_bytes
         if isinstance(key, bytes) and is_member(key):
+            self.collections.record_spill(shard, key, spilled_length(entry) - spilled_length(known))
             self.collections.resize(shard, key, grown_bytes)
         self.spilled_bytes += spilled_length(entry) - spilled_length(known)
 

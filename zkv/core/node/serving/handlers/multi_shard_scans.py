@@ -140,6 +140,7 @@ class MultiScanHandler(RequestHandler):
         waits: dict[Group, int] = {}
         self.primary.depend_on_groups(waits, reply.shards)
         self.state.stats.operations += len(reply.shard_lists)
+        self.state.stats.traffic.add(request.op, request.keys, None)
         self.primary.reply_after_commit(reply, waits)
 
     def _unserved(self, shards: Sequence[int], routed_by: int) -> set[int]:

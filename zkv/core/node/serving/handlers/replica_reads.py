@@ -32,3 +32,4 @@ class ReplicaReadHandler(RequestHandler):
             self.state.timer.request()
             self._read_leases.read(reply, request.keys, stale=is_stale)
             self.state.stats.operations += len(request.keys)
+            self.state.stats.traffic.add(request.op, request.keys, None)

@@ -50,6 +50,10 @@ class StepHandler(PrimaryHandler):
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for the disk, a takeover or a lock."""
+        if request.values and request.op in operations.TAKES_VALUE and reply.timing is not None:
+            step = request.values[0]
+            if named := step.ops or step.reads:  # the request's own key means nothing to an operator
+                reply.timing = request.op, named[0].key, *reply.timing[2:]
         if not self._waits_for_values(request):
             super().serve(request, reply)
 

@@ -1,0 +1,111 @@
+"""`zkv-admin top`: the hottest keys, the largest keys and collections, and the share of each namespace."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zkv.cli.common.admin_context import admin_options, open_admin_link
+from zkv.cli.common.options import Command
+from zkv.cli.common.output import echo
+from zkv.errors import ManagerUnreachable, Unavailable
+from zkv.text.render import as_json
+
+if TYPE_CHECKING:
+    from zkv.runtime.client.admin_link import AdminLink
+
+MAX_LIMIT: Final = 1000
+CENSUS_WAIT_MS: Final = 2000
+"""If a node's next census begins later than this, its last one is shown."""
+POLL_S: Final = 0.1
+_ANY_AGE_MS: Final = 2**40
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+Rates come from a sample of the last ten seconds. A key is listed only if it stands out, so an even load has no hot
+keys. Sizes are those of one replica, and include the overhead in memory and any values on disk. The keys and sizes
+of namespaces are exact up to 20,000 keys for each node, and estimated above that.
+
+With a secret, the command needs the member secret. Exit status 3 also means that no node has reported.
+
+Examples:
+
+  zkv-admin top
+  zkv-admin top --watch
+  zkv-admin top --json | jq '.hot_keys[0] | .namespace, .key'
+  zkv-admin top --json --limit 1000 | jq .namespaces
+""",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, MAX_LIMIT),
+    default=10,
+    show_default=True,
+    metavar="N",
+    help="Rows in each list. Lists of keys have at most 30.",
+)
+@click.option("--watch", is_flag=True, help="Refresh the lists until Ctrl-C.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=click.FloatRange(min=0.05),
+    default=2.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Refresh interval of --watch.",
+)
+@admin_options
+def top(manager: str | None, timeout: float, json_: bool, limit: int, watch: bool, interval_s: float) -> None:
+    """Print the hottest and largest keys, and the namespaces."""
+    with open_admin_link(manager, timeout) as link:
+        if not watch:
+            _show(read_top(link, limit, timeout), json_)
+            return
+        try:
+            while True:
+                try:
+                    found = read_top(link, limit, timeout)
+                except (ManagerUnreachable, Unavailable) as error:  # the cluster may be restarting
+                    echo(f"{error}; retrying", err=True)
+                else:
+                    if not json_:
+                        click.clear()
+                    _show(found, json_)
+                time.sleep(interval_s)
+        except KeyboardInterrupt:
+            return
+
+
+def read_top(link: AdminLink, limit: int, timeout_s: float) -> dict[str, Any]:
+    """Ask all nodes for a new census, and wait up to `timeout_s` for it. Raises Unavailable if no node reports."""
+    from zkv.core.protocol.messages import REPORTED_KEYS
+    from zkv.monitor.top import combine_usage, usage_reports
+
+    status = link.status()
+    reports = usage_reports(link.timings(status, census_age_ms=0))
+    deadline_s = time.monotonic() + timeout_s
+    while (left_s := deadline_s - time.monotonic()) > 0 and (
+        counting := [node for node in status["nodes"] if _is_counting(reports.get(node["boot"]))]
+    ):
+        time.sleep(POLL_S)
+        reports |= usage_reports(link.timings({"nodes": counting}, min(left_s, 1.0), census_age_ms=_ANY_AGE_MS))
+    if not any(reports.values()):
+        why = "the nodes run an earlier release: upgrade them" if reports else "no node replied: see `zkv status`"
+        raise Unavailable(f"cannot list the keys, because {why}")
+    return combine_usage(status, reports, min(limit, REPORTED_KEYS), limit)
+
+
+def _is_counting(report: Any) -> bool:
+    return bool(report) and report["next_census_ms"] is not None and report["next_census_ms"] <= CENSUS_WAIT_MS
+
+
+def _show(found: dict[str, Any], json_: bool) -> None:
+    from zkv.text.top import top_text, top_warnings
+
+    echo(as_json(found) if json_ else top_text(found))
+    for warning in top_warnings(found):
+        echo(f"Warning: {warning}", err=True)
