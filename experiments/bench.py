@@ -40,6 +40,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "recovery": [("failures/recovery.py --keys 300000", 130)],
     "memory": [("memory/memory.py --part bytes", 120), ("memory/memory.py --part eviction --accesses 80000", 200)],
     "full_cache": [("memory/full_cache.py", 900)],
+    "top": [("speed/top.py", 400)],
     "idle": [("latency/idle.py --seconds 8 --gets 0", 60)],
     "scale": [("elasticity/scale.py", 130)],
     "balance": [("elasticity/balance.py", 60)],

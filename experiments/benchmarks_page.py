@@ -33,6 +33,7 @@ USED: Final = (
     "recovery",
     "memory",
     "full_cache",
+    "top",
     "idle",
     "scale",
 )
@@ -75,7 +76,7 @@ def call_of(line: Line) -> str:
 
 
 def environment() -> str:
-    lines = [line for name in USED for line in recorded(name)]
+    lines = [line for name in USED for line in recorded(name) if not line.get("quick")]
     machine = lines[0]["machine"]
     versions = lines[0]["versions"] | lines[0].get("other_versions", {})
     return "\n".join(
@@ -295,6 +296,22 @@ def full_cache() -> str:
     )
 
 
+def top() -> str:
+    """Return the whole section with its heading, or "" if the experiment has not been recorded at full size."""
+    if not (lines := lines_of("top", quick=False)):
+        return ""
+    line = lines[-1]
+    ratios = table(["", *line["ratios"]], [["with / without sampling", *(f"{r:.3f}" for r in line["ratios"].values())]])
+    return (
+        "\n## Finding hot and large keys\n\n"
+        f"The table shows the throughput of three nodes with three replicas, relative to the same code without the\n"
+        f"sampling for `zkv admin top`.\n\n{ratios}\n\n"
+        f"With {line['keys']:,} keys, polling twice a second takes {line['polling_percent']:.2f}% of a core on each "
+        "node. Under load, the command\nshows a new hot key, large value and large hash after "
+        f"{with_range(line['found_s'])} s.\n"
+    )
+
+
 def idle() -> str:
     line = recorded("idle")[-1]
     return f"An idle cluster of {line['nodes']} nodes uses {number(line['total_ms_per_s'] / 10)}% of one core in total."
@@ -341,6 +358,7 @@ def page() -> str:
         durability,
         memory,
         full_cache,
+        top,
         idle,
         scale,
     )

@@ -18,6 +18,8 @@ from zkv import Client, LocalCluster
 KEYS: Final = [f"key{number}" for number in range(200)]
 VALUE: Final = b"x" * 100
 BATCH: Final = {f"batch{number}": VALUE for number in range(4096)}
+LARGE_BATCH: Final = {f"large{number}": bytes(1000) for number in range(2048)}
+FIELDS: Final = dict.fromkeys(KEYS, VALUE)
 SETTLE_S: Final = 3.0
 """How long a cluster may take to enter idle mode."""
 IDLE_S: Final = 2.0
@@ -64,6 +66,8 @@ def commands(kv: Client, cluster: Any) -> dict[str, Callable[[], object]]:
     calls = {"get": lambda: call_ms(kv.get), "put": lambda: call_ms(put)}
     calls["mget"] = lambda: call_ms(lambda _: kv.mget(list(BATCH)), KEYS[:2])
     calls["mput"] = lambda: call_ms(lambda _: kv.mput(BATCH), KEYS[:2])
+    calls["mput-large"] = lambda: call_ms(lambda _: kv.mput(LARGE_BATCH), KEYS[:1])
+    calls["hash"] = lambda: call_ms(lambda key: kv.hash(f"hash:{key}").update(FIELDS), KEYS[:2])
     return {"manager": lambda: kv.manager, "idle": idle, "failover": failover, **calls}
 
 
