@@ -319,7 +319,7 @@ def _submit_all_steps(cluster: FuzzedCluster, client: ClientProcess) -> None:
 
 
 def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> None:
-    """Submit some calls on each kind of collection, and a wait for an item."""
+    """Submit some calls on each kind of collection, a wait for an item, and a list of the queues."""
     now_ms = client.now_ms()
     calls = [Call(operations.AWAIT, ["deque"], None, now_ms, now_ms + 5000.0)]
     for verb_call in (
@@ -331,12 +331,14 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
         ["sorted.remove_page", b"", END, 1, None, False],
         ["queue.put", [[b"id", 1, 0, 0, 0, False]]],
         ["queue.take", 1, 100, 3],
+        ["queue.jobs", 2, b"T", 5],
     ):
         key, value = verb_call[0].partition(".")[0], wire.pack(verb_call)
         evaluated = wire.pack([(operations.COLLECTION, value, 0)])
         drafted = wire.pack([b"id", 0, [(operations.COLLECTION, value, 0)] * 2])
         for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated), (operations.DRAFT, drafted)):
             calls.append(Call(op, [key], [sent], now_ms, now_ms + 5000.0))
+    calls.append(Call(operations.QUEUES, [""] * 3, None, now_ms, now_ms + 5000.0, operands=[0] * 3, shards=[0, 1, 2]))
     for call in calls:
         client.core.submit(call)
     client.wake_in(0.0)

@@ -28,8 +28,12 @@ COLLECTIONS: Final = "collections"
 """Nodes store collections, and execute the operations on them."""
 DRAFTS: Final = "drafts"
 """Nodes execute the operation DRAFT."""
+QUEUE_VIEWS: Final = "queue-views"
+"""Nodes execute the operation QUEUES, and the verbs `queue.summary` and `queue.jobs`."""
 
-SUPPORTED: Final = frozenset((APPEND_SUFFIX, COLLECTIONS, DRAFTS, KEEP_TTL, INCR_OPTIONS, TRANSACTIONS, WAL_3))
+SUPPORTED: Final = frozenset(
+    (APPEND_SUFFIX, COLLECTIONS, DRAFTS, KEEP_TTL, INCR_OPTIONS, QUEUE_VIEWS, TRANSACTIONS, WAL_3)
+)
 """The features of this release."""
 UNANNOUNCED_VERSION: Final = "0.1.0"
 """The only release that speaks protocol 9 and does not announce its version."""

@@ -190,9 +190,19 @@ def exceeds(item: Any, limit_bytes: int) -> bool:
 
 Dependency = Literal["value", "metadata", "nothing"]
 Kind = Literal[
-    "key", "replica read", "range", "scan", "multi-shard scan", "dump control", "watch", "wait", "step", "collection"
+    "key",
+    "replica read",
+    "range",
+    "scan",
+    "multi-shard scan",
+    "dump control",
+    "watch",
+    "wait",
+    "step",
+    "collection",
+    "queue list",
 ]
-_SHARD_READ_KINDS: Final = ("scan", "multi-shard scan", "dump control", "watch")
+_SHARD_READ_KINDS: Final = ("scan", "multi-shard scan", "dump control", "watch", "queue list")
 
 
 class Operation(NamedTuple):
@@ -440,6 +450,8 @@ DRAFT: Final = add(
     35, "draft", kind="collection", reads="metadata", value=True, result="the last result", feature=features.DRAFTS
 )
 """EVALUATE whose primary keeps the operations before the last, so that a transaction need not send them again."""
+QUEUES: Final = add(36, "queues", kind="queue list", result="a page of queues", feature=features.QUEUE_VIEWS)
+"""List a shard's work queues with their sizes, for monitoring. The operand is a cursor."""
 PACKED: Final = STEPS | {COLLECTION, EVALUATE, DRAFT}
 """Operations whose values hold further operations."""
 LONG_POLLS: Final = frozenset((WATCH, AWAIT))

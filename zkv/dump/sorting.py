@@ -19,6 +19,7 @@ from zkv.core.protocol.collections import (
     JOB_VALUE,
     LAST_LINE,
     QUEUE,
+    READY_LINE,
     SCORE,
     SORTED_SET,
     Header,
@@ -74,7 +75,7 @@ class SortedCollections:
         values = "SELECT value FROM members WHERE owner = ? AND suffix = ?"
         for name, state in self._db.execute(_JOBS, (owner,)):
             line, priority, _, due_ms, tries, _ = JOB_FIELDS.unpack(state)
-            delay_ms = min(max(0, due_ms - self._now_ms()), TTL_LIMIT_MS)
+            delay_ms = 0 if line == READY_LINE else min(max(0, due_ms - self._now_ms()), TTL_LIMIT_MS)
             for (value,) in self._db.execute(values, (owner, JOB_VALUE + name)):
                 yield name, msgpack.unpackb(value), priority, delay_ms, tries, line == LAST_LINE
 

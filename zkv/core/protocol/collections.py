@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
+from zkv.core import features
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
@@ -45,8 +46,12 @@ JOB_VALUE: Final = b"V"
 """With an id, the suffixes under which a queue stores the state and the value of a job."""
 JOB_FIELDS: Final = Struct("<cbQQQQ")
 """The state of a job: line, priority, sequence number, due time, tries, claim."""
+READY_LINE: Final = b"R"
+"""The line of the jobs that a worker can take. Their due time is when they became ready, or 0 if that is unknown."""
 LAST_LINE: Final = b"L"
 """The line of the jobs that have no attempts left."""
+STATES: Final = ("ready", "delayed", "taken", "dead")
+"""The states of a job. Calls name them by their index."""
 
 
 class Header(NamedTuple):
@@ -173,6 +178,8 @@ VERBS: Final = {
     "queue.counts": Verb(QUEUE, READS),
     "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),
     "queue.page": Verb(QUEUE, READS, (_is_bound,)),
+    "queue.summary": Verb(QUEUE, READS, feature=features.QUEUE_VIEWS),
+    "queue.jobs": Verb(QUEUE, READS, (_between(0, len(STATES) - 1), _is_bound, _COUNT), feature=features.QUEUE_VIEWS),
     "queue.put": Verb(
         QUEUE,
         GROWS,

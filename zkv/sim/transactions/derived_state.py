@@ -48,13 +48,21 @@ def check_derived_state(process: NodeProcess) -> None:
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
     _compare(process, "size", store.bytes, size)
-    queue_bytes = sum(
-        store.collections.size_of(shard, name)
+    queues = sorted(
+        (shard, header.generation, name)
         for shard, names in store.collections.anchors.items()
         for name in names
         if (header := header_of(unpack_entry(store.tables[shard].get(name, ABSENT))[1])) and header.kind == QUEUE
     )
+    queue_bytes = sum(store.collections.size_of(shard, name) for shard, _, name in queues)
     _compare(process, "size of the queues", store.collections.queue_bytes, queue_bytes)
+    listed = []
+    for shard in range(len(store.tables)):
+        cursor = 0
+        while found := store.collections.next_queue(shard, cursor):
+            listed.append((shard, *found))
+            cursor = found[0] + 1
+    _compare(process, "list of the queues", listed, queues)
 
 
 def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> int:

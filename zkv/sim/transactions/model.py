@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
+from zkv.core.protocol.collections import STATES
 from zkv.errors import LockLost, WrongType
 
 Key = bytes | tuple[str, int]
@@ -222,6 +223,9 @@ class ModelQueue(ModelCollection):
             return "dead" if job.due_ms <= self.context.now_ms else "taken"
         return "ready" if job.due_ms <= self.context.now_ms else job.state
 
+    def _delay_ms(self, job: ModelJob) -> int:
+        return 0 if job.state == "ready" else max(0, job.due_ms - self.context.now_ms)
+
     def _change(self, name: bytes, **changes: Any) -> None:
         self.items[name] = self.items[name]._replace(**changes)
 
@@ -239,7 +243,7 @@ class ModelQueue(ModelCollection):
 
     def counts(self) -> list[int]:
         statuses = list(map(self._status, self.items.values()))
-        return list(map(statuses.count, ("ready", "delayed", "taken", "dead")))
+        return list(map(statuses.count, STATES))
 
     def dead(self, skipped: int, most: int) -> list[list[Any]]:
         names = [name for name, job in self._in_state("last") if self._status(job) == "dead"]
@@ -249,15 +253,23 @@ class ModelQueue(ModelCollection):
         """Return the jobs of the first state from `first_state` on that has any."""
         jobs = next(filter(None, map(self._in_state, JOB_STATES[JOB_STATES.index(first_state) :])), [])
         return [
-            [name, job.value, job.priority, max(0, job.due_ms - self.context.now_ms), job.tries, job.state == "last"]
-            for name, job in jobs
+            [name, job.value, job.priority, self._delay_ms(job), job.tries, job.state == "last"] for name, job in jobs
         ]
+
+    def jobs(self, state: int, after: bytes, most: int) -> list[list[Any]]:
+        """Return the first jobs that `counts` counts at the index `state`."""
+        return [
+            [name, job.value, job.priority, job.tries, job.due_ms - self.context.now_ms if job.due_ms else None]
+            for line in ("ready", "delayed", "taken", "last")
+            for name, job in self._in_state(line)
+            if self._status(job) == STATES[state]
+        ][:most]
 
     def put(self, jobs: Iterable[Sequence[Any]]) -> None:
         for name, value, priority, delay_ms, tries, is_last in jobs:
             if name not in self.items:
                 state = "last" if is_last else "delayed" if delay_ms else "ready"
-                due_ms = self.context.now_ms + delay_ms if delay_ms else 0
+                due_ms = self.context.now_ms + delay_ms if delay_ms or not is_last else 0
                 self.items[name] = ModelJob(value, priority, state, due_ms, tries, self.context.new_claim(name))
 
     def take(self, most: int, hide_ms: int, max_tries: int | None) -> list[list[Any]]:
@@ -281,21 +293,21 @@ class ModelQueue(ModelCollection):
 
     def release(self, claims: Iterable[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
         def put_back(name: bytes, job: ModelJob, delay_ms: int) -> None:
-            self._change(name, state="ready", due_ms=0, claim=self.context.new_claim(name))
+            self._change(name, state="ready", due_ms=self.context.now_ms, claim=self.context.new_claim(name))
             if is_unused and job.tries:
                 self._change(name, tries=job.tries - 1)
             if job.state == "last" and not is_unused:
-                self._change(name, state="last")
+                self._change(name, state="last", due_ms=0)
             elif delay_ms:
                 self._change(name, state="delayed", due_ms=self.context.now_ms + delay_ms)
 
         return self._for_held(claims, put_back)
 
     def revive(self, claims: Iterable[Claim]) -> list[bool]:
-        return self._for_held(
-            claims,
-            lambda name, _: self._change(name, state="ready", due_ms=0, tries=0, claim=self.context.new_claim(name)),
-        )
+        def reset(name: bytes, _: ModelJob) -> None:
+            self._change(name, state="ready", due_ms=self.context.now_ms, tries=0, claim=self.context.new_claim(name))
+
+        return self._for_held(claims, reset)
 
     def done(self, claims: Iterable[Claim], is_required: bool) -> list[bool]:
         held = self._for_held(claims, lambda name, _: self.items.pop(name))

@@ -20,6 +20,7 @@ from zkv.client.translate import check_status
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.node.collections import queues
+from zkv.core.protocol.collections import STATES
 from zkv.core.shardmap import ShardMap
 from zkv.sim.processes import MANAGER_PID
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
@@ -49,7 +50,7 @@ READING: Final = {
         *("score", "contains", "top", "count", "length"),
         *("rank", "range_by_rank", "range_by_rank", "range_by_score") * 2,
     ),
-    QUEUE: ("counts", "counts", "dead", "dead", "page", "page", "length"),
+    QUEUE: ("counts", "counts", "dead", "dead", "page", "jobs", "length"),
     VALUE: ("get", "exists"),
 }
 HIDE_MS: Final = (0, 5, 20, 20, 400)
@@ -208,6 +209,8 @@ class RandomCalls:
                 return rng.choice((0, 0, 1, 2)), rng.choice((1, 5))
             case "page":
                 return [rng.choice(JOB_STATES)]
+            case "jobs":
+                return rng.choice(range(len(STATES))), b"", 5
         return ()
 
     def _for_value(self, key: Key, method: str) -> Sequence[Any]:
@@ -242,7 +245,7 @@ def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[An
     result = yield from (tx or CLIENT)._call_collection(checked_key(call.key), verb, is_blind=is_blind)
     if is_blind and call.method == "done":
         return [True] * len(arguments[0])  # otherwise the transaction must fail
-    return None if call.method == "clear" else result[0] if call.method == "page" else result
+    return None if call.method == "clear" else result[0] if call.method in ("page", "jobs") else result
 
 
 def _on_key(call: ModelCall, tx: TransactionOperations) -> Procedure[Any]:

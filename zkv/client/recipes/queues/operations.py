@@ -20,14 +20,13 @@ from zkv.client.recipes.raw_ops import checked_ms
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, STATES
 from zkv.errors import TimedOut, Unavailable, Unsupported, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
 MAX_BACKOFF_MS: Final = 3_600_000
 """A backoff doubles until it reaches this."""
 MAX_COUNT: Final = 2**31
-STATES: Final = ("ready", "delayed", "taken", "dead")
 
 
 class QueueOperations:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from zkv.core.keys import anchor_of, is_anchor, member_prefix
+from zkv.core.keys import END, anchor_of, is_anchor, member_prefix, split_member
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import add_to
 from zkv.core.node.usage.large_keys import LargeKeys
@@ -30,6 +30,7 @@ class Registry:
     __slots__ = (
         "_live",
         "_names",
+        "_queue_order",
         "_queues",
         "_sizes",
         "_value_of",
@@ -56,6 +57,8 @@ class Registry:
         """The size of all work queues, which cannot be evicted."""
         self._queues: set[bytes] = set()
         """Their anchors."""
+        self._queue_order = OrderedIndex()
+        """The same anchors by shard, in order."""
         self._live: dict[tuple[int, Key], bytes] = {}
         """(shard, key of a collection) -> the anchor of the generation that its header names."""
         self._names: dict[bytes, Key] = {}
@@ -90,6 +93,15 @@ class Registry:
         add_to(self.spilled.setdefault(shard, {}), anchor_of(member), spilled_bytes)
         if not self.spilled[shard]:
             del self.spilled[shard]
+
+    def has_queues(self, shard: int) -> bool:
+        """Return whether a shard has a work queue."""
+        return shard in self._queue_order
+
+    def next_queue(self, shard: int, generation: int) -> tuple[int, Key] | None:
+        """Return the generation and the key of a shard's first work queue from `generation` on, or None."""
+        anchors = self._queue_order.select(shard, member_prefix(shard, generation), END, 1)
+        return (split_member(anchors[0])[0], self._names[anchors[0]]) if anchors else None
 
     def update_member(self, shard: int, key: bytes, grown_bytes: int, *, exists: bool) -> int:
         """Record the new entry of a member, which is `grown_bytes` larger. Return the growth of this registry."""
@@ -138,6 +150,7 @@ class Registry:
             self._unlist_as_garbage(shard, named)
             if header is not None and header.kind == QUEUE:
                 self._queues.add(named)
+                self._queue_order.update(shard, named, exists=True)
                 self.queue_bytes += self._sizes[shard][named]
 
     def _end_life(self, shard: int, name: Key) -> bytes:
@@ -145,6 +158,7 @@ class Registry:
         anchor = self._live.pop((shard, name))
         if anchor in self._queues:
             self._queues.remove(anchor)
+            self._queue_order.update(shard, anchor, exists=False)
             self.queue_bytes -= self._sizes.get(shard, {}).get(anchor, 0)
         return anchor
 
@@ -183,5 +197,6 @@ class Registry:
             del self._names[anchor]
         self._sizes.pop(shard, None)
         self.spilled.pop(shard, None)
+        self._queue_order.clear(shard)
         self.garbage_bytes.pop(shard, None)
         return KEY_BYTES * self.members.clear(shard) + ANCHOR_BYTES * len(anchors)

@@ -23,6 +23,7 @@ from zkv.core.node.serving.handlers.collections import CollectionHandler
 from zkv.core.node.serving.handlers.dump_control import DumpControlHandler
 from zkv.core.node.serving.handlers.keys import KeyHandler
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
+from zkv.core.node.serving.handlers.queue_lists import QueueListHandler
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.serving.handlers.replica_reads import ReplicaReadHandler
 from zkv.core.node.serving.handlers.scans import ScanHandler
@@ -77,6 +78,7 @@ class Dispatcher:
             "wait": WaitHandler(admission, self.steps.item_waits),
             "step": StepHandler(admission, self.steps),
             "collection": CollectionHandler(admission, self.collections),
+            "queue list": QueueListHandler(admission),
         }
 
     def handle(

@@ -11,4 +11,5 @@
 - `waits`: long polls for an item of a deque or queue.
 - `steps`: the steps of transactions.
 - `collections`: calls on collections.
+- `queue_lists`: the work queues of a shard, for monitoring.
 """

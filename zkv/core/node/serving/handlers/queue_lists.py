@@ -1,0 +1,73 @@
+"""Serve QUEUES, which lists the work queues of a shard with their sizes, without a look at any other key."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from zkv.core.node.collections import queues
+from zkv.core.node.collections.collection import Collection
+from zkv.core.node.serving import validation
+from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.storage.entries import is_live
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import header_of
+
+WORK_BYTES: Final = 64 * 1024
+"""A request gets no further queue after this much `Collection.work_bytes`, which takes a few milliseconds."""
+QUEUE_WORK_BYTES: Final = 256
+"""The work for each queue besides that of its summary."""
+
+
+class QueueListHandler(RequestHandler):
+    """Serves the lists of queues. The operands of a request are cursors: the lowest generation to list.
+
+    A list is for monitoring, like a node's STATUS. It needs no lease, and may show writes that are not committed yet.
+    """
+
+    def validate(self, request: ClientRequest) -> ClientRequest:
+        """Check that the request has its cursors."""
+        validation.check_shard_read(self.state.settings, request, "a list of queues needs cursors")
+        validation.check_ack(request)
+        return request
+
+    def ends_idle_mode(self, request: ClientRequest) -> bool:
+        """Return False, so that a cluster can become idle while it is monitored."""
+        return False
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Reply with the number of entries and a page of queues for each shard."""
+        state, store = self.state, self.state.storage.store
+        versions, values = reply.columns()
+        room = WORK_BYTES
+        for at, (shard, cursor) in enumerate(zip(request.shards, request.operands or (), strict=True)):
+            if shard not in self.primary.active:
+                is_primary = shard < len(state.map.shards) and state.map.shards[shard].primary == state.boot
+                reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
+                continue
+            versions[at] = store.count_in(shard)
+            if not store.collections.has_queues(shard):
+                continue
+            if state.cluster_ms:
+                values[at], room = self._page(shard, cursor, room)
+            else:
+                reply.set_status(at, wire.NOT_READY)
+        reply.timing = None  # monitoring is not a part of the load that it shows
+        state.outbox.send_reply(reply)
+
+    def _page(self, shard: int, cursor: int, room: int) -> tuple[tuple[list[Any], int | None], int]:
+        """Return (rows, the next cursor or None), and the room that is left."""
+        state, store = self.state, self.state.storage.store
+        rows: list[Any] = []
+        while room > 0:
+            if (found := store.collections.next_queue(shard, cursor)) is None:
+                return (rows, None), room
+            generation, key = found
+            cursor, room = generation + 1, room - QUEUE_WORK_BYTES - len(key)
+            header = header_of(store.value(shard, key))
+            if header is not None and is_live(store.entry(shard, key), state.cluster_ms):
+                queue = Collection(state, shard, header)
+                rows.append((key, *queues.summary(queue)))
+                room -= queue.work_bytes
+        return (rows, cursor), room
