@@ -110,6 +110,14 @@ zkv admin verify backup.zkv --json
 zkv admin verify keys.jsonl --json
 zkv admin verify absent
 zkv admin recover backup.zkv
+zkv queue put mail hello --json
+zkv queue --json
+zkv queue counts mail --json
+zkv queue counts absent --json
+zkv queue jobs mail --json
+zkv queue dead mail --json
+zkv queue revive mail --all --json
+zkv queue revive mail absent --json
 zkv launch upgrade --json
 zkv status
 """

@@ -14,6 +14,7 @@ import click
 from zkv import __version__
 from zkv.cli.commands.client import keys as key_commands
 from zkv.cli.commands.client import scans, transfer
+from zkv.cli.commands.client.queue import queue
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
     ClientContext,
@@ -46,6 +47,7 @@ Examples:
   zkv-client range events:ada --limit 20         print the tuple keys of a partition in order
   zkv-client watch user:                         print changes to those keys as they happen
   zkv-client lock nightly -- make report         run a command under a cluster-wide lock
+  zkv-client queue                               list the work queues and their counts
   zkv-client --namespace shop keys               list the keys of one namespace
   ZKV_MANAGER=zkv://10.0.0.1:5550/shop zkv-client get key1
 
@@ -176,7 +178,7 @@ def lock(
 
 
 main.params[:0] = common_options()
-for _command in (*key_commands.COMMANDS, *scans.COMMANDS, *transfer.COMMANDS, wait, lock):
+for _command in (*key_commands.COMMANDS, *scans.COMMANDS, *transfer.COMMANDS, wait, lock, queue):
     main.add_command(_command)
 
 if __name__ == "__main__":

@@ -96,6 +96,7 @@ CLIENT_COMMANDS = (
     "import",
     "wait",
     "lock",
+    "queue",
 )
 
 

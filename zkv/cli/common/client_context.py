@@ -245,19 +245,24 @@ def truncated_repr(text: str) -> str:
     return repr(text if len(text) <= 60 else text[:59] + "…")
 
 
+def given_options(ctx: click.Context, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a command, completed with those that its group has put into `ctx.obj`."""
+    outer: dict[str, Any] = ctx.obj or {}
+    # In order of precedence: a flag after the subcommand's name, a flag before it, and the environment, which click
+    # has applied at both levels.
+    return {
+        name: value
+        if outer.get(name) is None or ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+        else outer[name]
+        for name, value in options.items()
+    }
+
+
 class ClientContext:
     """The common options of one `zkv-client` invocation. Opens the client and prints results and errors."""
 
     def __init__(self, ctx: click.Context, options: dict[str, Any]) -> None:
-        outer: dict[str, Any] = ctx.obj or {}
-        # In order of precedence: a flag after the subcommand's name, a flag before it, and the environment, which click
-        # has applied at both levels.
-        given = {
-            name: value
-            if outer.get(name) is None or ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
-            else outer[name]
-            for name, value in options.items()
-        }
+        given = given_options(ctx, options)
         self.json = bool(given["json_"])
         self.raw = bool(given.get("raw"))
         if self.raw and self.json:

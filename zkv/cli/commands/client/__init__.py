@@ -3,5 +3,6 @@
 keys       operations on named keys: put, get, delete and others
 scans      operations on a prefix: keys, scan, count, flush, watch
 lock       runs the command of `lock` and renews its lock
+queue      queue list, counts, jobs, dead, revive, put
 transfer   export, import
 """

@@ -16,6 +16,8 @@ job             `Job` and its `with` block
 waiting         `wait_for_any`
 fanout          `put_to_all`
 transactional   the queues of a transaction
+listing         lists the queues of a cluster, for the commands and the web page
+inspection      shows the jobs of one queue to them
 layout          the keys of a queue, and the rows of new jobs
 old_format      jobs in the format of zkv 0.1, which a cluster without collections still needs
 migration       moves such jobs into the collection

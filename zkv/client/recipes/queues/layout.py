@@ -20,6 +20,7 @@ from zkv.values import Encoding, check_keys
 SHARD_GROUPS: Final = 64
 """zkv 0.1 chose the ids of a queue's jobs so that their keys hash into one of this many groups of shards."""
 ID_BYTES: Final = 12
+KEY_PREFIX: Final = "zkv:queue:"
 
 
 class JobRow(NamedTuple):
@@ -45,8 +46,18 @@ def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority
 
 def queue_name(key: str) -> str:
     """Return the name of the queue that a key refers to. Any other text is taken for a name."""
-    found = re.fullmatch(r"zkv:queue:([^:]+):\d+", key)
-    return found[1].replace("%3A", ":").replace("%25", "%") if found else key
+    found = re.fullmatch(rf"{KEY_PREFIX}([^:]+):\d+", key)
+    return _unescaped(found[1]) if found else key
+
+
+def queue_of_old_job(key: str) -> str | None:
+    """Return the name of the queue if the key is that of a job in the old format, and otherwise None."""
+    found = re.fullmatch(rf"{KEY_PREFIX}([^:]+):job:[^:]+", key)
+    return _unescaped(found[1]) if found else None
+
+
+def _unescaped(name: str) -> str:
+    return name.replace("%3A", ":").replace("%25", "%")
 
 
 class QueueKeys:
@@ -56,7 +67,7 @@ class QueueKeys:
         if not isinstance(name, str) or not 0 < len(name) <= 256:
             raise UsageError(f"the name of a queue must be a str of 1 to 256 characters, not {name!r}")
         check_keys((name,))
-        prefix = f"zkv:queue:{name.replace('%', '%25').replace(':', '%3A')}:"
+        prefix = f"{KEY_PREFIX}{name.replace('%', '%25').replace(':', '%3A')}:"
         self.old_jobs, self.old_values = f"{prefix}job:", f"{prefix}value:"
         self._group = xxh3_64_intdigest(name.encode()) % SHARD_GROUPS
         candidates = (f"{prefix}{number}" for number in count())

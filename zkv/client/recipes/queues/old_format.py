@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zkv.client.plans import FetchMap, FullClient, Step
+from zkv.client.plans import ClientIdentity, FetchMap, FullClient, Procedure, Step
 from zkv.client.recipes.queues.layout import JobRow, QueueKeys
 from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.scan import Scan
@@ -53,6 +53,11 @@ class OldJob(NamedTuple):
     def priority(self) -> int:
         return MAX_PRIORITY - int(self.id[:2], 16)
 
+    @property
+    def next_or_last_due_ms(self) -> int | None:
+        """The due time, which for a new job without a delay is when it was put. None if a worker has cleared it."""
+        return self.due_ms or (None if self.tries or len(self.id) < 16 else int(self.id[2:16], 16) // 1000)
+
     def packed(self) -> bytes:
         return _HEADER.pack(*self[2:6]) + wire.pack(self.value)
 
@@ -66,12 +71,20 @@ Change = Callable[[OldJob, int], OldJob]
 """Returns the new state of a job, given its state and the time."""
 
 
-def _parse(key: str, version: int, stored: Any) -> OldJob | None:
+def parse_job(key: str, version: int, stored: Any) -> OldJob | None:
+    """Return the job in an entry, or None if the entry is not one."""
     try:
         job = OldJob._make((key, version, *_HEADER.unpack_from(stored), wire.unpack(stored[_HEADER.size :])))
     except (struct.error, TypeError, ValueError):
         return None
     return job if _ID.fullmatch(job.id) else None
+
+
+def read_clock(client: ClientIdentity, key: str = CLOCK_KEY, *, stored: bool = False) -> Procedure[int | None]:
+    """Return the time to which `due_ms` refers, or None if no client has needed that clock."""
+    plan = raw_plan(client, bytes((operations.GET, operations.TTL)), [key] * 2, stored=stored)
+    ends, left = raise_errors((yield plan))
+    return ends.value - left.value if type(ends.value) is int and (left.value or 0) > 0 else None
 
 
 class OldJobs:
@@ -81,10 +94,8 @@ class OldJobs:
         self.client, self.keys = client, keys
 
     def read_clock(self) -> Generator[Step, Any, int | None]:
-        """Return the time to which `due_ms` refers, or None if no client has needed that clock."""
-        plan = raw_plan(self.client, bytes((operations.GET, operations.TTL)), [CLOCK_KEY] * 2)
-        ends, left = raise_errors((yield plan))
-        return ends.value - left.value if type(ends.value) is int and (left.value or 0) > 0 else None
+        """Read the clock of this queue's namespace."""
+        return read_clock(self.client)
 
     def now_ms(self) -> Generator[Step, Any, int]:
         """Return the time to which `due_ms` refers, and start the clock if necessary."""
@@ -104,7 +115,7 @@ class OldJobs:
         found: list[OldJob] = []
         while True:
             for page in (yield from scan.steps(self.client)):
-                found += filter(None, map(_parse, map(str, page.keys), page.versions, page.values))
+                found += filter(None, map(parse_job, map(str, page.keys), page.versions, page.values))
             if scan.done or is_quick:
                 return sorted(found, key=lambda job: job.key), scan.done
 
@@ -113,7 +124,7 @@ class OldJobs:
         keys = [job.key for job in jobs]
         replies = raise_errors((yield raw_plan(self.client, operations.GET, keys))) if keys else []
         return [
-            job for key, reply in zip(keys, replies, strict=True) if (job := _parse(key, reply.version, reply.value))
+            job for key, reply in zip(keys, replies, strict=True) if (job := parse_job(key, reply.version, reply.value))
         ]
 
     def values(self, jobs: Sequence[OldJob]) -> Generator[Step, Any, list[Any]]:

@@ -1,0 +1,232 @@
+"""`zkv queue` against a real cluster."""
+
+import json
+import pickle
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+from celery import Celery
+
+from tests.process.support import WAIT_S, cluster_of_module, eventually, invoke
+from tests.support.queues import jobs_in_each_state, put_old_jobs
+from tests.support.wording import check_wording
+from zkv import OutOfMemory
+from zkv.client.recipes.queues import listing
+from zkv.codecs import PickleCodec
+from zkv.core.protocol.collections import STATES
+
+pytestmark = pytest.mark.process
+CONTROLS = "a:%\x1b[2J\n\x9b"
+
+
+@dataclass
+class Letter:
+    to: str
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=16) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        yield kv
+        kv._flush_all()
+
+
+@pytest.fixture
+def shop(cluster, kv):
+    with cluster.client(timeout_s=WAIT_S, namespace="shop") as shop:
+        yield shop
+
+
+class Shell:
+    def __init__(self, manager):
+        self.variables = {"ZKV_MANAGER": manager, "ZKV_TIMEOUT": str(WAIT_S)}
+
+    def __call__(self, *arguments, status=0, stdin=None):
+        done = invoke("client", "queue", *arguments, stdin=stdin, **self.variables)
+        assert done.exit_code == status, done.stderr
+        return done
+
+    def json(self, *arguments, **options):
+        return list(map(json.loads, self("--json", *arguments, **options).stdout.splitlines()))
+
+    def counts(self, *arguments):
+        return {(row["namespace"], row["queue"]): [row[state] for state in STATES] for row in self.json(*arguments)}
+
+
+@pytest.fixture
+def queue(cluster, kv):
+    return Shell(cluster.manager)
+
+
+def snapshot(*clients):
+    return [sorted((entry.key, entry.version) for entry in kv.scan()) for kv in clients]
+
+
+def test_list_and_counts_show_each_state_and_namespace(queue, kv, shop):
+    assert queue().stdout == ""
+    jobs_in_each_state(kv, "mail")
+    shop.queue("mail").put("later", delay_s=600)
+    kv.deque("zkv:queue:deque:0").append(1)
+    assert queue.counts() == queue.counts("list") == {(None, "mail"): [1, 1, 1, 1], ("shop", "mail"): [0, 1, 0, 0]}
+    assert [row["oldest_ready_s"] is None for row in queue.json()] == [False, True]
+    assert queue.counts("counts", "mail") == {(None, "mail"): [1, 1, 1, 1]}
+    only_shop = {("shop", "mail"): [0, 1, 0, 0]}
+    assert queue.counts("--namespace", "shop") == queue.counts("--namespace", "shop", "counts", "mail") == only_shop
+    assert queue.counts("--namespace", "other", "list", "--namespace", "shop") == only_shop
+    check_wording(queue("--namespace", "shop").stdout)
+
+
+def test_list_of_a_large_cluster_scans_no_keys_and_has_all_pages(queue, kv, monkeypatch):
+    names = [f"q{number:03}" for number in range(300)]
+    for name in names:
+        kv.queue(name).put(1)
+    monkeypatch.setattr(listing, "SMALL_CLUSTER_ENTRIES", 100)
+    monkeypatch.setattr(listing, "SHARDS_AT_ONCE", 12)
+    monkeypatch.delattr(listing, "Scan")
+    assert [row["queue"] for row in queue.json()] == names
+
+
+def test_jobs_are_shown_with_their_states_and_left_as_they_are(queue, kv):
+    ids = jobs_in_each_state(kv, "mail")
+    before = snapshot(kv)
+    rows = queue.json("jobs", "mail")
+    assert [(row["id"], row["state"], row["value"]) for row in rows] == [(ids[state], state, state) for state in STATES]
+    assert [(row["tries"], row["due_in_s"] is None) for row in rows] == [(0, True), (0, False), (1, False), (1, True)]
+    assert queue.json("dead", "mail") == queue.json("jobs", "mail", "--state", "dead") == rows[3:]
+    assert [line.split()[:2] for line in queue("jobs", "mail").stdout.splitlines()[1:]] == [
+        [ids[state], state] for state in STATES
+    ]
+    assert snapshot(kv) == before
+
+
+def test_many_dead_letters_are_shown_and_revived(queue, shop):
+    jobs = shop.queue("mail", tries=1)
+    ids = jobs.put_many(range(600))
+    jobs.release(*jobs.take_many(600))
+    queue.variables["ZKV_MANAGER"] += "/shop"
+    limited = queue("dead", "mail")
+    assert len(limited.stdout.splitlines()) == 101
+    check_wording(limited.stderr)
+    assert [row["id"] for row in queue.json("dead", "mail", "--all")] == ids
+    (result,) = queue.json("revive", "mail", ids[500], ids[500], "unknown", status=1)
+    assert (result["revived"], result["missing"]) == (1, ["unknown"])
+    job = jobs.take(0)
+    assert (job.value, job.tries) == (500, 1)
+    check_wording(queue("revive", "mail", job.id, status=1).stderr.replace(job.id, "ID"))
+    assert queue.json("revive", "mail", "--all")[0]["revived"] == 599
+    assert jobs.counts() == {"ready": 599, "delayed": 0, "taken": 1, "dead": 0}
+    check_wording(queue("dead", "mail").stderr)
+
+
+def test_put_takes_types_delay_and_priority(queue, kv):
+    queue("put", "mail", "low", "--priority", "-5")
+    queue("put", "mail", "later", "--delay", "600")
+    queue("put", "mail", "-", "--type", "bytes", stdin=b"\xff")
+    first = queue("put", "mail", '{"to": 1}', "--type", "json", "--priority", "5").stdout.strip()
+    (result,) = queue.json("put", "mail", "-3", "--type", "int")
+    jobs = kv.queue("mail").take_many(9, 0)
+    assert [job.value for job in jobs] == [{"to": 1}, b"\xff", -3, "low"]
+    assert (jobs[0].id, jobs[2].id) == (first, result["id"])
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["mail", "revive mail", "revive mail id --all", "put mail x --type int", "put mail x --delay nan", "counts "],
+)
+def test_wrong_usage_changes_nothing(queue, kv, line):
+    assert (queue(*line.split(" "), status=2).stdout, kv.count()) == ("", 0)
+
+
+@pytest.mark.parametrize("typed", ["mial", "Mail", "celery", "orders", "zkv:queue:mail:0", "unlike"])
+def test_mistyped_name_is_an_empty_queue_with_a_suggestion(queue, kv, shop, typed):
+    for jobs in (kv.queue("mail"), kv.queue("kombu.celery"), shop.queue("orders")):
+        jobs.put(1)
+    assert queue.counts("counts", typed) == {(None, typed): [0, 0, 0, 0]}
+    (note,) = {queue(*words).stderr for words in (("counts", typed), ("dead", typed), ("revive", typed, "--all"))}
+    check_wording(note)
+
+
+def test_key_of_a_queue_with_another_value_is_an_error(queue, kv):
+    kv.put(kv.queue("mail").key, "text")
+    assert (queue.json("counts", "mail", status=6)[0]["error"], queue.json()) == ("WrongType", [])
+
+
+def test_control_characters_are_escaped_and_json_is_exact(queue, kv):
+    kv.queue(CONTROLS).put_many([CONTROLS, [CONTROLS], CONTROLS * 1000])
+    for lines, words in ((2, ()), (4, ("jobs", CONTROLS)), (1, ("dead", CONTROLS)), (1, ("jobs", CONTROLS + "x"))):
+        done = queue(*words)
+        text = done.stdout + done.stderr
+        assert (text.count("\n"), text.replace("\n", "").isprintable(), len(text) < 1000) == (lines, True, True)
+    assert [(row["queue"], row["value"]) for row in queue.json("jobs", CONTROLS)][2] == (CONTROLS, CONTROLS * 1000)
+
+
+def test_values_are_shown_without_unpickling(queue, cluster, kv, monkeypatch):
+    kv.queue("mail").put(Letter("ada"))
+    with cluster.client(timeout_s=WAIT_S, codec=PickleCodec()) as pickling:
+        pickling.queue("mail").put(ValueError("pickled"))
+    app = Celery(broker=cluster.manager.replace("tcp:", "zkv:"), set_as_current=False)
+    with app.connection_for_write() as connection:
+        app.send_task("shop.add", (1, 2), {"unit": "kg"}, serializer="pickle", connection=connection)
+    app.close()
+    monkeypatch.delattr(pickle, "loads")
+    assert [list(row["value"]) for row in queue.json("jobs", "mail")] == [["to"], ["base64"]]
+    assert "Letter(to='ada')" in queue("jobs", "mail").stdout
+    assert queue("jobs", "kombu.celery").stdout.endswith("task shop.add (1, 2) {'unit': 'kg'}\n")
+
+
+def test_jobs_of_release_01_are_shown_where_they_are(queue, kv, shop, monkeypatch):
+    put_old_jobs(shop, "old", ["first"])
+    ids = put_old_jobs(kv, "mail", ["poison", "second"])
+    jobs = kv.queue("mail")
+    kv._run(jobs._old.take(1, 0, 1))
+    jobs.put("new")
+    before = snapshot(kv, shop)
+    everything = {(None, "mail"): [2, 0, 0, 1], ("shop", "old"): [1, 0, 0, 0]}
+    assert queue.counts() == everything
+    assert all(0 <= row["oldest_ready_s"] < 600 for row in queue.json())
+    assert [row["value"] for row in queue.json("jobs", "mail")] == ["new", "second", "poison"]
+    assert queue.counts("counts", "old", "--namespace", "shop") == {("shop", "old"): [1, 0, 0, 0]}
+    monkeypatch.setattr(listing, "SMALL_CLUSTER_ENTRIES", 0)
+    assert (queue.counts(), queue.counts("list", "--scan")) == ({(None, "mail"): [1, 0, 0, 0]}, everything)
+    check_wording(queue().stderr)
+    assert snapshot(kv, shop) == before
+    queue("revive", "mail", ids[0])
+    assert sorted(job.value for job in jobs.take_many(9, 0) + jobs.take_many(9, 0)) == ["new", "poison", "second"]
+
+
+def test_full_node_shows_and_revives_jobs_but_refuses_a_put(steady_cluster):
+    cluster = steady_cluster(1, 1, shards=4, memory_limit="1MiB")
+    queue = Shell(cluster.manager)
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        ids = jobs_in_each_state(kv, "mail")
+        for size in (20_000, 100):
+            with suppress(OutOfMemory):
+                for _ in range(10_000):
+                    kv.queue("filler").put(bytes(size))
+    assert queue.json("put", "mail", "x" * 20_000, status=3)[0]["error"] == "OutOfMemory"
+    assert queue.json("dead", "mail")[0]["id"] == ids["dead"]
+    queue("revive", "mail", "--all")
+    assert queue.counts()[None, "mail"] == [2, 1, 1, 0]
+
+
+def test_list_without_a_node_has_the_other_queues_and_fails(steady_cluster):
+    cluster = steady_cluster(2, 1, shards=4)
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        for number in range(20):
+            kv.queue(f"q{number}").put(1)
+    cluster.pause("server2")
+
+    def partial_list():
+        done = invoke("main", "queue", "--json", "--timeout", "0.5", ZKV_MANAGER=cluster.manager)
+        assert done.exit_code in (3, 4)
+        return [row for row in map(json.loads, done.stdout.splitlines()) if "queue" in row]
+
+    assert len(eventually(partial_list, "server1 replies in time")) < 20
+    cluster.resume("server2")

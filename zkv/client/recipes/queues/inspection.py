@@ -1,0 +1,121 @@
+"""Show the jobs of one queue to the commands and the web page.
+
+Unlike the methods of a `WorkQueue`, looking at a queue writes nothing: jobs in the format of zkv 0.1 stay where they
+are. Values are returned in their stored form.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from functools import cached_property
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from zkv.client.recipes.queues.job import Job
+from zkv.client.recipes.queues.listing import QueueSummary, old_time_ms, summarize_old
+from zkv.client.recipes.queues.old_format import OldJob
+from zkv.core.protocol.collections import STATES
+from zkv.errors import Unsupported
+
+if TYPE_CHECKING:
+    from zkv.client.sync_client import Client
+
+PAGE_JOBS: Final = 256
+_OLD_VALUES_AT_ONCE: Final = 16
+"""Few, because such a request has no limit on its size."""
+_LINES_OF_STATE: Final = {"ready": b"DRT", "delayed": b"D", "taken": b"LT", "dead": b"L"}
+"""The lines of `queue.page` in which the jobs of each state can be."""
+_STATE_IF_NOT_DUE: Final = {b"D": "delayed", b"L": "taken", b"T": "taken"}
+
+
+class JobInfo(NamedTuple):
+    """A job as it was seen."""
+
+    id: str
+    state: str
+    stored: Any
+    """The encoded value, or None if it was evicted or deleted."""
+    priority: int
+    tries: int
+    due_in_ms: int | None
+    """The time until a delay or a claim ends. For a ready or dead job, minus its age. None if unknown."""
+
+
+def _id_text(name: bytes) -> str:
+    return name.decode(errors="backslashreplace")
+
+
+class QueueInspector:
+    """One look at a queue. Its methods raise ZkvError."""
+
+    def __init__(self, kv: Client, name: str, *, with_old_jobs: bool = True) -> None:
+        """`with_old_jobs` costs one scan of a 64th of the shards, or of all shards in a namespace."""
+        self._kv, self._queue, self._with_old_jobs = kv, kv.queue(name), with_old_jobs
+
+    def _call(self, verb: str, *arguments: Any) -> Any:
+        return self._kv._run(self._kv._call_collection(self._queue.key, (f"queue.{verb}", *arguments)))
+
+    @cached_property
+    def _old(self) -> tuple[list[OldJob], int]:
+        """The jobs in the old format, and the time of their clock."""
+        jobs = self._kv._run(self._queue._old.scan())[0] if self._with_old_jobs else []
+        return jobs, old_time_ms(self._kv, self._kv.namespace or "") if jobs else 0
+
+    def _old_in(self, state: str) -> list[OldJob]:
+        jobs, now_ms = self._old
+        return [job for job in jobs if job.status_at(now_ms) == state]
+
+    def summary(self) -> QueueSummary:
+        """Return the number of jobs in each state."""
+        old = summarize_old(*self._old)
+        for verb in ("summary", "counts"):
+            with suppress(Unsupported):
+                return old.plus(QueueSummary(*self._call(verb)))
+        return old
+
+    def jobs(self, state: str, page_jobs: int = PAGE_JOBS) -> Iterator[JobInfo]:
+        """Yield the jobs in a state. Each job that stays as it is until the end is yielded once."""
+        try:
+            yield from self._jobs_by_state(state, min(page_jobs, PAGE_JOBS))
+        except Unsupported:
+            with suppress(Unsupported):
+                yield from self._jobs_by_line(state)
+        old = self._old_in(state)
+        for start in range(0, len(old), _OLD_VALUES_AT_ONCE):
+            part = old[start : start + _OLD_VALUES_AT_ONCE]
+            for job, stored in zip(part, self._kv._run(self._queue._old.values(part)), strict=True):
+                due_ms = job.next_or_last_due_ms
+                due_in_ms = None if due_ms is None else due_ms - self._old[1]
+                yield JobInfo(job.id, state, stored, job.priority, job.tries, due_in_ms)
+
+    def _jobs_by_state(self, state: str, page_jobs: int) -> Iterator[JobInfo]:
+        after = b""
+        while after is not None:
+            rows, after = self._call("jobs", STATES.index(state), after, page_jobs)
+            yield from (JobInfo(_id_text(name), state, *others) for name, *others in rows)
+
+    def _jobs_by_line(self, state: str) -> Iterator[JobInfo]:
+        """Yield the jobs from nodes that lack the feature `queue-views`, and do not tell how long a job has waited."""
+        for code in _LINES_OF_STATE[state]:
+            after = line = bytes((code,))
+            while True:
+                rows, after = self._call("page", after)
+                if after is None or not after.startswith(line):
+                    break
+                for name, stored, priority, delay_ms, tries, is_last in rows:
+                    if state == (_STATE_IF_NOT_DUE.get(line, "ready") if delay_ms else "dead" if is_last else "ready"):
+                        yield JobInfo(_id_text(name), state, stored, priority, tries, delay_ms or None)
+
+    def dead_letters(self, ids: Collection[str] | None = None) -> list[Job]:
+        """Return the dead letters that have one of `ids`, or all. They have no values, and are only for `revive`."""
+        claims: dict[str, int | OldJob] = {}
+        skipped = 0
+        with suppress(Unsupported):
+            while (ids is None or len(claims) < len(ids)) and (page := self._call("dead", skipped, PAGE_JOBS)):
+                skipped += len(page)
+                claims.update(
+                    (_id_text(name), claim) for name, claim, *_ in page if ids is None or _id_text(name) in ids
+                )
+        claims.update((job.id, job) for job in self._old_in("dead") if ids is None or job.id in ids)
+        return [Job(self._queue, name, claim, 0, None, -inf) for name, claim in claims.items()]

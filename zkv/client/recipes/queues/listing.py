@@ -1,0 +1,204 @@
+"""List the queues of a cluster with their sizes, for the commands, the web page and the metrics. Nothing is written.
+
+Nodes keep an index of their queues, so `list_queues` costs the same however many keys and jobs there are. It does not
+find the jobs in the format of zkv 0.1, and it needs the feature `queue-views`. `scan_for_queues` has neither
+restriction, but it reads the names of all keys, so it is used only if the cluster is small or there is no other way.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from zkv.client.collections.calls import result_of
+from zkv.client.plans import FetchMap
+from zkv.client.recipes.queues.layout import KEY_PREFIX, QueueKeys, queue_name, queue_of_old_job
+from zkv.client.recipes.queues.old_format import CLOCK_KEY, OldJob, parse_job, read_clock
+from zkv.client.recipes.raw_ops import raise_errors, raw_plan
+from zkv.client.scan import Scan
+from zkv.core import operations
+from zkv.core.namespaces import MARKER, prefix_of, split
+from zkv.core.protocol import wire
+from zkv.errors import Unsupported, UsageError, WrongType, ZkvError
+from zkv.runtime.system import wall_us
+
+if TYPE_CHECKING:
+    from zkv.client.sync_client import Client
+
+SHARDS_AT_ONCE: Final = 1024
+COUNTS_AT_ONCE: Final = 128
+SMALL_CLUSTER_ENTRIES: Final = 10_000
+"""A scan of this many entries takes only milliseconds."""
+_COUNTS_CALL: Final = wire.pack([(operations.COLLECTION, wire.pack(["queue.counts"]), 0)])
+
+
+class QueueId(NamedTuple):
+    """The name of a queue in the whole cluster."""
+
+    namespace: str
+    """The empty string for a queue outside all namespaces."""
+    name: str
+
+
+class QueueSummary(NamedTuple):
+    """The number of a queue's jobs in each state."""
+
+    ready: int = 0
+    delayed: int = 0
+    taken: int = 0
+    dead: int = 0
+    oldest_ready_ms: int | None = None
+    """For how long the oldest ready job has been ready. None if no job is ready, or if that time is unknown."""
+
+    @property
+    def jobs(self) -> int:
+        return self.ready + self.delayed + self.taken + self.dead
+
+    def plus(self, other: QueueSummary) -> QueueSummary:
+        """Return the summary of the jobs of both."""
+        ages = [age for age in (self.oldest_ready_ms, other.oldest_ready_ms) if age is not None]
+        waiting = self.ready + other.ready, self.delayed + other.delayed
+        return QueueSummary(*waiting, self.taken + other.taken, self.dead + other.dead, max(ages, default=None))
+
+
+Summaries = dict[QueueId, QueueSummary]
+
+
+@dataclass
+class Listing:
+    """The queues that are stored as collections, in all namespaces."""
+
+    queues: Summaries = field(default_factory=dict)
+    entries: int = 0
+    """The number of entries that a scan would examine."""
+    error: ZkvError | None = None
+    """Why some shards are missing, if any are."""
+
+    @property
+    def is_cheap_to_scan(self) -> bool:
+        return self.error is None and self.entries <= SMALL_CLUSTER_ENTRIES
+
+
+@dataclass
+class ScanResult:
+    """What a scan of the keys has found."""
+
+    collections: list[str] = field(default_factory=list)
+    """The stored keys of the queues that are collections."""
+    old_jobs: Summaries = field(default_factory=dict)
+    """The jobs in the format of zkv 0.1."""
+
+
+def list_queues(kv: Client) -> Listing | None:
+    """Return the queues from the nodes' indexes, or None if the cluster is too old for that. Raises ZkvError.
+
+    The list is not a snapshot. If only some shards are unavailable, it has the queues of the others.
+    """
+    listing, sizes = Listing(), dict[int, int]()
+    cursors = dict.fromkeys(range(len(kv._run(FetchMap(None)).shards)), 0)
+    while cursors:
+        shards = list(islice(cursors, SHARDS_AT_ONCE))
+        operands = [cursors.pop(shard) for shard in shards]
+        plan = raw_plan(kv, operations.QUEUES, [""] * len(shards), operands=operands, shards=shards, stored=True)
+        for shard, reply in zip(shards, kv._run(plan), strict=True):
+            if isinstance(reply, Unsupported):
+                return None
+            if isinstance(reply, ZkvError):
+                listing.error = reply
+                continue
+            sizes[shard] = reply.version
+            rows, cursor = reply.value or ((), None)
+            listing.queues.update((queue, QueueSummary(*row)) for key, *row in rows if (queue := _queue_under(key)))
+            if cursor is not None:
+                cursors[shard] = cursor
+    listing.entries = sum(sizes.values())
+    return listing
+
+
+def _queue_under(stored: str | bytes) -> QueueId | None:
+    """Return the queue whose collection has this stored key, or None if no queue has it."""
+    namespace, key = split(stored)
+    with suppress(UsageError):
+        if isinstance(key, str) and QueueKeys(name := queue_name(key)).collection == key:
+            return QueueId(namespace or "", name)
+    return None
+
+
+def _prefix(namespace: str) -> str:
+    return prefix_of(namespace) if namespace else ""
+
+
+def has_had_old_workers(kv: Client, namespace: str = "") -> bool:
+    """Return whether any client has taken a job in the format of zkv 0.1. Raises ZkvError."""
+    return kv._run(read_clock(kv, _prefix(namespace) + CLOCK_KEY, stored=True)) is not None
+
+
+def scan_for_queues(kv: Client, namespace: str | None = None) -> ScanResult:
+    """Scan the keys of a namespace for queues, or all keys if it is None. Raises ZkvError."""
+    result = ScanResult()
+    for prefix in (KEY_PREFIX, MARKER) if namespace is None else (_prefix(namespace) + KEY_PREFIX,):
+        scan = Scan(wire.SCAN_KEYS, prefix, stored=True)
+        while not scan.done:
+            keys = [key for page in kv._next_pages(scan) for key in map(str, page.keys) if KEY_PREFIX in key]
+            result.collections += filter(_queue_under, keys)
+            _add_old_jobs(kv, keys, result.old_jobs)
+    return result
+
+
+def _add_old_jobs(kv: Client, keys: Iterable[str], summaries: Summaries) -> None:
+    """Add the old jobs under some of the stored keys to `summaries`."""
+    owners: dict[str, QueueId] = {}
+    for key in keys:
+        namespace, rest = split(key)
+        if name := queue_of_old_job(str(rest)):
+            owners[key] = QueueId(namespace or "", name)
+    if not owners:
+        return
+    jobs: dict[QueueId, list[OldJob]] = {}
+    replies = raise_errors(kv._run(raw_plan(kv, operations.GET, list(owners), stored=True)))
+    for (key, queue), reply in zip(owners.items(), replies, strict=True):
+        if job := parse_job(key, reply.version, reply.value):
+            jobs.setdefault(queue, []).append(job)
+    times_ms = {namespace: old_time_ms(kv, namespace) for namespace in {queue.namespace for queue in jobs}}
+    for queue, found in jobs.items():
+        summaries[queue] = summaries.get(queue, QueueSummary()).plus(summarize_old(found, times_ms[queue.namespace]))
+
+
+def old_time_ms(kv: Client, namespace: str) -> int:
+    """Return the time to which the old jobs of a namespace refer, without starting their clock. Raises ZkvError."""
+    clock_ms: int | None = kv._run(read_clock(kv, _prefix(namespace) + CLOCK_KEY, stored=True))
+    return wall_us() // 1000 if clock_ms is None else clock_ms
+
+
+def summarize_old(jobs: Sequence[OldJob], now_ms: int) -> QueueSummary:
+    """Return the summary of jobs in the old format."""
+    counts = Counter(job.status_at(now_ms) for job in jobs)
+    times_ms = [job.next_or_last_due_ms for job in jobs if job.status_at(now_ms) == "ready"]
+    oldest_ms = min(filter(None, times_ms), default=None)
+    return QueueSummary(**counts, oldest_ready_ms=None if oldest_ms is None else max(0, now_ms - oldest_ms))
+
+
+def count_collections(kv: Client, keys: Sequence[str]) -> Summaries:
+    """Return the summaries of `ScanResult.collections`, without ages, which old nodes do not know. Raises ZkvError."""
+    summaries: Summaries = {}
+    shard_map = kv._run(FetchMap(None))
+    for start in range(0, len(keys), COUNTS_AT_ONCE):
+        part = keys[start : start + COUNTS_AT_ONCE]
+        plan = raw_plan(kv, operations.EVALUATE, part, values=[_COUNTS_CALL] * len(part), stored=True)
+        for key, reply in zip(part, kv._run(plan), strict=True):
+            if isinstance(reply, WrongType | Unsupported):  # the key holds something else
+                continue
+            summary = QueueSummary(*result_of(raise_errors([reply])[0], key, shard_map))
+            if summary.jobs and (queue := _queue_under(key)):
+                summaries[queue] = summary
+    return summaries
+
+
+def merged(queues: Summaries, old_jobs: Summaries) -> Summaries:
+    """Return the summaries of the jobs in both formats, ordered by namespace and name."""
+    both = queues | {queue: summary.plus(queues.get(queue, QueueSummary())) for queue, summary in old_jobs.items()}
+    return dict(sorted(both.items()))

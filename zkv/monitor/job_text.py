@@ -1,0 +1,67 @@
+"""Describe queues and jobs for people. Values are decoded without running or importing any code of the application."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any, Final
+
+from zkv.client.recipes.queues.inspection import JobInfo
+from zkv.client.recipes.queues.listing import QueueSummary
+from zkv.client.recipes.queues.migration import MISSING_VALUE
+from zkv.core.protocol import wire
+from zkv.errors import ZkvError
+from zkv.monitor.summaries import format_duration
+from zkv.text.opaque_values import DISPLAY_ENCODING
+from zkv.text.render import as_text, byte_count
+
+DECODED_BYTES: Final = 2**18
+"""A larger value is not decoded for a preview, because its objects could take a hundred times its size."""
+_TIMES: Final = {"ready": "for {}", "delayed": "due in {}", "taken": "times out in {}", "dead": "for {}"}
+
+
+def age_text(summary: QueueSummary) -> str:
+    """Return the age of a queue's oldest ready job."""
+    if summary.oldest_ready_ms is None:
+        return "unknown" if summary.ready else "-"
+    return format_duration(summary.oldest_ready_ms)
+
+
+def time_text(job: JobInfo) -> str:
+    """Return how long a job has been in its state, or how long it will remain in it."""
+    if job.due_in_ms is None:
+        return "-"
+    return _TIMES[job.state].format(
+        format_duration(-job.due_in_ms if job.state in ("ready", "dead") else job.due_in_ms)
+    )
+
+
+def job_value(job: JobInfo) -> Any:
+    """Return the value of a job for display. Raises ZkvError if it is missing or cannot be decoded."""
+    if job.stored is None or job.stored == MISSING_VALUE:
+        raise ZkvError("the value was evicted or deleted")
+    return DISPLAY_ENCODING.decode(job.stored)
+
+
+def value_preview(job: JobInfo, chars: int) -> str:
+    """Return the value of a job as one printable line of at most `chars` characters."""
+    try:
+        if isinstance(job.stored, str | bytes):
+            text = as_text(_celery_call(job.stored) or job.stored[: chars + 1])
+        elif (size := len(wire.pack(job.stored))) > DECODED_BYTES:
+            text = f"(a value of {byte_count(size)})"
+        else:
+            text = as_text(job_value(job))
+    except (ZkvError, RecursionError) as error:
+        text = as_text(f"({error})")
+    return text if len(text) <= chars else text[: chars - 1] + "…"
+
+
+def _celery_call(value: str | bytes) -> str | None:
+    """Return the task and its arguments from the headers of a Celery message. Its body may be a pickle."""
+    if isinstance(value, str) and len(value) <= DECODED_BYTES and '"argsrepr"' in value:
+        with suppress(ValueError, KeyError, TypeError, RecursionError):
+            headers = json.loads(value)["headers"]
+            keywords = "" if headers["kwargsrepr"] == "{}" else f" {headers['kwargsrepr']}"
+            return f"task {headers['task']} {headers['argsrepr']}{keywords}"
+    return None
