@@ -19,6 +19,7 @@ pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.stalls"]
 
 EXTENDED = (
     "tests/compat/test_manager_state.py",
+    "tests/compat/test_queue_command_with_release.py",
     "tests/compat/test_recipes_with_release.py",
     "tests/compat/test_refused_start.py",
     "tests/compat/test_stored_data.py::test_run_directory",

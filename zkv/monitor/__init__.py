@@ -6,6 +6,8 @@ summaries      a one-line summary of the cluster's state, and a timeline of its 
 transactions   the totals of transactions, and the largest partitions
 top            the hottest and largest keys, and the share of each namespace
 slow_requests  the keys in the slow requests of earlier releases
+queues         polls the work queues
+job_text       describes queues and jobs
 canary         a small write load that detects lost writes, duplicated writes and stalls
 fault_guards   safety checks before a fault is injected on purpose
 """

@@ -8,6 +8,7 @@ page      the layout of the page, and its refresh timer
 charts    nodes and events as HTML, and throughput and latency as a chart
 keys      the key browser and editor
 top       the hottest and largest keys, and the namespaces; top_metrics exports them
+queues    the work queues and their jobs; queue_metrics exports them
 faults    the fault injection controls
 metrics   the Prometheus collector
 widgets   UI elements that the sections share

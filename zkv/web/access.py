@@ -16,7 +16,7 @@ from zkv.core.settings import is_loopback, join_endpoint
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 METRICS_PATH: Final = "/metrics"
-"""This path needs no token, because the metrics name keys only if `is_authorized`."""
+"""This path needs no token. The metrics name namespaces and queues, but keys only if `is_authorized`."""
 
 
 def is_authorized(header: str, token: str) -> bool:

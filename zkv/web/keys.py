@@ -28,7 +28,7 @@ from zkv.core.key_names import name_of
 from zkv.core.keys import TUPLE_PREFIX, partitions_starting_with
 from zkv.core.namespaces import MARKER, MARKER_BYTES, split
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import KIND_NAMES, PAGE_BYTES, Header, header_of
+from zkv.core.protocol.collections import KIND_NAMES, PAGE_BYTES, QUEUE, Header, header_of
 from zkv.core.shardmap import shard_of
 from zkv.core.text import one_line
 from zkv.errors import UsageError, ZkvError
@@ -37,6 +37,7 @@ from zkv.monitor.summaries import format_duration
 from zkv.text.opaque_values import DISPLAY_ENCODING
 from zkv.text.render import byte_count, counted
 from zkv.text.tuple_keys import parse_tuple
+from zkv.web.queues import job_lines
 from zkv.web.widgets import button, html, line, run_blocking, section
 
 PAGE_KEYS: Final = 10
@@ -125,9 +126,9 @@ def _format_items(kv: Client, key: Key, header: Header) -> str:
             return stored[:ITEM_CHARS]
         return DISPLAY_ENCODING.decode(stored) if len(wire.pack(stored)) <= SHOWN_BYTES else ...
 
-    items = first_items(kv, key, header.kind, decode)
-    lines = [brief.repr(item)[: 2 * ITEM_CHARS] for item in items]
-    return "\n".join(lines + [f"… and {header.length - len(items):,} more"] * (header.length > len(items)))
+    lines = job_lines(kv, key) if header.kind == QUEUE else []
+    lines = lines or [brief.repr(item)[: 2 * ITEM_CHARS] for item in first_items(kv, key, header.kind, decode)]
+    return "\n".join(lines + [f"… and {header.length - len(lines):,} more"] * (header.length > len(lines)))
 
 
 class KeyTable:

@@ -1,7 +1,7 @@
 """The page of one visitor.
 
-Its sections are, in order: health, nodes and shards, performance, events, keys, top keys, and fault injection. A timer
-compares the observer's view with the previous one, and only the changed parts are sent to the browser.
+Its sections are, in order: health, nodes and shards, performance, events, keys, top keys, queues, and fault injection.
+A timer compares the observer's view with the previous one, and only the changed parts are sent to the browser.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from nicegui import ui
 from zkv.client import Client
 from zkv.core.placement.initial import natural_order
 from zkv.monitor.observer import ALL, Observer, View
+from zkv.monitor.queues import QueueMonitor
 from zkv.text.cluster import remarks
 from zkv.text.render import counted
 from zkv.web import charts
 from zkv.web.faults import FaultActions, FaultsSection
 from zkv.web.keys import KeysSection
+from zkv.web.queues import QueuesSection
 from zkv.web.top import TopSection
 from zkv.web.widgets import choice, html, section, set_choices
 
@@ -35,7 +37,15 @@ _MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "backfill",
 class DashboardPage:
     """Builds the page for one visitor, and refreshes it from the observer's view."""
 
-    def __init__(self, observer: Observer, kv: Client, injector: FaultActions | None, *, allow_changes: bool) -> None:
+    def __init__(
+        self,
+        observer: Observer,
+        queues: QueueMonitor,
+        kv: Client,
+        injector: FaultActions | None,
+        *,
+        allow_changes: bool,
+    ) -> None:
         self._observer = observer
         self._view = View()
         self._health = ""
@@ -61,6 +71,7 @@ class DashboardPage:
             self._timeline = html().classes("scroll").props("tabindex=0")
         KeysSection(kv, observer, allow_changes=allow_changes)
         self._top = TopSection()
+        QueuesSection(kv, queues, allow_changes=allow_changes)
         self._faults = None if injector is None else FaultsSection(injector)
         self._show()
         ui.timer(TICK_S, self._show)

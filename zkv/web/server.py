@@ -1,4 +1,4 @@
-"""The `zkv-web` process: a thread that observes the cluster, and a web server for the page and the metrics."""
+"""The `zkv-web` process: threads that observe the cluster, and a web server for the page and the metrics."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ from prometheus_client import generate_latest
 
 from zkv.client import Client
 from zkv.monitor.observer import Observer
+from zkv.monitor.queues import QueueMonitor
 from zkv.web.access import METRICS_PATH, is_authorized, with_access_control
 from zkv.web.faults import FaultActions
 from zkv.web.metrics import Metrics
 from zkv.web.page import DashboardPage
+from zkv.web.queue_metrics import QueueMetrics
 
 _ICON: Final = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 8 8">'
@@ -38,17 +40,17 @@ def serve(
 ) -> None:
     """Serve the page and the metrics on `listener` until SIGTERM or SIGINT."""
     app = FastAPI(openapi_url=None)
+    queues = QueueMonitor(kv)
 
     @app.get(METRICS_PATH)
     async def metrics(request: Request) -> Response:
         with_keys = is_authorized(request.headers.get("authorization", ""), token)
-        return Response(
-            generate_latest(Metrics(observer.view, with_keys=with_keys)), media_type="text/plain; version=0.0.4"
-        )
+        text = generate_latest(Metrics(observer.view, with_keys=with_keys)) + generate_latest(QueueMetrics(queues.view))
+        return Response(text, media_type="text/plain; version=0.0.4")
 
     @ui.page("/")
     def page() -> None:
-        DashboardPage(observer, kv, injector, allow_changes=allow_changes)
+        DashboardPage(observer, queues, kv, injector, allow_changes=allow_changes)
 
     ui.run_with(
         app,
@@ -62,7 +64,8 @@ def serve(
         message_history_length=50,
         show_welcome_message=False,
     )
-    threading.Thread(target=_run_observer, args=(observer,), daemon=True).start()
+    for poller in (observer, queues):
+        threading.Thread(target=_run_observer, args=(poller,), daemon=True).start()
     config = uvicorn.Config(
         with_access_control(app, token, any_name=any_name),
         log_level="warning",
@@ -72,7 +75,7 @@ def serve(
     uvicorn.Server(config).run([listener])
 
 
-def _run_observer(observer: Observer) -> None:
+def _run_observer(observer: Observer | QueueMonitor) -> None:
     """Run the observer, and exit the process if it fails. Otherwise the page could show "healthy" forever."""
     try:
         observer.run()

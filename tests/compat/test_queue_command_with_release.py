@@ -1,0 +1,57 @@
+"""`zkv queue` and the monitor of queues on clusters of earlier releases, with the jobs that their clients have put."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.compat.releases import UPGRADABLE, is_available, source_of
+from tests.process.support import WAIT_S, environment, invoke
+from zkv import Client
+from zkv.core.protocol.collections import STATES
+from zkv.monitor.queues import QueueMonitor
+
+pytestmark = pytest.mark.process
+
+OLD_APPLICATION = """
+import sys
+from zkv import Client, LocalCluster
+
+with LocalCluster(nodes=1, replicas=1, shards=4, suspect_ms=10_000, dead_ms=20_000) as cluster:
+    with Client(cluster.manager, timeout_s=60) as kv:
+        jobs = kv.queue("a:b", hide_s=3600, tries=1)
+        jobs.put_many(["dead", "taken"])
+        jobs.release(jobs.take_many(2, 60)[0])
+        jobs.put("ready" * 1000)
+        jobs.put("delayed", delay_s=3600)
+    print(cluster.manager, flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("commit", UPGRADABLE)
+def test_queues_of_an_earlier_release_are_shown_and_revived(commit):
+    if not is_available(commit):
+        pytest.skip("needs git history and click 8.4")
+    source = source_of(commit)
+    line, variables = [sys.executable, "-c", OLD_APPLICATION], environment() | {"PYTHONPATH": str(source)}
+    with subprocess.Popen(line, cwd=source, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        manager = process.stdout.readline().decode().strip()
+
+        def queue(*arguments):
+            done = invoke("main", "queue", *arguments, "--json", ZKV_MANAGER=manager, ZKV_TIMEOUT=str(WAIT_S))
+            assert (done.exit_code, done.stderr) == (0, "")
+            return list(map(json.loads, done.stdout.splitlines()))
+
+        for (row,) in (queue(), queue("counts", "a:b")):
+            assert (row["queue"], [row[state] for state in STATES]) == ("a:b", [1, 1, 1, 1])
+            assert row["oldest_ready_s"] is None if UPGRADABLE[commit] == "0.2.0" else row["oldest_ready_s"] < 600
+        shown = [(row["state"], row["value"]) for row in queue("jobs", "a:b")]
+        assert shown == [(state, state * (1000 if state == "ready" else 1)) for state in STATES]
+        assert queue("revive", "a:b", "--all")[0]["revived"] == 1
+        queue("put", "a:b", "new")
+        with Client(manager, timeout_s=WAIT_S) as kv:
+            monitor = QueueMonitor(kv)
+            monitor.poll()
+        assert [summary[:4] for summary in monitor.view.queues.values()] == [(3, 1, 1, 0)]

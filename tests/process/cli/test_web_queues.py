@@ -1,0 +1,162 @@
+"""The queues on the web page in a real browser, their metrics, and the monitor behind both."""
+
+import re
+import subprocess
+
+import pytest
+from prometheus_client import generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.process.cli.test_web import fetch, in_browser
+from tests.process.support import WAIT_S, command, environment, eventually
+from tests.support.browser import browsing
+from tests.support.queues import jobs_in_each_state, put_old_jobs
+from zkv.client.recipes.queues import listing
+from zkv.client.recipes.queues.layout import new_rows
+from zkv.client.recipes.queues.listing import QueueId, QueueSummary
+from zkv.core.namespaces import prefix_of
+from zkv.core.protocol.collections import STATES
+from zkv.monitor import queues as monitoring
+from zkv.monitor.queues import QueueMonitor, QueuesView
+from zkv.web.queue_metrics import LABELLED_QUEUES, QueueMetrics
+
+pytestmark = pytest.mark.process
+MARKUP = "<img src=x onerror=alert(1)>\" title='{{ 1 }}' \\"
+NAMESPACE = "<img src=y onerror=alert(2)>"
+
+
+def samples(text, name):
+    return {
+        (sample.labels.get("namespace"), sample.labels.get("queue")): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.name == name
+    }
+
+
+def put_in_invalid_namespace(kv, name):
+    """Do what only a client of the raw protocol can: the library refuses a namespace with markup."""
+    call = "queue.put", new_rows(kv._codec, [1], 0, 0)
+    kv._run(kv._call_collection(prefix_of(NAMESPACE) + kv.queue(name).key, call))
+
+
+@in_browser
+def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
+    cluster = steady_cluster(1, 1, shards=4, secure=True, allow_changes=True)
+    with cluster.client(timeout_s=WAIT_S) as kv, cluster.client(timeout_s=WAIT_S, namespace="shop") as shop:
+        ids = jobs_in_each_state(shop, MARKUP, MARKUP)
+        put_in_invalid_namespace(kv, "raw")
+        for number in range(10):
+            kv.queue(f"q{number}").put_many(range(15))
+        with browsing(cluster.dashboard) as (page, errors):
+            section = page.get_by_role("region", name="Queues")
+            queues, jobs = section.locator(".counts tbody tr"), section.locator(".jobs tbody tr")
+
+            def press(name):
+                section.get_by_role("button", name=name, exact=True).press("Enter")
+
+            def column(number):
+                return jobs.locator(f"td:nth-child({number})").all_text_contents()
+
+            section.get_by_text(re.compile(r"^queues 1 to 10 of 12\b")).wait_for()
+            press("q3")
+            jobs.nth(9).wait_for()
+            press("More jobs")
+            jobs.nth(14).wait_for()
+            assert column(6) == list(map(str, range(15)))
+            assert section.get_by_role("button", name="Revive").count() == 0
+
+            press("Next queues")
+            press("raw")
+            section.get_by_text(f"raw in {NAMESPACE}: ").wait_for()
+            assert queues.first.locator("td").all_text_contents()[:3] == ["raw", NAMESPACE, "1"]
+            assert queues.last.locator("td").all_text_contents()[:6] == [MARKUP, "shop", "1", "1", "1", "1"]
+            assert queues.last.get_by_role("button").get_attribute("title") == MARKUP
+            press(MARKUP)
+            jobs.nth(3).wait_for()
+            assert (column(1), column(2)) == ([ids[state] for state in STATES], list(STATES))
+            assert column(6) == [MARKUP + state for state in STATES]
+
+            text = fetch(cluster, "/metrics")[1]
+            for name in ("backlog_jobs", "delayed_jobs", "taken_jobs", "dead_letters"):
+                assert samples(text, f"zkv_queue_{name}")["shop", MARKUP] == 1
+            assert 0 <= samples(text, "zkv_queue_oldest_ready_seconds")["shop", MARKUP] < 600
+
+            press("Revive")
+            eventually(lambda: column(2) == ["ready", "ready", "delayed", "taken"], "the job is revived")
+            assert shop.queue(MARKUP).counts()["dead"] == 0
+
+            page.get_by_label("Key prefix").fill(shop.queue(MARKUP).key)
+            page.get_by_role("button", name="List", exact=True).press("Enter")
+            page.locator(".keys button").first.press("Enter")
+            preview = page.locator(".value", has_text=MARKUP).first.inner_text().splitlines()
+            assert [line.split()[0] for line in preview] == ["ready", "ready", "delayed", "taken"]
+
+            section.get_by_label("Queue or namespace").fill("SHO")
+            eventually(lambda: queues.count() == 1, "the list is filtered")
+            page.set_viewport_size({"width": 360, "height": 740})
+            page.wait_for_function("document.documentElement.scrollWidth <= 360")
+            shop.queue(MARKUP).clear()
+            jobs.first.wait_for(state="detached")
+            assert (page.locator("img").count(), errors) == (0, [])
+
+
+@in_browser
+def test_page_of_a_namespace_has_only_its_queues_and_no_button_that_revives(steady_cluster, tmp_path):
+    cluster = steady_cluster(1, 1, shards=4)
+    with cluster.client(timeout_s=WAIT_S) as kv, cluster.client(timeout_s=WAIT_S, namespace="shop") as shop:
+        jobs_in_each_state(shop, "mail")
+        put_old_jobs(shop, "mail", ["old"])
+        kv.queue("other").put(1)
+    line = command("web", "--manager", f"{cluster.manager}/shop", "--port", "0")
+    with subprocess.Popen(line, env=environment(), stdout=subprocess.PIPE, text=True, cwd=tmp_path) as web:
+        try:
+            with browsing(web.stdout.readline().split()[-1]) as (page, errors):
+                page.get_by_role("button", name="mail", exact=True).click()
+                page.locator(".jobs tbody tr").nth(4).wait_for()
+                assert page.locator(".counts tbody td").all_text_contents()[:-1] == ["mail", "shop", "2", "1", "1", "1"]
+                assert (page.get_by_text("Revive").count(), errors) == (0, [])
+        finally:
+            web.terminate()
+
+
+def test_metrics_have_a_bounded_number_of_labels():
+    queues = {QueueId("", f'q"\n{n}'): QueueSummary(n, 0, 0, 1, 1000 * n) for n in range(1, LABELLED_QUEUES + 4)}
+    queues[QueueId("shop", "ageless")] = QueueSummary(ready=999)
+    text = generate_latest(QueueMetrics(QueuesView(queues, problem=""))).decode()
+    backlog, ages = (samples(text, f"zkv_queue_{name}") for name in ("backlog_jobs", "oldest_ready_seconds"))
+    assert (len(backlog), backlog["", ""], backlog["", 'q"\n5']) == (LABELLED_QUEUES + 1, 1 + 2 + 3 + 4, 5)
+    assert (ages["", ""], backlog.keys() - ages.keys()) == (4, {("shop", "ageless")})
+    assert samples(text, "zkv_queues") == {(None, None): len(queues)}
+
+
+def test_monitor_scans_only_for_a_reason_and_remembers_empty_queues(steady_cluster, monkeypatch):
+    cluster, time_s, scans = steady_cluster(1, 1, shards=4), [0.0], []
+    monkeypatch.setattr(monitoring, "scan_for_queues", lambda kv: scans.append(1) or listing.scan_for_queues(kv))
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        monitor = QueueMonitor(kv, lambda: time_s[0])
+
+        def poll(after_s=monitoring.SCAN_PAUSE_S):
+            time_s[0] += after_s
+            scans.clear()
+            monitor.poll()
+            assert monitor.view.problem == ""
+            return {queue.name: summary.ready for queue, summary in monitor.view.queues.items()}, len(scans)
+
+        assert poll() == ({}, 0)
+        kv.queue("mail").put(1)
+        assert [poll(), poll()] == [({"mail": 1}, 1), ({"mail": 1}, 0)]
+        put_old_jobs(kv, "mail", [1, 2])
+        assert [poll(), poll(1)] == [({"mail": 3}, 1), ({"mail": 3}, 0)]
+        monkeypatch.setattr(listing, "SMALL_CLUSTER_ENTRIES", 0)
+        monitor = QueueMonitor(kv, lambda: time_s[0])
+        assert poll() == ({"mail": 3}, 1)
+        assert kv.queue("mail").clear() == 3
+        assert poll() == ({"mail": 0}, 1)
+        kv.queue("other").put(1)
+        assert [poll(), poll(monitoring.EMPTY_S)] == [({"mail": 0, "other": 1}, 0), ({"other": 1}, 0)]
+        cluster.pause("server1")
+        kv.timeout_s = 0.1
+        monitor.poll()
+        assert (monitor.view.queues, bool(monitor.view.problem)) == ({}, True)
+        cluster.resume("server1")

@@ -1,0 +1,50 @@
+"""Export a `QueuesView` as Prometheus metrics, with a bounded number of labels."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import reduce
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from zkv.client.recipes.queues.listing import QueueId, QueueSummary
+from zkv.monitor.queues import QueuesView
+
+LABELLED_QUEUES: Final = 200
+OTHERS: Final = QueueId("", "")
+"""The labels of all queues beyond the `LABELLED_QUEUES` largest ones together. No queue has an empty name."""
+_COUNTS: Final = (
+    # Metric name, field of the summary, help text.
+    ("backlog_jobs", "ready", "Jobs that are ready and wait for a worker."),
+    ("delayed_jobs", "delayed", "Jobs whose delay has not ended."),
+    ("taken_jobs", "taken", "Jobs that workers hold."),
+    ("dead_letters", "dead", "Jobs that have used all their attempts."),
+)
+
+
+class QueueMetrics(Collector):
+    """A Prometheus collector for one `QueuesView`."""
+
+    def __init__(self, view: QueuesView) -> None:
+        self._view = view
+
+    def collect(self) -> Iterator[Metric]:
+        view = self._view
+        yield GaugeMetricFamily("zkv_queues_up", "Whether the last poll reached all queues.", not view.problem)
+        by_size = sorted(view.queues.items(), key=lambda item: -item[1].jobs)
+        yield GaugeMetricFamily("zkv_queues", "Queues that have jobs.", sum(row.jobs > 0 for _, row in by_size))
+        others = reduce(QueueSummary.plus, (row for _, row in by_size[LABELLED_QUEUES:]), QueueSummary())
+        labelled = [*by_size[:LABELLED_QUEUES], (OTHERS, others)]
+        for name, state, text in _COUNTS:
+            family = GaugeMetricFamily(f"zkv_queue_{name}", text, labels=["namespace", "queue"])
+            for queue, row in labelled:
+                family.add_metric(queue, getattr(row, state))
+            yield family
+        text = "How long the oldest ready job has been ready; 0 if none is ready, and absent if that time is unknown."
+        family = GaugeMetricFamily("zkv_queue_oldest_ready_seconds", text, labels=["namespace", "queue"])
+        for queue, row in labelled:
+            if row.oldest_ready_ms is not None or not row.ready:
+                family.add_metric(queue, (row.oldest_ready_ms or 0) / 1000)
+        yield family
