@@ -245,6 +245,10 @@ WRITES: Final[set[int]] = set()
 COMPARING: Final[set[int]] = set()
 RETURNING: Final[set[int]] = set()
 """Writes that return more than a version. The session keeps their results for retries."""
+LONG_RESULTS: Final[set[int]] = set()
+"""Writes to one entry whose result may be as long as a value, and so may not fit on a direct connection."""
+STORING: Final[set[int]] = set()
+"""Writes to one entry that carry a value or may create the entry. The limits on keys and values apply to them."""
 NEEDS_VALUE: Final[set[int]] = set()
 """Operations on one entry that read its value. They wait until a spilled value has been loaded from disk."""
 BLIND_WRITES: Final[set[int]] = set()
@@ -269,6 +273,7 @@ def add(
     kind: Kind = "key",
     effect: str = "get",
     result: str = "",
+    short_result: bool = False,
     reads: Dependency = "value",
     compares: bool = False,
     value: bool = False,
@@ -280,12 +285,12 @@ def add(
 
     `fast` admits a write to the fast path, which does not measure the outcome against the limits on values and memory.
     The new value must then be the given one, the existing one, a number or None, and the write must have no other
-    effect on the node.
+    effect on the node. `short_result` promises that the result has only a few bytes, such as a number.
     """
     assert number not in TABLE and 0 < number < 256, f"operation number {number} is taken or not in 1..255"
     assert (kind == "key") == (evaluate is not None), "operations on single keys, and only they, have an evaluation"
     operation = TABLE[number] = Operation(number, name, kind, effect, result, reads, compares, value, ttl)
-    shard_read = kind in _SHARD_READ_KINDS
+    shard_read, writes_entry = kind in _SHARD_READ_KINDS, kind == "key" and operation.writes
     if evaluate is not None:
         EVALUATIONS[number] = _within_limit(evaluate) if operation.writes and not fast else evaluate
     if feature:
@@ -293,6 +298,8 @@ def add(
     for belongs, members in (
         (operation.writes, WRITES),
         (operation.writes and result, RETURNING),
+        (writes_entry and result and not short_result, LONG_RESULTS),
+        (writes_entry and (value or effect not in ("delete", "touch")), STORING),
         (reads == "value" and not shard_read, NEEDS_VALUE),
         (reads == "nothing" and operation.writes, BLIND_WRITES),
         (fast, FAST_WRITES),
@@ -329,8 +336,8 @@ PUT_IF_VERSION: Final = add(
 DELETE_IF_VERSION: Final = add(
     10, "delete if version", _delete_if_version, effect="delete", reads="metadata", compares=True, fast=True
 )
-INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum", fast=True)
-APPEND: Final = add(12, "append", _append, effect="append", value=True, result="the new length")
+INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum", short_result=True, fast=True)
+APPEND: Final = add(12, "append", _append, effect="append", value=True, result="the new length", short_result=True)
 GETSET: Final = add(13, "getset", _getset, effect="put", value=True, ttl=True, result=PREVIOUS_VALUE, fast=True)
 SCAN: Final = add(14, "scan", kind="scan", value=True, result="a page")
 """Read one page of a shard's keys that have a prefix, in hash order."""
@@ -349,6 +356,7 @@ INCR_WITH_TTL: Final = add(
     value=True,
     ttl=True,
     result="the sum",
+    short_result=True,
     fast=True,
     feature=features.INCR_OPTIONS,
 )
@@ -360,6 +368,7 @@ INCR_IF_PRESENT: Final = add(
     effect="incr",
     value=True,
     result="the sum",
+    short_result=True,
     fast=True,
     feature=features.INCR_OPTIONS,
 )
@@ -443,7 +452,15 @@ EVALUATE: Final = add(
 AWAIT: Final = add(33, "await", kind="wait", reads="metadata", feature=features.COLLECTIONS)
 """Long poll until the deque or queue under the key may have an item to pop."""
 RENEW: Final = add(
-    34, "renew", _renew, effect="touch", value=True, ttl=True, result="`RENEWED`", feature=features.COLLECTIONS
+    34,
+    "renew",
+    _renew,
+    effect="touch",
+    value=True,
+    ttl=True,
+    result="`RENEWED`",
+    short_result=True,
+    feature=features.COLLECTIONS,
 )
 """TOUCH on condition that the entry has the given value. Watches do not report it."""
 DRAFT: Final = add(

@@ -6,16 +6,23 @@ from tests.scenario import collection_calls
 from tests.scenario.collection_calls import C
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.transaction_calls import OLD, Runner, cluster, leftovers, live_nodes, values
+from tests.unit.core.client.test_fast_path import is_accepted
 from zkv.client.translate import error_of
 from zkv.core import features, operations
 from zkv.core.client.calls import Call
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.limits import MIB
 from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.serving.replies import PendingReply
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import VERBS
-from zkv.errors import Unsupported
+from zkv.core.protocol.steps import Op
+from zkv.core.shardmap import shard_of
+from zkv.core.transport.direct import DIRECT_BYTES
+from zkv.errors import TooLarge, Unsupported
+
+LONG_KEY = next(key for letter in "abcdefgh" if shard_of(key := "x" * 200 + letter, 2) == 0)
 
 # --- operations -------------------------------------------------------------------------------------------------------
 
@@ -68,6 +75,43 @@ def test_new_write_that_computes_a_large_value_keeps_to_the_limits(add, limit, s
     assert bench.get("P", S).value == bytes(1000)
 
 
+def create(version, value, expires_ms, args):
+    """Create an entry without being given a value."""
+    return Outcome(changes=True, value=0)
+
+
+@pytest.mark.parametrize("fast", [False, True], ids=["general", "fast"])
+def test_new_write_without_a_value_keeps_to_the_limit_on_keys(add, fast):
+    op = add(200, "create", create, effect="put", fast=fast)
+    bench = Bench(s="P", t="P", key_limit_bytes=100)
+    bench.put("P", S, "v")
+    assert bench.op(op, "P", [S], None).status == "OK"
+    assert bench.op(op, "P", [LONG_KEY], None).status == "TOO_LARGE"
+    assert bench.op(operations.DELETE, "P", [LONG_KEY], None).status == "UNMET"
+
+
+def test_new_write_without_a_value_keeps_to_the_limit_on_keys_in_a_transaction(add):
+    op = add(200, "create", create, effect="put")
+    bench = cluster(key_limit_bytes=100)
+    with pytest.raises(TooLarge):
+        Runner(bench).transact(lambda tx: tx._write(Op(op, LONG_KEY)))
+
+
+def test_client_sends_new_write_with_a_result_on_the_connection_that_carries_any_size(add):
+    assert is_accepted({"op": add(200, "create", create, effect="put")})
+    assert not is_accepted({"op": add(201, "getdel", take, effect="delete", result=operations.PREVIOUS_VALUE)})
+
+
+def test_sole_replica_applies_the_limits_of_replies_to_a_new_fast_write(add, monkeypatch):
+    getdel = add(200, "getdel", take, effect="delete", result=operations.PREVIOUS_VALUE, fast=True)
+    bench = Bench(s="P", t="P")
+    bench.put("P", S, bytes(2 * DIRECT_BYTES))
+    checked = []
+    monkeypatch.setattr(PendingReply, "truncate", lambda reply: checked.append(reply))
+    assert bench.op(getdel, "P", [S], None).results == [bytes(2 * DIRECT_BYTES)]
+    assert checked
+
+
 @pytest.mark.parametrize("op", sorted(operations.FAST_WRITES), ids=operations.label_of)
 def test_fast_write_stores_the_given_value_or_the_existing_one_or_a_number(op):
     for old in (None, "old", b"old", 5):
@@ -99,6 +143,12 @@ def test_operations_and_verbs_that_older_nodes_lack_name_a_feature():
     first = {f"{prefix}.{name}" for prefix, names in FIRST_VERBS.items() for name in names.split()}
     assert {name for name, verb in VERBS.items() if not verb.feature} == first
     assert {*operations.FEATURE_OF.values(), *(verb.feature for verb in VERBS.values())} - {""} <= features.SUPPORTED
+
+
+def test_operations_and_verbs_that_older_nodes_lack_name_no_feature_that_those_nodes_have():
+    released = {"append-suffix", "collections", "drafts", "incr-options", "keep-ttl", "transactions", "wal-3"}
+    assert {op for op, feature in operations.FEATURE_OF.items() if feature in released} == set(range(19, 36))
+    assert [name for name, verb in VERBS.items() if verb.feature in released] == []
 
 
 def runner_without(feature, bench):

@@ -160,11 +160,11 @@ class FastPath:
             )
         )
         direct = state.direct.get(boot)
-        # The previous value that GETSET returns may be too long for the direct connection, and for the session.
+        # A result such as the previous value may be too long for the direct connection, and for the session.
         if (
             not link.is_answered
             or now_ms < link.direct_after_ms
-            or op == operations.GETSET
+            or op in operations.LONG_RESULTS
             or len(frame) > DIRECT_BYTES
         ):
             direct = None

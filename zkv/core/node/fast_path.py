@@ -194,7 +194,7 @@ class FastPath:
         waits: dict[Group, int] = {}
         primary.write(waits, part)
         session.records[batch].attempt = 1
-        if waits or op == operations.GETSET:
+        if waits or op in operations.LONG_RESULTS:
             reply = PendingReply(source, request, 1, shards, deadline_ms, writes=True)
             reply.versions, reply.values, reply.timing = (
                 versions,

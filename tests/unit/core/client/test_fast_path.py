@@ -42,7 +42,7 @@ CASES = {
         "queue": {"link.queue": [None]},
         "is_answered": {"link.is_answered": False},
         "direct_after_ms": {"link.direct_after_ms": 1e9},
-        "GETSET": {"op": ops.GETSET},
+        "LONG_RESULTS": {"op": ops.GETSET},
         "DIRECT_BYTES": {"keys": [LONG_KEY]},
     },
     "receive": {

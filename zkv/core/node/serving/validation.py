@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
 from typing import Any, Final
 
 from msgpack import ExtType
@@ -112,8 +113,8 @@ def find_too_large(settings: ClusterSettings, request: ClientRequest) -> frozens
         return frozenset()
     return frozenset(
         at
-        for at, value in enumerate(request.values or ())
-        if request.op_at(at) in operations.TAKES_VALUE and is_too_large(settings, request.keys[at], value)
+        for at, (key, value) in enumerate(zip(request.keys, request.values or repeat(None), strict=False))
+        if request.op_at(at) in operations.STORING and is_too_large(settings, key, value)
     )
 
 

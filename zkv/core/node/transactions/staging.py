@@ -123,7 +123,7 @@ class Staging:
         settings, cluster_ms = self.state.settings, self.state.cluster_ms
         if entry[1] is SPILLED and op in operations.NEEDS_VALUE:
             return Outcome(wire.BUSY)
-        if value is not None and is_too_large(settings, key, value):
+        if (value is not None or op in operations.STORING) and is_too_large(settings, key, value):
             return operations.TOO_LARGE
         arguments = Arguments(value, operand, ttl_ms and cluster_ms + ttl_ms, settings.value_limit_bytes, cluster_ms)
         outcome = operations.EVALUATIONS[op](*entry, arguments)
