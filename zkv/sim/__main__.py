@@ -98,7 +98,7 @@ REQUIRED_COUNTERS: Final = (
     "faults during a backfill",
     "chunks received",
     "shards reset",
-    "requests parked",
+    "requests deferred",
     "writes acknowledged early",
     "partitioned backups removed",
     "entries expired",

@@ -250,7 +250,7 @@ def test_rule_28_first_read_after_activation_misses_expired_keys(monkeypatch: py
     bench.change(s="BC", t="CB", dead="P")
     bench.advance(5)
     read = bench.get("B", [S3, S2, S])
-    assert bench.node("B").state.counters["requests parked"] == 1
+    assert bench.node("B").state.counters["requests deferred"] == 1
     bench.heal(tails)
     bench.advance(50)
     assert read.results == [None] * 3

@@ -188,7 +188,7 @@ def test_scan_yields_to_other_clients() -> None:
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"], "scans run one at a time, in order of arrival"
     bench.advance(deferred.SCAN_MS + 1)
     assert {ask.status for ask in asks} == {"OK"}
-    assert bench.node("P").state.counters["scans paced"] == 2
+    assert bench.node("P").state.counters["scans throttled"] == 2
 
 
 def test_a_scan_does_not_wait_for_its_own_client() -> None:

@@ -94,14 +94,14 @@ class DeferredRequests:
         if not waits(shards):
             return False
         request = DeferredRequest(self.state.now_ms + MAX_WAIT_MS, waits, shards, arrival)
-        return self._enqueue(self._waiting, request, "requests parked")
+        return self._enqueue(self._waiting, request, "requests deferred")
 
     def throttle_scan(self, shards: Sequence[int], arrival: QueuedFrame) -> bool:
         """Defer a scan to the next scan slot if other clients are active. Return whether it was deferred."""
         if self.state.now_ms >= self._scan_ms or not self.has_other_clients(arrival.header.sender):
             return False
         request = DeferredRequest(self._scan_ms, self.primary.is_activating, shards, arrival)
-        return self._enqueue(self._scans, request, "scans paced")
+        return self._enqueue(self._scans, request, "scans throttled")
 
     def _enqueue(self, queue: deque[DeferredRequest], request: DeferredRequest, counter: str) -> bool:
         if self._bytes + len(request.arrival.frame) > MAX_DEFERRED_BYTES:
@@ -117,7 +117,7 @@ class DeferredRequests:
         return self.state.now_ms < BUSY_MS + (self._others_ms if client == self._client else self._client_ms)
 
     def record_scan(self) -> None:
-        """Record that a scan is being executed, which delays the next request."""
+        """Record that a scan is being executed, which delays the next one."""
         self._scan_ms = self.state.now_ms + SCAN_MS
 
     def record_request(self, client: int) -> None:
