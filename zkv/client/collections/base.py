@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from math import isfinite, isnan
 from numbers import Integral, Real
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from msgpack import ExtType
 
 from zkv.client.arguments import checked_key
-from zkv.client.plans import Step, bind_operations, operation
-from zkv.client.results import Key
+from zkv.client.plans import Procedure, Step, bind_operations, operation
+from zkv.client.results import Key, StoredKey
 from zkv.core.keys import Element, pack_elements, unpack_elements
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
 from zkv.errors import UsageError, ZkvError
@@ -26,18 +26,29 @@ Page = tuple[list[Any], Any]
 """Items, and the cursor of the next page or None."""
 
 
+class CollectionOwner(Protocol):
+    """What a collection needs of the client or transaction that has opened it."""
+
+    _codec: Encoding
+
+    def _run(self, plan: Any, /) -> Any: ...
+    def _call_collection(self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ...) -> Procedure[Any]: ...
+    def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]: ...
+    def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...
+    def _on_partial_failure(self, error: ZkvError) -> None: ...
+
+
 class CollectionOperations:
     """The base class of all collections. The object holds no data, so it is cheap to create and may be shared."""
 
     _PREFIX: ClassVar[str]
     """The prefix of its verbs."""
 
-    def __init__(self, owner: Any, name: Key) -> None:
-        """`owner` is a client or a transaction."""
+    def __init__(self, owner: CollectionOwner, name: Key) -> None:
         self.name = name
         self._owner = owner
         self._key = checked_key(name)
-        self._codec: Encoding = owner._codec
+        self._codec = owner._codec
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._owner!r}, {self.name!r})"
@@ -61,8 +72,7 @@ class CollectionOperations:
 
     def _call(self, verb: str, *arguments: Any, is_blind: bool = False) -> Generator[Step, Any, Any]:
         call = f"{self._PREFIX}.{verb}", *arguments
-        steps: Generator[Step, Any, Any] = self._owner._call_collection(self._key, call, is_blind=is_blind)
-        return steps
+        return self._owner._call_collection(self._key, call, is_blind=is_blind)
 
     def _call_in_parts(
         self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False

@@ -7,7 +7,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from zkv.client.collections.base import CollectionOperations, Page, bind, checked_index
+from zkv.client.collections.base import CollectionOperations, CollectionOwner, Page, bind, checked_index
 from zkv.client.plans import Awaiting, Blocking, Step, operation
 from zkv.client.results import Key
 from zkv.core.durations import Duration, seconds
@@ -21,7 +21,7 @@ class DequeOperations(CollectionOperations):
 
     _PREFIX = "deque"
 
-    def __init__(self, owner: Any, name: Key, maxlen: int | None = None) -> None:
+    def __init__(self, owner: CollectionOwner, name: Key, maxlen: int | None = None) -> None:
         super().__init__(owner, name)
         if maxlen is not None and (type(maxlen) is not int or not 0 <= maxlen < 2**62):
             raise UsageError(f"maxlen must be None or an integer of at least 0, not {short(maxlen)}")

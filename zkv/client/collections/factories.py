@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from zkv.client.results import Key
 
 if TYPE_CHECKING:
+    from zkv.client.collections.base import CollectionOwner
     from zkv.client.collections.deques import AsyncDeque, Deque
     from zkv.client.collections.hashes import AsyncHash, Hash
     from zkv.client.collections.sorted_sets import AsyncSortedSet, SortedSet
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 class BlockingCollections:
     """Opens the collections of a `Client` or a `Transaction`. This sends nothing, and a missing key counts as empty."""
 
-    def hash(self, name: Key) -> Hash:
+    def hash(self: CollectionOwner, name: Key) -> Hash:
         """Return the hash under the key `name`. It is a mutable mapping. See docs/guide/collections.md.
 
         >>> kv.hash("user:1")["name"] = "Ada"
@@ -24,7 +25,7 @@ class BlockingCollections:
 
         return Hash(self, name)
 
-    def deque(self, name: Key, maxlen: int | None = None) -> Deque:
+    def deque(self: CollectionOwner, name: Key, maxlen: int | None = None) -> Deque:
         """Return the deque under the key `name`. Adding items through this object trims it to `maxlen`.
 
         >>> kv.deque("recent", maxlen=100).append("page 1")
@@ -33,7 +34,7 @@ class BlockingCollections:
 
         return Deque(self, name, maxlen)
 
-    def sorted_set(self, name: Key) -> SortedSet:
+    def sorted_set(self: CollectionOwner, name: Key) -> SortedSet:
         """Return the sorted set under the key `name`.
 
         >>> kv.sorted_set("scores").add("ada", 30)
@@ -46,7 +47,7 @@ class BlockingCollections:
 class AwaitingCollections:
     """Opens the collections of an `AsyncClient` or an `AsyncTransaction`."""
 
-    def hash(self, name: Key) -> AsyncHash:
+    def hash(self: CollectionOwner, name: Key) -> AsyncHash:
         """Return the hash under the key `name`. Its methods are coroutines.
 
         >>> async def main():
@@ -59,7 +60,7 @@ class AwaitingCollections:
 
         return AsyncHash(self, name)
 
-    def deque(self, name: Key, maxlen: int | None = None) -> AsyncDeque:
+    def deque(self: CollectionOwner, name: Key, maxlen: int | None = None) -> AsyncDeque:
         """Return the deque under the key `name`. Its methods are coroutines. `maxlen` is as for `Client.deque`.
 
         >>> async def main():
@@ -73,7 +74,7 @@ class AwaitingCollections:
 
         return AsyncDeque(self, name, maxlen)
 
-    def sorted_set(self, name: Key) -> AsyncSortedSet:
+    def sorted_set(self: CollectionOwner, name: Key) -> AsyncSortedSet:
         """Return the sorted set under the key `name`. Its methods are coroutines.
 
         >>> async def main():
