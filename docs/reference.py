@@ -61,13 +61,14 @@ ASYNC: Final = """\
 Tasks may share it, and it is bound to the loop in which it is first used. Its methods return coroutines, except for
 these, which return immediately:
 
-- `pipeline()`: use the pipeline with `async with`, or call `await p.execute()`.
+- `pipeline()`: use the `AsyncPipeline` with `async with`, or call `await p.execute()`.
 - `scan()`: iterate with `async for`.
 - `lock()`, `watch()` and `queue()` return an `AsyncLock`, `AsyncWatch` and `AsyncWorkQueue`. Await their methods, and
   use `async with` and `async for`. A watch starts when its block is entered or the first event is requested.
 - `hash()`, `deque()` and `sorted_set()` return an `AsyncHash`, `AsyncDeque` and `AsyncSortedSet`, whose
   [methods are coroutines](../guide/collections.md#asyncio) too.
-- `ephemeral()` and `mirror()`: use the result with `async with`.
+- `ephemeral()` and `mirror()`: use the result, such as an `AsyncMirror`, with `async with`.
+- In a transaction, `queue()` returns an `AsyncTransactionQueue`.
 - `stats()`.
 
 The function of `transact` receives an `AsyncTransaction`, which has the methods of `Transaction` as coroutines. `Map`
@@ -76,9 +77,8 @@ has no asynchronous version. The guide describes the effects of a
 """
 
 PIPELINE: Final = """\
-A pipeline has the single-key methods `get`, `entry`, `exists`, `put`, `cas`, `getset`, `delete`, `incr`, `append`,
-`touch`, `persist` and `ttl`. They take the same arguments as in [`Client`](#client), except for `read`, `timeout_s` and
-`ack`. Each returns a [`Handle`](#handle) for its result.
+A pipeline has the methods of [`Client`](#client) for one key. They take the same arguments, except for
+`read`, `timeout_s` and `ack`. Each returns a [`Handle`](#handle) for its result.
 """
 
 TRANSACTION: Final = "It has `hash`, `deque` and `sorted_set` as in [`Client`](#client), and these methods:"

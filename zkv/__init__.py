@@ -34,8 +34,12 @@ if TYPE_CHECKING:
     from zkv.client.collections.deques import AsyncDeque, Deque
     from zkv.client.collections.hashes import AsyncHash, Hash
     from zkv.client.collections.sorted_sets import AsyncSortedSet, SortedSet
+    from zkv.client.pipelines import AsyncPipeline, Pipeline
+    from zkv.client.plans import Handle
     from zkv.client.recipes.locks import AsyncLock, Lock
+    from zkv.client.recipes.mirrors import AsyncMirror, Mirror
     from zkv.client.recipes.queues import AsyncWorkQueue, Job, WorkQueue
+    from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
     from zkv.client.transactions.interface import AsyncTransaction, Transaction
     from zkv.client.watch import AsyncWatch, Watch
     from zkv.errors import (
@@ -88,6 +92,13 @@ __all__ = [
     "WorkQueue",
     "AsyncWorkQueue",
     "Job",
+    "TransactionQueue",
+    "AsyncTransactionQueue",
+    "Pipeline",
+    "AsyncPipeline",
+    "Handle",
+    "Mirror",
+    "AsyncMirror",
     "DeleteResult",
     "Entry",
     "Event",
@@ -126,18 +137,24 @@ _MODULES = {
     **dict.fromkeys(("AsyncLock", "Lock"), "zkv.client.recipes.locks"),
     **dict.fromkeys(("AsyncWatch", "Watch"), "zkv.client.watch"),
     **dict.fromkeys(("AsyncWorkQueue", "Job", "WorkQueue"), "zkv.client.recipes.queues"),
+    **dict.fromkeys(("AsyncTransactionQueue", "TransactionQueue"), "zkv.client.recipes.queues.transactional"),
+    **dict.fromkeys(("AsyncPipeline", "Pipeline"), "zkv.client.pipelines"),
+    **dict.fromkeys(("AsyncMirror", "Mirror"), "zkv.client.recipes.mirrors"),
+    "Handle": "zkv.client.plans",
     "CollectionInfo": "zkv.client",
     "LocalCluster": "zkv.launcher.local_cluster",
     "AdminRefused": "zkv.runtime.client.admin_link",
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(importlib.import_module(_MODULES.get(name, "zkv.errors")), name)
-    globals()[name] = value
-    return value
+if not TYPE_CHECKING:  # a type checker would accept every name
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        value = getattr(importlib.import_module(_MODULES.get(name, "zkv.errors")), name)
+        globals()[name] = value
+        return value
 
 
 def __dir__() -> list[str]:

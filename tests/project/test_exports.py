@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_type_checkers_see_the_exported_objects():
-    (block,) = (node for node in ast.parse(Path(zkv.__file__).read_bytes()).body if isinstance(node, ast.If))
+    block = next(node for node in ast.parse(Path(zkv.__file__).read_bytes()).body if isinstance(node, ast.If))
     declared = {
         alias.name: getattr(importlib.import_module(statement.module), alias.name)
         for statement in block.body

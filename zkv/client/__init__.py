@@ -53,9 +53,11 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    import importlib  # import on demand: importing asyncio takes as long as importing all of zkv
+if not TYPE_CHECKING:  # a type checker would accept every name
 
-    return getattr(importlib.import_module(_MODULES.get(name, "zkv.client.results")), name)
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        import importlib  # import on demand: importing asyncio takes as long as importing all of zkv
+
+        return getattr(importlib.import_module(_MODULES.get(name, "zkv.client.results")), name)
