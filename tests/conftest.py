@@ -14,6 +14,10 @@ from tests.support.wording import UPDATE
 
 separate_stderr()
 
+# A developer's own settings must neither change the results nor lead a test to a real cluster.
+for variable in [name for name in os.environ if name.startswith("ZKV_")]:
+    del os.environ[variable]
+
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
 pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.stalls"]
 
