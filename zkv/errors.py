@@ -161,7 +161,7 @@ class ConditionFailed(ZkvError):
 class WatchLost(ZkvError):
     """The cluster no longer has the events after a watch's position, because the watch fell too far behind.
 
-    The events delivered so far were correct. Read the keys again to learn what has changed since.
+    It is also raised if a restore has undone events that were delivered. Read the keys again to learn their state.
     """
 
 

@@ -5,8 +5,9 @@ for the events after the tokens of that node's shards. The node replies when it 
 without any. Nodes keep no state per watch: the current primary replies from the shard's history, which every replica
 has. A failover, a shard move or a disconnection therefore causes neither gaps nor duplicates.
 
-The history is bounded. If it no longer reaches back to a token, the watch raises `WatchLost` and the application must
-read the keys again. At most one reply per node is buffered, so a slow reader costs the nodes nothing.
+The history is bounded. If it no longer reaches back to a token, or a restore has undone the token's version, the watch
+raises `WatchLost` and the application must read the keys again. At most one reply per node is buffered, so a slow
+reader costs the nodes nothing.
 
 A watch is implemented as procedures (see `zkv.client.plans`) that both front ends share. Its state is updated in an
 order that is safe against interrupts: an event may be fetched twice, but is delivered only once.
@@ -115,7 +116,7 @@ class WatchOperations:
         """Shard -> (number of consecutive failed polls, earliest time of the next poll)."""
         self._map: ShardMap | None = None
         self._lost_shard: int | None = None
-        """A shard whose history no longer reaches back to its token, if any."""
+        """A shard whose history no longer has its token, if any."""
         self._waiter: Callable[[], _Waiter | None] = lambda: None
         self._allow_idle_polls = False
         """Whether to send idle long polls to quiet nodes.
@@ -272,11 +273,12 @@ class WatchOperations:
 
     def _fetch_steps(self, left_s: float) -> Generator[Step, Any, None]:
         """Poll the nodes that have no poll in flight, then wait for a reply."""
-        if self._lost_shard is not None:
+        is_replaced = self._map is not None and self._map.version and self._map.cluster != self._cluster
+        if self._lost_shard is not None and not is_replaced:
             raise WatchLost(
                 (
-                    f"the watch has missed events, because it fell behind the history of shard {self._lost_shard}: "
-                    "read the keys again and start a new watch"
+                    f"the watch has missed events, because it fell behind the history of shard {self._lost_shard} or "
+                    "the cluster was restored from a backup: read the keys again and start a new watch"
                 ),
                 shard=self._lost_shard,
             )

@@ -184,6 +184,10 @@ class Watcher:
     def _take(self, shard: int, token: int, status: int, version: int, events: Any, began_ms: float) -> None:
         sim = self.sim
         if status == wire.GONE:
+            if version <= token:
+                raise Violation(
+                    "wrong-watch", f"the token {token} of shard {shard} is refused, although it is in the history"
+                )
             sim.counters["watches lost"] += 1
             del self.tokens[shard]
             return

@@ -487,13 +487,8 @@ def test_malformed_watch_is_refused(operands: list[int] | None, shards: list[int
     assert bench.put("P", S, "v").status == "OK"
 
 
-def test_future_token_is_returned_unchanged() -> None:
-    bench = Bench(s="PB", t="BP")
-    ask = bench.watch("P", {"s": 2**63})
-    bench.put("P", S, "v")
-    assert ask.status == "UNANSWERED"
-    bench.advance(PAST_MS)
-    assert ask.versions == [2**63]
+def test_future_token_returns_gone() -> None:
+    assert Bench(s="PB", t="BP").watch("P", {"s": 2**63}).status == "GONE"
 
 
 def test_immediate_poll_covers_all_shards_or_is_refused() -> None:
@@ -522,3 +517,51 @@ def test_idle_long_poll_waits_without_keeping_node_awake() -> None:
     assert (ask.status, contact.last_request_ms) == ("UNANSWERED", wanted_ms)
     bench.put("P", S, "new")
     assert watcher.take(ask) == [("put", S, "new")]
+
+
+# --- undone history ---------------------------------------------------------------------------------------------------
+
+
+def test_token_that_the_shard_never_had_returns_gone() -> None:
+    """Writes to t give P versions that s skips, as if an undone history had used them."""
+    bench = Bench(s="PB", t="PB")
+    first = bench.put("P", S, 1).version
+    bench.put("P", T, "elsewhere")
+    last = bench.put("P", S, 2).version
+    for pid in "PB":
+        assert [bench.watch(pid, {"s": token}).status for token in (first + 1, last + 1)] == ["GONE", "GONE"]
+        assert events(bench.watch(pid, {"s": first})) == [("put", S, 2)]
+        bench.change(s="BP")
+        bench.advance(50)
+
+
+def test_token_of_a_quiet_shard_stays_its_position() -> None:
+    bench = Bench(s="PB", t="PB")
+    version = bench.put("P", S, 1).version
+    watcher = Watcher(bench, "P")
+    bench.put("P", T, "elsewhere")
+    assert (watcher.read("P"), watcher.token) == ([], version)
+
+
+def test_token_at_a_renewal_stays_valid_on_promoted_learner() -> None:
+    bench = Bench(s="PB", t="BP", others="L")
+    bench.put("P", S, "up", ttls=[100_000])
+    bench.op(operations.RENEW, "P", [S], ["up"], ttls=[100_000])
+    watcher = Watcher(bench, "P")
+    bench.op(operations.RENEW, "P", [S], ["up"], ttls=[100_000])
+    bench.change(s="PB+L")
+    bench.advance(200)
+    bench.change(s="L")
+    bench.advance(1000)
+    assert watcher.read("L") == []
+
+
+def test_token_of_an_earlier_release_is_refused_only_in_a_restored_shard() -> None:
+    """Such a release advances the token of a quiet shard to its primary's counter."""
+    bench = Bench(s="PB", t="BP")
+    watcher = Watcher(bench, "P")
+    watcher.token = bench.node("P").primary.bases[0] + 12345
+    bench.put("P", S, "v")
+    assert events(watcher.ask("P")) == [("put", S, "v")]
+    bench.node("P").state.storage.history.restored.add(0)
+    assert watcher.ask("P").status == "GONE"

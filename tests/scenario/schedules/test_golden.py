@@ -19,6 +19,7 @@ import pytest
 
 from tests.scenario.harness import S2, T2, Ask, Bench, S, T
 from tests.support.wording import updating
+from zkv.core.epochs import COUNTER_BASE
 from zkv.core.protocol import wire
 
 FILES = sorted((Path(__file__).parent / "golden").glob("*.txt"))
@@ -76,7 +77,7 @@ class Story:
     def _result(self, ask: Ask) -> str:
         if ask.status not in ("OK", "UNMET"):
             return ""
-        version = f"{wire.epoch_of(ask.version)}.{ask.version & wire.COUNTER_MASK}"
+        version = f"{wire.epoch_of(ask.version)}.{ask.version % COUNTER_BASE}"
         return f"version {version} value {ask.value!r}" if ask.results else f"version {version}"
 
 

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from zkv.core.epochs import EPOCH_LIMIT, MINUTE_MS, ORIGIN_MS, first_counter, first_epoch
+from zkv.core.epochs import (
+    COUNTER_BASE,
+    EPOCH_LIMIT,
+    MINUTE_MS,
+    ORIGIN_MS,
+    first_counter,
+    first_epoch,
+    first_map_version,
+)
 from zkv.core.protocol import wire
 
 MOMENT_MS = ORIGIN_MS + 500_000 * MINUTE_MS + 12_345
@@ -12,7 +20,7 @@ MOMENT_MS = ORIGIN_MS + 500_000 * MINUTE_MS + 12_345
 
 def version_of(wall_ms: int) -> int:
     """Return the first version of a cluster that forms at `wall_ms`."""
-    return first_epoch(wall_ms) << wire.COUNTER_BITS | first_counter(wall_ms) + 1
+    return first_epoch(wall_ms) << wire.COUNTER_BITS | first_counter(wall_ms, 0) + 1
 
 
 @pytest.mark.parametrize("later_ms", [1, 1000, MINUTE_MS - 12_345, MINUTE_MS, 10**9])
@@ -23,10 +31,14 @@ def test_versions_grow_from_cluster_to_cluster(later_ms: int) -> None:
 
 def test_unset_clock_gives_first_epoch_and_counter() -> None:
     for wall_ms in (0, ORIGIN_MS - 1, ORIGIN_MS):
-        assert (first_epoch(wall_ms), first_counter(wall_ms)) == (1, 0)
+        assert (first_epoch(wall_ms), first_counter(wall_ms, 0)) == (1, COUNTER_BASE)
 
 
 def test_first_epoch_and_counter_leave_room_for_growth() -> None:
     assert first_epoch(10**16) == EPOCH_LIMIT
     assert EPOCH_LIMIT << wire.COUNTER_BITS <= 2**63
-    assert max(map(first_counter, range(ORIGIN_MS, ORIGIN_MS + MINUTE_MS, 999))) < 2**32
+    assert max(first_counter(ms, 0) for ms in range(ORIGIN_MS, ORIGIN_MS + MINUTE_MS, 999)) < COUNTER_BASE + 2**32
+
+
+def test_map_version_gives_the_counter_while_cluster_time_is_unknown() -> None:
+    assert first_counter(0, first_map_version(MOMENT_MS)) == first_counter(MOMENT_MS, 1) > COUNTER_BASE

@@ -408,7 +408,7 @@ class LockOperations:
         entry = yield self._state.key.read()
         if not self._state.key.is_ours(entry):
             self._mark_lost()
-            reason = "it was released, or the cluster was restarted without its data"
+            reason = "it was released, or the cluster was restarted without its data or from a backup"
             if entry is not None:
                 reason = f"another client acquired it after its ttl_s of {self.ttl_s:g} s, or its key was deleted"
             raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")

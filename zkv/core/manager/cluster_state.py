@@ -71,6 +71,8 @@ class ClusterState:
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
         self.lost_shards = LostShards(settings, log)
         self.disk_rejoin = DiskRejoin()
+        self.least_epoch = 0
+        """The epoch to which a load has asked to raise the shards, until that is done; otherwise 0."""
         self.preview = PlanPreview()
         self.durations = DurationTracker(log)
         self.graceful_moves = GracefulMoves(settings.dead_ms)

@@ -6,18 +6,25 @@ has finished. From then on a version can contain these changes:
 1. Failover: remove failed members from their shards (`shards.reconfigure`).
 2. Restore lost shards from the disks of restarted nodes (`shards.disk_rejoin`).
 3. Re-create lost shards empty, if that is wanted (`shards.lost_shards`).
-4. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
+4. In a step without any of the above, raise the epochs for a load (`zkv.dump.fencing`).
+5. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
 
 Each version also carries all changes of the roster.
 """
 
 from __future__ import annotations
 
-from zkv.core.epochs import first_epoch
+from zkv.core.epochs import first_epoch, first_map_version
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.manager.shards.moves import MoveKind
-from zkv.core.manager.shards.reconfigure import initial_entries, reconfigure, with_raised_epochs
+from zkv.core.manager.shards.reconfigure import (
+    initial_entries,
+    next_entry,
+    reconfigure,
+    shards_below,
+    with_raised_epochs,
+)
 from zkv.core.shardmap import TIMELINE_GAP, Delta, Shard
 
 
@@ -52,6 +59,8 @@ class MapBuilder:
             shards = self._fail_over(version)
             if is_tick or state.lost_shards.reset_requested:
                 shards.update(self._reset_lost())
+            if state.least_epoch and not shards:
+                shards = self._raise_epochs(version)
             if is_tick and not shards:
                 shards = self._schedule_moves()
         delta = self._delta(version, shards)
@@ -85,7 +94,8 @@ class MapBuilder:
                 state.log.add("manager", text)
             return None
         # Skip ahead, so as not to reuse a version that a previous manager may have issued.
-        version = max(state.map.version, self._replaced_version) + TIMELINE_GAP + self._boot % TIMELINE_GAP
+        known = max(state.map.version, self._replaced_version)
+        version = max(known + TIMELINE_GAP, first_map_version(state.log.wall_ms)) + self._boot % TIMELINE_GAP
         shards = self._fail_over(version)
         if recovery.adopted or not recovery.heard_all:
             shards = with_raised_epochs(state.map, shards, version, roster.members, state.reports.active)
@@ -133,6 +143,7 @@ class MapBuilder:
             state.reports.active,
             version,
             state.roster.awake_ms,
+            state.log.wall_ms,
         )
         if restored:
             state.lost_shards.is_current = False
@@ -171,6 +182,19 @@ class MapBuilder:
             return {}
         state.scheduler.update_target(state.view(), at_once=True)
         return state.lost_shards.reset(state.map, roster.members, due, state.scheduler.target)
+
+    def _raise_epochs(self, version: int) -> dict[int, Shard]:
+        """Return entries with the same members, in the epoch that a load has asked for."""
+        state, members = self._state, self._state.roster.members
+        epoch, state.least_epoch = state.least_epoch, 0
+        raised = {}
+        for number in shards_below(state.map, members, epoch):
+            shard = state.map.shards[number]
+            entry = next_entry(shard, version, members, state.reports.active[number], shard.replicas, shard.learners)
+            raised[number] = entry._replace(epoch=epoch)
+        if raised:
+            state.log.add("manager", f"raised the epochs of {len(raised)} shards above those of a dump")
+        return raised
 
     def _schedule_moves(self) -> dict[int, Shard]:
         """Return entries that move shards towards their target."""

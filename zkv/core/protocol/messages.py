@@ -366,6 +366,8 @@ class Join(NamedTuple):
     """The version of zkv that the node runs; None means 0.1."""
     features: Texts | None = None
     """The features that the node supports (`zkv.core.features`)."""
+    restored: Flag | None = None
+    """Whether the recovered data is known to come from a backup."""
 
 
 NEARLY_FULL: Final = 0.7

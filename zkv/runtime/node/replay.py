@@ -35,6 +35,7 @@ def replay_wal(wal: WalWriter, new_core: Callable[[], Node], links: Links, termi
             began_ms,
             newest=wal.newest_header(),
             is_copy=wal.is_copy,
+            is_restored=wal.is_restored,
             whole=wal.is_intact,
             is_incomplete=wal.is_incomplete,
             read=wal.read_value,

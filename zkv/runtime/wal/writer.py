@@ -98,6 +98,8 @@ class WalWriter:
             ) from error
         self.is_incomplete = self._existing.is_incomplete
         """Whether the directory is marked as incomplete, so that no later run treats it as up to date (SAFETY 35)."""
+        self.is_restored = bool(self._existing.files) and not (is_original or self.is_copy)
+        """Whether the directory is a copy that has been adopted since its last use."""
         is_synced = words[1:2] == [machine] or words[2:] == ["disk"]
         self.is_intact = not self._existing.files or (
             is_original and is_synced and bool(self._existing.extent.last) and not self.is_incomplete

@@ -122,13 +122,13 @@ def overloaded(seed: int) -> Iterator[None]:
 def versions_nearly_exhausted(seed: int, is_active: Callable[[], bool]) -> Iterator[None]:
     """In one run out of five, make new primaries start with almost no versions left in their epoch.
 
-    Exhausting them normally takes 13 days. The override applies only while `is_active()`, because a long backfill would
-    never finish if the epoch changed every second.
+    Exhausting them normally takes six days. The override applies only while `is_active()`, because a long backfill
+    would never finish if the epoch changed every second.
     """
     former = vars(primary)["first_counter"]
     if seed % 5 == 2:
-        vars(primary)["first_counter"] = lambda cluster_ms: (
-            COUNTER_LIMIT - VERSIONS_LEFT if is_active() else former(cluster_ms)
+        vars(primary)["first_counter"] = lambda *clocks: (
+            COUNTER_LIMIT - VERSIONS_LEFT if is_active() else former(*clocks)
         )
     try:
         yield

@@ -104,3 +104,4 @@ def rule_53_claims_not_compared(patch: Patch) -> None:
 def rule_53_claims_restart(patch: Patch) -> None:
     """Each generation of a queue numbers its claims from 1."""
     patch.edit(Staging, "_call", "generation % 2**62", "0")
+    patch.set(queues, "_next_claim", queues._next_number)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from zkv.core.epochs import RAISED_EPOCH_LIMIT
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.scaling_advice import advise
@@ -18,6 +19,7 @@ from zkv.core.manager.event_log import join_names
 from zkv.core.manager.membership.roster import label
 from zkv.core.manager.shards.heavy_shards import rearrange_around
 from zkv.core.manager.shards.lost_shards import possible_survivors, remedy
+from zkv.core.manager.shards.reconfigure import shards_below
 from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol.messages import Admin, AdminReply, Load
@@ -266,6 +268,16 @@ def _check_memory_limit(settings: ClusterSettings) -> None:
         raise CommandRefused("this cluster has --overflow disk, which needs a memory limit: set a higher one instead")
 
 
+def _raise_epochs(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Have the shards continue in at least the given epoch, and return how many do not yet."""
+    _require_formed(state)
+    epoch = args.get("epoch")
+    if type(epoch) is not int or not 0 < epoch <= RAISED_EPOCH_LIMIT:
+        raise CommandRefused(f"epoch must be an integer from 1 to {RAISED_EPOCH_LIMIT}")
+    state.least_epoch = max(state.least_epoch, epoch)
+    return {"behind": len(shards_below(state.map, state.roster.members, epoch))}
+
+
 def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Return a page of the event log."""
     after, limit = args.get("after", 0), args.get("limit", MOVES_SHOWN)
@@ -283,6 +295,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "reset": _reset,
     "declare-dead": _declare_dead,
     "set": _set,
+    "raise-epochs": _raise_epochs,
     "events": _events,
 }
 

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
+from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join
@@ -42,6 +43,8 @@ class DiskClaim(NamedTuple):
     """By shard, the version of the newest write."""
     is_incomplete: bool
     """Whether the node knows that its copies may lack acknowledged writes."""
+    is_restored: bool
+    """Whether the node knows that its copies come from a backup."""
     since_ms: float
     """When the claim was first made, on the awake clock."""
 
@@ -63,7 +66,8 @@ class DiskRejoin:
             positions = dict(reversed([*zip(joining.shards, joining.positions, strict=True)]))
             is_incomplete = len(positions) < len(joining.shards)  # an incomplete WAL lists a shard twice
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
-            self._claims[boot] = DiskClaim(frozenset(joining.formers), positions, is_incomplete, since_ms)
+            formers = frozenset(joining.formers)
+            self._claims[boot] = DiskClaim(formers, positions, is_incomplete, bool(joining.restored), since_ms)
         else:
             self._claims.pop(boot, None)
 
@@ -91,6 +95,7 @@ class DiskRejoin:
         active: Sequence[int],
         version: int,
         awake_ms: float,
+        wall_ms: int,
     ) -> dict[int, Shard]:
         """Return new entries, for map `version`, for those `lost` shards that can resume on nodes that returned with
         their data.
@@ -127,7 +132,10 @@ class DiskRejoin:
             load[chosen[0]] += 1
             entry = next_entry(shard, version, members, active[number], tuple(chosen))
             # If the manager's state is stale, the data may come from a later epoch than the map shows.
-            changes[number] = entry._replace(epoch=max(entry.epoch, wire.epoch_of(latest) + 1))
+            epoch = max(entry.epoch, wire.epoch_of(latest) + 1, first_epoch(wall_ms))
+            if any(self._claims[boot].is_restored for boot in chosen):
+                epoch = epoch_after_backup(epoch, wall_ms)
+            changes[number] = entry._replace(epoch=epoch)
         return changes
 
     def _is_complete(self, boot: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> bool:

@@ -170,8 +170,15 @@ def with_raised_epochs(
         if after is None and members[before.primary].state == UP:
             after = next_entry(before, version, members, active[number], before.replicas, before.learners)
         if after is not None:
-            raised[number] = after._replace(epoch=before.epoch + EPOCH_STEP)
+            raised[number] = after._replace(epoch=max(after.epoch, before.epoch + EPOCH_STEP))
     return raised
+
+
+def shards_below(map: ShardMap, members: Mapping[int, Member], epoch: int) -> list[int]:
+    """Return the shards whose epoch is below `epoch` and can be raised, because their primary is up."""
+    return [
+        number for number, shard in enumerate(map.shards) if shard.epoch < epoch and members[shard.primary].state == UP
+    ]
 
 
 def reset_entry(

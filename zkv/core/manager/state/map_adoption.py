@@ -8,6 +8,8 @@ The header of each frame shows the sender's cluster and map version. There are f
   refuses a member that does not adopt it in time. That member holds data under its own map, and maps cannot be merged.
 - The sender belongs to another cluster. A manager without a cluster may have lost its state, and adopts the sender's
   cluster. Any other manager refuses the sender.
+
+The map of a client is never adopted. After a restore it describes nodes and data that no longer exist.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation
 from zkv.core.manager.membership.foreign_nodes import ForeignNodes
 from zkv.core.manager.outbox import Outbox
 from zkv.core.protocol import wire
+from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.messages import Join, Welcome, read
 from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
@@ -59,6 +62,8 @@ class MapAdoption:
                 state.recovery.record_known_map(boot)
             return True
         is_member = boot in state.roster.members
+        if not is_member and header.kind in CLIENT_TO_MANAGER:
+            return True  # a node that is not a member also sends JOIN
         if version > map.version or _is_abandoned(state):
             if map.version < version <= MAX_ADOPTED_VERSION:
                 state.recovery.record_newer_map(boot, state.roster.awake_ms)

@@ -34,7 +34,7 @@ class Collection:
 
     def __init__(self, state: NodeState, shard: int, header: Header) -> None:
         self.kind, self.generation, self.length, self.cursor = header
-        self.state = state
+        self.state, self.shard = state, shard
         self.prefix = member_prefix(shard, header.generation)
         self._stored = partial(state.storage.store.entry, shard)
         self._order = MemberOrder(state.storage.store.collections.members, shard, self.prefix)

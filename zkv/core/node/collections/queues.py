@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Any, Final, NamedTuple
 
+from zkv.core.epochs import first_counter
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.protocol import wire
@@ -43,6 +44,8 @@ HEAD_JOBS: Final = 32
 MAX_PROBES: Final = 256
 """Once that search has read this many jobs, it reads only the first of each remaining priority."""
 _TIME_BYTES: Final = 8
+_MAX_SKIPPED_TO: Final = 2**63 - 2**56
+"""The cursor is a signed 64-bit number, and needs room to count on."""
 
 Claims = Sequence[tuple[bytes, int]]
 Delivery = tuple[bytes, int, int, Any]
@@ -90,6 +93,16 @@ def _store(queue: Collection, name: bytes, before: Job | None, job: Job) -> None
 def _next_number(queue: Collection) -> int:
     queue.cursor += 1
     return queue.cursor
+
+
+def _next_claim(queue: Collection) -> int:
+    """Return a new claim. A restore takes the cursor back, so it first catches up with the epoch and the clock."""
+    state = queue.state
+    present = state.map.shards[queue.shard].epoch << wire.COUNTER_BITS | first_counter(
+        state.cluster_ms, state.map.version
+    )
+    queue.cursor = max(queue.cursor, min(present, _MAX_SKIPPED_TO))
+    return _next_number(queue)
 
 
 def _due(line: bytes, now_ms: int) -> tuple[bytes, bytes]:
@@ -246,7 +259,7 @@ def take(queue: Collection, most: int, hide_ms: int, max_tries: int | None) -> l
             job = _job(queue, name)
             _store(queue, name, job, job._replace(line=READY))
     for name, job, value in _deliver(queue, queue.select(READY, READY + END, min(most, AT_ONCE))):
-        tries, claim = job.tries + 1, _next_number(queue)
+        tries, claim = job.tries + 1, _next_claim(queue)
         line = LAST if max_tries is not None and tries >= max_tries else TAKEN
         _store(queue, name, job, Job(line, job.priority, job.sequence, now_ms + hide_ms, tries, claim))
         taken.append((name, claim, tries, value))
@@ -272,7 +285,7 @@ def release(queue: Collection, claims: Sequence[tuple[bytes, int, int]], is_unus
             line = LAST if job.line == LAST and not is_unused else DELAYED if delay_ms else READY
             due_ms = queue.now_ms + delay_ms if line == DELAYED else _ready_now(queue) if line == READY else 0
             tries = max(0, job.tries - is_unused)
-            _store(queue, name, job, Job(line, job.priority, job.sequence, due_ms, tries, _next_number(queue)))
+            _store(queue, name, job, Job(line, job.priority, job.sequence, due_ms, tries, _next_claim(queue)))
         held.append(job is not None)
     return held
 
@@ -282,7 +295,7 @@ def revive(queue: Collection, claims: Claims) -> list[bool]:
     held = []
     for name, claim in claims:
         if job := _claimed(queue, name, claim):
-            _store(queue, name, job, Job(READY, job.priority, job.sequence, _ready_now(queue), 0, _next_number(queue)))
+            _store(queue, name, job, Job(READY, job.priority, job.sequence, _ready_now(queue), 0, _next_claim(queue)))
         held.append(job is not None)
     return held
 

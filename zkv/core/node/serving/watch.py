@@ -6,6 +6,10 @@ that every replica keeps anyway (`watch_history`). A slow client therefore needs
 client sends the same tokens to the new primary. If the history does not reach back to a token, the reply is GONE, so
 that a gap is never silent. Its version is then the oldest token that the history can serve.
 
+A token is always a version that the shard has had, or its floor. Any other token comes from a history that was undone,
+as by the restore of a backup, and the reply is GONE too. This needs no knowledge of the restore: two histories assign
+the same version only by chance, because each primary starts its counter from the clock (`zkv.core.epochs`).
+
 Events are sent only after they commit, in version order within each shard and hence in order for each key.
 
 An *idle long poll* (`wire.WATCH_IDLE_POLL`) needs no lease and so does not end idle mode. This is safe because
@@ -17,10 +21,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from zkv.core.epochs import COUNTER_BASE
 from zkv.core.namespaces import hidden_from
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import PendingReply
-from zkv.core.node.serving.watch_history import Event
+from zkv.core.node.serving.watch_history import Event, Track
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
@@ -146,13 +151,27 @@ class Watches:
         return max(known, self.primary.bases[shard] + group.committed)
 
     def _changed_shards(self, poll: Poll) -> list[int]:
-        """Return the shards of `poll` that may have new events. Most have none and cost only this check."""
+        """Return the shards of `poll` whose token is not simply current. The others cost only this check."""
         positions, tracks, tokens = self.state.storage.store.positions, self.state.storage.history.tracks, poll.tokens
         return [
             shard
             for shard, index in poll.places.items()
-            if positions[shard] > tokens[index] or shard not in tracks or tracks[shard].floor > tokens[index]
+            if shard not in tracks or tokens[index] != max(positions[shard], tracks[shard].floor)
         ]
+
+    def _is_in_history(self, shard: int, track: Track, token: int) -> bool:
+        """Return whether the shard's present history continues from `token`.
+
+        Earlier releases also issue tokens between two versions, all below `COUNTER_BASE`. Such a token cannot be
+        verified, so it is refused only if its epoch has not begun or if the shard is known to be restored.
+        """
+        state = self.state
+        return track.has(token) or (
+            token > track.floor
+            and token & wire.COUNTER_MASK < COUNTER_BASE
+            and wire.epoch_of(token) <= state.map.shards[shard].epoch
+            and shard not in state.storage.history.restored
+        )
 
     def _collect_events(self, poll: Poll, shards: Iterable[int]) -> bool:
         """Add the new events of `shards` to the reply. Return whether there were any."""
@@ -168,15 +187,14 @@ class Watches:
         """Add one shard's new events, or the status GONE, to the reply. Return the size added, or 0 for nothing."""
         reply, track = poll.reply, self.state.storage.history.tracks.get(shard)
         token = poll.tokens[index]
-        if track is None or token < track.floor:
+        if track is None or not self._is_in_history(shard, track, token):
             reply.set_status(index, wire.GONE)
-            reply.versions[index] = max(token, self.state.storage.history.floor(shard))
+            reply.versions[index] = self.state.storage.history.floor(shard)
             return 1
         committed, prefix = self.committed(shard), poll.prefixes[index]
         kind, hidden = type(prefix), hidden_from(prefix)
         found: list[Event] = []
         size = 0
-        is_complete = True
         for event in track.after(token):
             if event.version > committed:
                 break
@@ -185,9 +203,8 @@ class Watches:
                 found.append(event)
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:
-                    is_complete = False
                     break
-        poll.tokens[index] = reply.versions[index] = max(token, committed) if is_complete else token
+        poll.tokens[index] = reply.versions[index] = token
         if found:
             assert reply.values is not None
             versions, kinds, keys, values, expiries = zip(*found, strict=True)
@@ -201,7 +218,7 @@ class Watches:
         """Send the reply. For a shard that is no longer served here, it holds only events that were committed here."""
         state, reply, primary = self.state, poll.reply, self.primary
         moved = set(self._changed_shards(poll))
-        values, versions, bases = reply.values or [], reply.versions, primary.bases
+        values = reply.values or []
         for shard, index in poll.places.items():
             if values[index] is not None:
                 continue
@@ -209,10 +226,6 @@ class Watches:
                 reply.set_status(index, wire.NOT_READY)
             elif shard in moved:
                 self._collect_shard_events(poll, shard, index)
-            elif (group := primary.group_of[shard]) is not None:
-                # No event lies between the token and the commit point, so advance the token of a quiet shard as well. A
-                # replica created later may not have the history for an older token.
-                versions[index] = max(versions[index], bases[shard] + group.committed)
         if not any(values):
             reply.values = None
         state.outbox.send_reply(reply)

@@ -8,18 +8,20 @@ The parts are grouped into *segments*, and the oldest segment is dropped when th
 the positions of all shards at its start. These determine each shard's *floor*, the version after which no event is
 missing. A watch that needs older events fails with `WatchLost`.
 
-The events of each watched shard are also indexed in a *track*, within the same bounds.
+The events of each watched shard are also indexed in a *track*, within the same bounds. A track lists every version that
+the shard has had since its floor, so it also tells whether a token belongs to this history.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from itertools import compress, islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from zkv.core.keys import INTERNAL_PREFIX
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.operations import RENEWED
 from zkv.core.protocol import wire
@@ -79,7 +81,7 @@ _version_of: Final = attrgetter("version")
 
 
 class Track:
-    """The events of one shard above `floor`, oldest first."""
+    """The events of one shard above `floor`, oldest first. The floor is an earlier position or floor of it."""
 
     __slots__ = ("events", "floor", "used_ms")
 
@@ -92,6 +94,11 @@ class Track:
         """Return the events after `version`, which are located by binary search."""
         first = bisect_right(self.events, version, key=_version_of)
         return (self.events[index] for index in range(first, len(self.events)))
+
+    def has(self, version: int) -> bool:
+        """Return whether `version` is the floor or the version of an event."""
+        index = bisect_left(self.events, version, key=_version_of)
+        return version == self.floor or (index < len(self.events) and self.events[index].version == version)
 
 
 class History:
@@ -110,6 +117,8 @@ class History:
         self._inherited: dict[int, _Inheritance] = {}
         """Shard -> its history from before the current copy."""
         self._inherited_bytes = 0
+        self.restored: set[int] = set()
+        """The shards whose current copy is known to come from a backup."""
         self.tracks: dict[int, Track] = {}
         self.touched: set[int] = set()
         """The tracked shards with events that `Watches` has not examined yet."""
@@ -139,6 +148,7 @@ class History:
     def begin(self, shard: int, version: int) -> None:
         """Restart the history of `shard` at `version`, because its copy was cleared or newly created."""
         self._begun[shard] = self._count, version
+        self.restored.discard(shard)
         self._drop_inherited(shard)
         track = self.tracks.pop(shard, None)
         if track is not None:
@@ -221,7 +231,7 @@ class History:
         for shard, token in tokens.items():
             known = self.tracks.get(shard)
             if known is None:
-                lacking[shard] = Track(max(self.floor(shard), token), used_ms)
+                lacking[shard] = Track(self._start_of_track(shard, token, positions), used_ms)
             elif self.floor(shard) <= token < known.floor:
                 # Index the whole history once: after a failover, many watches arrive with different tokens.
                 lacking[shard] = Track(self.floor(shard), max(known.used_ms, used_ms))
@@ -243,6 +253,14 @@ class History:
                 if not lacking.keys().isdisjoint(part.shards):
                     self._track(part, lacking, number)
         self.tracks.update(lacking)
+
+    def _start_of_track(self, shard: int, token: int, positions: Mapping[int, int] | None) -> int:
+        """Return the shard's latest recorded position up to `token`, but at least its floor."""
+        if positions and positions[shard] <= token:
+            recorded = [positions[shard]]
+        else:
+            recorded = [segment.floors[shard] for segment in self._segments if segment.floors[shard] <= token]
+        return max([self.floor(shard), *recorded])
 
     def untrack(self, before_ms: float) -> None:
         """Stop tracking the shards that no client has watched since `before_ms`."""
@@ -274,5 +292,7 @@ def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Eve
     results = part.results or (None,) * len(part.shards)
     rows = zip(part.shards, part.versions, part.keys, part.values, expiries, results, strict=True)
     for shard, version, key, value, expires_ms, result in compress(rows, map(shards.__contains__, part.shards)):
-        if result != RENEWED:
+        if result == RENEWED:  # no watch selects this key, but the version may become a token
+            yield shard, Event(version, wire.DELETE_EVENT, INTERNAL_PREFIX, None, 0)
+        else:
             yield shard, Event(version, removal if value is None else wire.PUT_EVENT, key, value, expires_ms)

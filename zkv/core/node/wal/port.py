@@ -55,6 +55,7 @@ class WalPort:
         *,
         newest: tuple[int, bytes] | None = None,
         is_copy: bool = False,
+        is_restored: bool = False,
         whole: bool = True,
         is_incomplete: bool = False,
         read: ReadValue = lambda _: None,
@@ -63,9 +64,10 @@ class WalPort:
 
         `written` yields the appends of earlier boots as (segment, offset, packed records). `newest` is the number and
         header of the last segment. `is_copy` means that those boots may still be running with a WAL of their own.
-        `whole` means that nothing they wrote is missing. `is_incomplete` means that the WAL may have gaps, or that
-        they may have kept running after their last append. `read` fetches a value that was spilled during this replay.
-        Raises one of `wire.UNPARSABLE` if the WAL is invalid.
+        `is_restored` means that the WAL is a copy that has replaced its original. `whole` means that nothing they wrote
+        is missing. `is_incomplete` means that the WAL may have gaps, or that they may have kept running after their
+        last append. `read` fetches a value that was spilled during this replay. Raises one of `wire.UNPARSABLE` if the
+        WAL is invalid.
         """
         formers: dict[int, None] = {}
         self.state.wal.is_recording = False
@@ -97,6 +99,7 @@ class WalPort:
                         if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
                             raise
             self.state.storage.overflow.record_locations(records, body, segment, begin)
+        self.recovered.is_restored = is_restored
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
         if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:
             raise Malformed(f"the WAL has appends to {len(broken)} keys but lacks the values that they extend")

@@ -56,6 +56,8 @@ class RecoveredShards:
         """Shard -> its map entry, which names one of the former boots."""
         self.is_copy = False
         """Whether the data may be a copy of a WAL that is still in use elsewhere. If so, it is never offered."""
+        self.is_restored = False
+        """Whether the data is a copy that an operator has adopted, so that its original may have gone further."""
         self.is_incomplete = False
         """Whether the data may lack acknowledged writes. If so, the manager prefers any complete copy."""
         self.discarded: set[tuple[int, int]] = set()
@@ -96,8 +98,11 @@ class RecoveredShards:
         state.storage.tails.forget(self.shards.keys())  # drop the entries that earlier takeovers adopted
         for shard in self.shards:
             state.storage.store.committed[shard] = 0  # the next activation sets this again (SAFETY 17)
-            state.storage.history.begin(shard, state.storage.store.positions[shard])
+            floor = max(state.storage.store.positions[shard], state.storage.incarnation_floor(shard))
+            state.storage.history.begin(shard, floor)
             state.storage.reusable.keep(shard, state.storage.store.view(shard).values())
+        if self.is_restored:
+            state.storage.history.restored.update(self.shards)
 
     def on_first_map(self, shards: Sequence[Shard]) -> None:
         """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""
@@ -119,7 +124,7 @@ class RecoveredShards:
         if had_map or self.is_copy:
             self.former_boots = set()
         self.shards, self.discarded = {}, set()
-        self.is_copy = self.is_incomplete = False
+        self.is_copy = self.is_restored = self.is_incomplete = False
 
     def advertise(self, state: NodeState, manager_link: ManagerLink) -> None:
         """Include the recovered shards in every JOIN."""
@@ -128,14 +133,15 @@ class RecoveredShards:
     def _add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
         """Return the JOIN `about` with the recovered shards and their positions filled in."""
         if not self.former_boots or self.is_copy:
-            return about._replace(formers=None, shards=None, positions=None)
+            return about._replace(formers=None, shards=None, positions=None, restored=None)
         shards = sorted(self.shards)
         reached = [positions[shard] for shard in shards]
         if self.is_incomplete:
             # Listing a shard a second time, at position 0, marks it as incomplete. Managers of earlier releases use the
             # last position listed, so they also prefer other copies.
             shards, reached = shards * 2, reached + [0] * len(shards)
-        return about._replace(formers=sorted(self.former_boots), shards=shards, positions=reached)
+        formers = sorted(self.former_boots)
+        return about._replace(formers=formers, shards=shards, positions=reached, restored=self.is_restored or None)
 
 
 def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Sequence[WalRecord], WalAppend]]:

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from tests.support.wording import check_wording
-from tests.unit.core.manager.harness import ManagerHarness, boot_of
+from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
+from zkv.core.epochs import MINUTE_MS, ORIGIN_MS, RESTORE_STEP, first_map_version
 from zkv.core.manager.shards import disk_rejoin
 from zkv.core.protocol import wire
-from zkv.core.shardmap import DEAD, UP
+from zkv.core.shardmap import DEAD, TIMELINE_GAP, UP
 
 
 def stopped(names: str = "ABC", **settings: Any) -> ManagerHarness:
@@ -33,7 +34,7 @@ def restart(harness: ManagerHarness) -> None:
 
 
 def rejoin(
-    harness: ManagerHarness, name: str, formers: Sequence[str], positions: Sequence[int] = (7, 7)
+    harness: ManagerHarness, name: str, formers: Sequence[str], positions: Sequence[int] = (7, 7), **more: Any
 ) -> list[tuple[int, Any]]:
     """Join a node that has a disk, with the data of the processes in `formers`."""
     harness.names[boot_of(name)] = name
@@ -42,7 +43,7 @@ def rejoin(
     if formers:
         body |= {"formers": [boot_of(former) for former in formers]}
         body |= {"shards": wire.pack_u64(range(len(positions))), "positions": wire.pack_u64(positions)}
-    return harness.request(wire.JOIN, name, body, cluster=0)
+    return harness.request(wire.JOIN, name, body | more, cluster=0)
 
 
 def replicas(harness: ManagerHarness) -> list[str]:
@@ -220,3 +221,22 @@ def test_only_one_of_several_equal_incomplete_copies_is_used() -> None:
         rejoin_incomplete(harness, name, position)
     harness.run(200)
     assert sorted(replicas(harness)) == ["A'", "B'"]
+
+
+def test_client_with_a_map_from_an_undone_history_is_not_asked_for_it() -> None:
+    harness = stopped()
+    for kind, body in (wire.HELLO, [0.0]), (wire.MAP_PULL, []):
+        harness.step([(b"client", wire.encode(kind, CLUSTER, 99, 0, harness.manager.map.version + 5, body))])
+    assert wire.MAP_PULL not in [header.kind for route, header, _ in harness.sent if route == b"client"]
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_resumed_cluster_catches_up_with_the_clock(restored: bool) -> None:
+    harness = stopped()
+    harness.now_ms = ORIGIN_MS + 100 * MINUTE_MS
+    restart(harness)
+    for name in "ABC":
+        rejoin(harness, f"{name}'", [name], restored=restored)
+    harness.run(200)
+    assert {shard.epoch for shard in harness.manager.map.shards} == {101 + RESTORE_STEP * restored}
+    assert harness.manager.map.version >= first_map_version(ORIGIN_MS + 100 * MINUTE_MS) > 100 * TIMELINE_GAP

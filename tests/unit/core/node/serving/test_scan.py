@@ -26,7 +26,7 @@ class Node:
     def __init__(self, shards: int = 1) -> None:
         settings = ClusterSettings(nodes=1, replicas=1, shards=shards)
         self.state = NodeState("a", 1, settings, ShardMap(7, 1, {}, (Shard(1, 1, (1,)),) * shards))
-        self.scans = Scans(self.state)
+        self.scans = Scans(self.state, lambda _: {})
         self.version = 0
         self.pass_time(1000.0)
         self.state.clock.record_request(self.state.now_ms)
@@ -110,7 +110,7 @@ def test_scan_returns_stable_keys_once_despite_writes_and_failovers(seed: int, m
         if rng.random() < 0.2:
             node.drop_tombstones()
         if rng.random() < 0.1 and next(failovers, None) is not None:  # the scan restarts from its cursor
-            node.scans = Scans(node.state)
+            node.scans = Scans(node.state, lambda _: {})
 
     seen = node.scan_all("", mode, between)
     assert len(seen) == len(set(seen)), "a key was returned twice"

@@ -59,7 +59,7 @@ class ModelledHistory:
     def check(self, shard: int, token: int) -> None:
         """Assert that a watch from `token` gets all later events, unless the token is below the floor."""
         history = self.history
-        history.track({shard: token}, self.now_ms)
+        history.track({shard: token}, self.now_ms, self.positions)
         track = history.tracks[shard]
         if token < track.floor:
             assert token < history.floor(shard), "the track reports events as lost that the history has"

@@ -1,0 +1,148 @@
+"""Tests of what running programs keep while their cluster is restored from a file backup."""
+
+import json
+import shutil
+from functools import partial
+
+import pytest
+
+from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually, succeed
+from zkv import Client, LocalCluster, LockLost, WatchLost
+
+pytestmark = pytest.mark.process
+GOOD = {"config:price": 10, "config:shipping": "on"}
+
+
+@pytest.fixture
+def start(port, tmp_path):
+    """Starts the cluster on a directory of the test."""
+    return lambda name="data", nodes=1, **options: LocalCluster(
+        nodes, replicas=min(nodes, 2), shards=4, port=port, data_dir=tmp_path / name, **options
+    )
+
+
+@pytest.fixture
+def connect(port):
+    return partial(Client, f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S)
+
+
+def with_option(top, start):
+    shutil.rmtree(top / "copy", ignore_errors=True)
+    shutil.copytree(top / "backup", top / "copy")
+    return start("copy", restore=True)
+
+
+def with_recover(top, start):
+    shutil.copytree(top / "backup", top / "copy")
+    succeed("admin", "recover", str(top / "copy"))
+    return start("copy")
+
+
+def in_place(top, start):
+    """Roll the files back as a file system snapshot does, which nothing can tell from the original."""
+    for file in [file for file in (top / "data").rglob("*") if file.is_file()]:
+        if not (top / "backup" / file.relative_to(top / "data")).exists():
+            file.unlink()
+    shutil.copytree(top / "backup", top / "data", dirs_exist_ok=True)
+    return start()
+
+
+def position_after_a_change(kv, price):
+    with kv.watch("config:") as events:
+        kv.put("config:price", price)
+        assert events.poll(WAIT_S).value == price
+        return json.loads(json.dumps(events.position))
+
+
+def assert_lost(events):
+    with pytest.raises(WatchLost), events:
+        list(iter(partial(events.poll, WAIT_S), None))
+
+
+@pytest.mark.parametrize(
+    ("restore", "nodes"),
+    [(with_option, 1), (with_recover, 1), (in_place, 1), pytest.param(with_option, 3, marks=pytest.mark.slow)],
+)
+def test_positions_from_the_undone_history_are_lost(start, connect, tmp_path, restore, nodes):
+    start = partial(start, nodes=nodes, **(BRIEFLY_STEADY if nodes > 1 else {}))
+    with connect() as kv, connect() as idle:
+        with start():
+            kv.mput(GOOD)
+            shutil.copytree(tmp_path / "data", tmp_path / "backup")
+            same_epoch = position_after_a_change(kv, 1)
+        with start():
+            config, events, unread = kv.mirror("config:"), kv.watch("config:"), idle.watch("config:")
+            later_epoch = position_after_a_change(kv, 0)
+            assert [events.poll(WAIT_S).value, unread.poll(WAIT_S).value] == [0, 0]
+            kv.delete("config:shipping")
+            eventually(lambda: dict(config) == {"price": 0}, "the mirror has the bad values")
+        with restore(tmp_path, start), config:
+            eventually(lambda: dict(config) == {"price": 10, "shipping": "on"}, "the mirror has reloaded")
+            assert_lost(events)
+            for number in range(3):
+                assert_lost(kv.watch("config:", since=same_epoch))
+                assert_lost(kv.watch("config:", since=later_epoch))
+                kv.mput({f"other{index}": number for index in range(100)} | GOOD)
+            assert_lost(unread)
+
+
+def test_ordinary_restart_keeps_positions_that_are_current(start, connect):
+    with connect() as kv:
+        with start():
+            kv.mput({f"other{index}": 0 for index in range(2)})
+            events = kv.watch("config:")
+            kv.put("config:price", 1)
+            assert events.poll(WAIT_S).value == 1
+            position = events.position
+        with start(), events, kv.watch("config:", since=position) as resumed:
+            kv.put("config:price", 2)
+            assert [events.poll(WAIT_S).value, resumed.poll(WAIT_S).value] == [2, 2]
+
+
+def test_versions_locks_and_claims_of_the_undone_history_count_for_nothing(start, connect, tmp_path):
+    """The same backup is restored twice, and each history takes the same steps."""
+    with connect() as kv:
+        with start():
+            kv.mput(GOOD)
+            kv.queue("jobs").put("job")
+        shutil.copytree(tmp_path / "data", tmp_path / "backup")
+        undone, tokens = [], []
+        for begin in (start, *[partial(with_option, tmp_path, start)] * 2):
+            with begin():
+                assert kv.get("config:price") == 10
+                position, version = position_after_a_change(kv, 0), kv.put("account", 1).version
+                lock, job = kv.lock("report", ttl_s=1000), kv.queue("jobs").take(timeout_s=WAIT_S)
+                tokens.append(lock.acquire())
+                for old_position, old_version, old_lock, old_job in undone:
+                    assert_lost(kv.watch("config:", since=old_position))
+                    assert kv.cas("account", 0, version=old_version) is None
+                    with pytest.raises(LockLost):
+                        kv.transact(lambda tx, old_job=old_job: tx.queue("jobs").done(old_job))
+                    with pytest.raises(LockLost):
+                        old_lock.renew()
+                undone = [(position, version, lock, job)]
+        assert tokens == sorted(set(tokens))
+
+
+def test_open_transaction_and_ephemeral_key_continue_in_the_restored_cluster(start, connect, tmp_path):
+    with connect() as kv:
+        clusters, seen = [start()], []
+        kv.put("account", 100)
+        shutil.copytree(tmp_path / "data", tmp_path / "backup")
+        kv.put("account", 5)
+
+        def double(tx):
+            seen.append(tx.get("account"))
+            if len(seen) == 1:
+                clusters.pop().close()
+                clusters.append(with_option(tmp_path, start))
+            tx.put("account", 2 * seen[-1])
+
+        try:
+            with kv.ephemeral("worker", "up", ttl_s=3):
+                kv.transact(double, timeout_s=WAIT_S)
+                assert (seen, kv.get("account")) == ([5, 100], 200)
+                eventually(lambda: kv.get("worker") == "up", "the ephemeral key is written again")
+        finally:
+            for cluster in clusters:
+                cluster.close()
