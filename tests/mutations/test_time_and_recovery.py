@@ -71,6 +71,7 @@ class Dumper:
         """Fetch the remaining pages, and return the dumped values."""
         while not self._writer.done:
             self.fetch_page(primary)
+        self._writer.finish([[]])
         return [value for _, value, _ in load(self._sink.getvalue(), DUMP_HEAD.cluster_ms)]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from zkv import __version__
-from zkv.cli.commands import datadir, dump, nodes, shards, status
+from zkv.cli.commands import datadir, dump, load, nodes, shards, status
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
 from zkv.cli.commands.top import top
@@ -48,6 +48,7 @@ for _command in (
     *nodes.COMMANDS,
     *shards.COMMANDS,
     *dump.COMMANDS,
+    *load.COMMANDS,
     secret,
     set_settings,
     *datadir.COMMANDS,

@@ -28,11 +28,13 @@ COLLECTIONS: Final = "collections"
 """Nodes store collections, and execute the operations on them."""
 DRAFTS: Final = "drafts"
 """Nodes execute the operation DRAFT."""
+NAMESPACE_DUMPS: Final = "namespace-dumps"
+"""Nodes take the prefix in a dump's scan for a namespace."""
 QUEUE_VIEWS: Final = "queue-views"
 """Nodes execute the operation QUEUES, and the verbs `queue.summary` and `queue.jobs`."""
 
 SUPPORTED: Final = frozenset(
-    (APPEND_SUFFIX, COLLECTIONS, DRAFTS, KEEP_TTL, INCR_OPTIONS, QUEUE_VIEWS, TRANSACTIONS, WAL_3)
+    (APPEND_SUFFIX, COLLECTIONS, DRAFTS, KEEP_TTL, INCR_OPTIONS, NAMESPACE_DUMPS, QUEUE_VIEWS, TRANSACTIONS, WAL_3)
 )
 """The features of this release."""
 UNANNOUNCED_VERSION: Final = "0.1.0"

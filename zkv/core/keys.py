@@ -32,6 +32,8 @@ INTERNAL_PREFIX: Final = PREFIX + b"x"
 MEMBER_PREFIX: Final = PREFIX + b"m"
 INTERNAL_PREFIXES: Final = (INTERNAL_PREFIX, MEMBER_PREFIX)
 """Of the keys of transactions, and of the members of collections. Both continue with the number of their shard."""
+EPHEMERAL_LIST: Final = PREFIX + b"e"
+"""No key begins with this. A frozen scan of it lists the ephemeral keys of a shard."""
 PARTITION_TYPES: Final = (TUPLE_PREFIX + b"\2", TUPLE_PREFIX + b"\1")
 """The prefixes of the tuple keys whose partition is a str, and of those whose partition is bytes."""
 MAX_ELEMENTS: Final = 32

@@ -5,7 +5,7 @@ A bytes key has the same prefix, as bytes. Two invariants keep applications apar
 1. A stored key belongs to at most one namespace. A name has no colon, so no prefix begins with another, and clients
    refuse keys that begin with MARKER.
 2. A scan or a watch selects keys of a namespace only if its own prefix begins with MARKER (`hidden_from`). The one
-   exception is the frozen scan with an empty prefix, which a dump uses to read every key.
+   exception is the scan of a dump, which reads every key, or all that belong to the namespace that its prefix names.
 
 The namespace with the empty name holds tuple keys and internal keys (`zkv.core.keys`). Only a tuple prefix selects the
 former, and nothing selects the latter. A tuple key has the prefix of its namespace before its partition, and the two

@@ -3,7 +3,10 @@
 format         the file format: reader and writer
 snapshots      decides which pages a dump fetches, and writes them (pure)
 barrier        finds a moment at which no transaction is partly applied (pure)
+ephemeral      lists the ephemeral keys of a cluster (pure)
 dumping        runs `barrier` and `snapshots` through a client
+selection      decides which keys a load writes, and into which namespace (pure)
+fencing        keeps fencing tokens increasing across a load
 load_batches   verifies a dump and splits it into batches of puts (pure)
 loading        sends those batches through a client
 sorting        assembles the collections of a dump from their members

@@ -113,13 +113,13 @@ class Barrier:
         self._released_ms = self._clock()
 
     def plan(
-        self, op: int, shards: Sequence[int], values: Sequence[int] | None, operands: Sequence[int]
+        self, op: int, shards: Sequence[int], values: Sequence[int] | None, operands: Sequence[int], prefix: str = ""
     ) -> Many[tuple[list[int], Sequence[Any]]]:
-        """Return a plan that sends an operation on all keys to each of `shards`, and returns versions and results."""
+        """Return a plan that sends an operation on `prefix` to each of `shards`, and returns versions and results."""
         timeout_s = RELEASE_TIMEOUT_S if op == operations.RELEASE else self._timeout_s
         return Many(
             op,
-            [""] * len(shards),
+            [prefix] * len(shards),
             self._columns,
             values=values,
             operands=operands,

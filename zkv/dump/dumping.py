@@ -10,7 +10,9 @@ from zkv import __version__
 from zkv.client.plans import FetchMap, Step
 from zkv.core import operations
 from zkv.core.durations import Duration
+from zkv.core.namespaces import prefix_of, split
 from zkv.dump.barrier import Barrier
+from zkv.dump.ephemeral import list_ephemeral
 from zkv.dump.format import Head, Sink
 from zkv.dump.snapshots import ATTEMPTS, CONCURRENT_SHARDS, Dumped, SnapshotWriter
 from zkv.runtime.clock import now_ms
@@ -26,17 +28,21 @@ def dump(
     kv: Client,
     sink: Sink,
     *,
+    namespace: str | None = None,
     cluster_ms: int = 0,
     timeout_s: Duration | None = None,
     show: Callable[[Dumped], object] = lambda _: None,
 ) -> Dumped:
-    """Write all namespaces of the cluster to `sink`, which is only appended to and is not closed.
+    """Write the keys of the cluster to `sink`, which is only appended to and is not closed.
+
+    `namespace` selects one namespace, or if empty the keys outside namespaces. The caller must have checked that the
+    cluster has the feature `NAMESPACE_DUMPS` for that.
 
     `cluster_ms` is the cluster time, recorded for information. `timeout_s` applies to each request. `show` is called
     with the progress after each round of pages. Raises ZkvError, or any exception of `sink`; the output is then
     unusable.
     """
-    done: Dumped = kv._run(dump_procedure(kv.manager, sink, cluster_ms, show, timeout_s=timeout_s))
+    done: Dumped = kv._run(dump_procedure(kv.manager, sink, cluster_ms, show, namespace=namespace, timeout_s=timeout_s))
     return done
 
 
@@ -46,6 +52,7 @@ def dump_procedure(
     cluster_ms: int,
     show: Callable[[Dumped], object],
     *,
+    namespace: str | None = None,
     timeout_s: Duration | None = None,
     clock: Callable[[], float] = now_ms,
     new_scan_id: Callable[[int], int] = random.getrandbits,
@@ -55,6 +62,7 @@ def dump_procedure(
     shard_map: ShardMap = yield FetchMap(timeout_s)
     head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}")
     barrier = Barrier(manager, shard_map, timeout_s, clock)
+    prefix = "" if namespace is None else prefix_of(namespace)
     try:
         cut = yield from barrier.find_cut(ATTEMPTS)
         snapshots = SnapshotWriter(sink, head, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency)
@@ -63,10 +71,12 @@ def dump_procedure(
             if snapshots.has_lost_cut:
                 snapshots.restart_all((yield from barrier.find_cut(ATTEMPTS)))
             yield from barrier.renew(snapshots.first_needed)
-            snapshots.write_pages(*(yield barrier.plan(operations.SCAN, *snapshots.next_request())))
+            snapshots.write_pages(*(yield barrier.plan(operations.SCAN, *snapshots.next_request(), prefix)))
             show(snapshots.state)
     except Exception:
         yield from barrier.release(head.shards)
         raise
     yield from barrier.release(head.shards)
+    ephemeral = yield from list_ephemeral(manager, head.shards, timeout_s, new_scan_id)
+    snapshots.finish([[key for key in keys if namespace in (None, split(key)[0] or "")] for keys in ephemeral])
     return snapshots.state

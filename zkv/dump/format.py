@@ -135,6 +135,8 @@ class End(NamedTuple):
     """The shard's version in the snapshot, which includes all changes up to it and none after it."""
     records: int
     """Number of entries in this attempt."""
+    ephemeral: Sequence[str | bytes] = ()
+    """The shard's ephemeral keys, which need not be among its entries. The field is omitted if there are none."""
 
 
 class Foot(NamedTuple):
@@ -211,11 +213,13 @@ class DumpWriter:
         if entries.keys or not is_special:
             self._write_entries(entries)
 
-    def end(self, shard: int, attempt: int, position: int) -> None:
-        """Mark a shard as complete."""
+    def end(self, shard: int, attempt: int, position: int, ephemeral: Sequence[str | bytes] = ()) -> None:
+        """Mark a shard as complete, and list as many of its `ephemeral` keys as fit into the block."""
         end = End(shard, attempt, position, self.records_of(shard, attempt))
         self._tracker.end(end)
-        self._write_block(END, list(end))
+        while len(wire.pack(ephemeral)) > MAX_VALUE_BYTES:
+            ephemeral = ephemeral[: len(ephemeral) // 2]
+        self._write_block(END, [*end[:-1], ephemeral] if ephemeral else [*end[:-1]])
 
     def foot(self) -> Foot:
         """Write the last block and return it. All shards must be complete."""
@@ -381,13 +385,17 @@ def _parse_block(kind: int, fields: Any) -> Content:
     make = _BLOCK_TYPES.get(kind)
     if make is None:
         raise wire.Malformed(f"unknown block kind {kind}")
-    if not isinstance(fields, list) or len(fields) < len(make._fields):
+    if not isinstance(fields, list) or len(fields) < len(make._fields) - len(make._field_defaults):
         raise wire.Malformed(f"a block of kind {kind} is missing fields")
     content = make(*fields[: len(make._fields)])  # a later release may add fields within this format version
     if isinstance(content, Entries):
         _check_columns(content)
     elif isinstance(content, Members):
         _check_members(content)
+    elif isinstance(content, End):
+        _check_numbers(content[:-1])
+        if not isinstance(content.ephemeral, list | tuple) or not set(map(type, content.ephemeral)) <= {str, bytes}:
+            raise wire.Malformed("expected a list of ephemeral keys")
     else:
         texts = content[-1:] if kind == HEAD else ()
         _check_numbers(content[: len(content) - len(texts)])

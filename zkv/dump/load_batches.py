@@ -7,15 +7,18 @@ time to live, or skipped if it has expired. Loading a dump is idempotent.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgpack import ExtType
 
-from zkv.core.keys import any_special, is_tuple, partitions_starting_with
+from zkv.core.keys import any_special
+from zkv.core.namespaces import split
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import Header, header_of
+from zkv.core.protocol.collections import Header, header_of, is_header
 from zkv.dump.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
+from zkv.dump.selection import EVERYTHING, NO_NAMESPACE, Selection, has_coordination_name
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
@@ -36,7 +39,13 @@ class DumpSummary(NamedTuple):
     """Number of keys that have an expiry."""
     bytes: int
     has_tuples: bool
-    has_collections: bool = False
+    has_collections: bool
+    namespaces: dict[str, int]
+    """The number of keys in each namespace that has any, sorted by name."""
+    ephemeral: frozenset[str | bytes]
+    """The keys that are marked as ephemeral. Earlier releases mark none."""
+    epochs: list[int]
+    """For each shard, the epoch of its last write."""
 
 
 class Loaded(NamedTuple):
@@ -49,7 +58,9 @@ class Loaded(NamedTuple):
     kept: int
     """Keys that already existed and were left unchanged (`if_absent`)."""
     left_out: int
-    """Keys that do not start with the prefix."""
+    """Keys outside the selection."""
+    coordination: int = 0
+    """Locks, ephemeral keys and the like that were skipped (`zkv.dump.selection`)."""
 
 
 def stored_size(item: Any) -> int:
@@ -71,20 +82,19 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
     `size` is the total size in bytes, which is passed to `show`.
     """
     head: Head | None = None
-    attempts: dict[int, int] = {}
-    expiring: dict[int, tuple[int, int]] = {}
+    ends: dict[int, End] = {}
+    counts: dict[int, _AttemptCounts] = {}
     keys, has_tuples, has_collections = 0, False, False
     reader = Reader(source)
     for offset, content in reader:
         if isinstance(content, Entries):
-            shard, attempt = content.shard, content.attempt
             has_tuples = has_tuples or any_special(content.keys)
             has_collections = has_collections or has_headers(content.values)
-            latest, count = expiring.get(shard, (0, 0))
-            count = count if attempt == latest else 0
-            expiring[shard] = attempt, count + sum(map(bool, wire.unpack_u64(content.expiries)))
+            if content.shard not in counts or counts[content.shard].attempt != content.attempt:
+                counts[content.shard] = _AttemptCounts(content.attempt)
+            counts[content.shard].add(content)
         elif isinstance(content, End):
-            attempts[content.shard] = content.attempt
+            ends[content.shard] = content
         elif isinstance(content, Foot):
             keys = content.records
         elif isinstance(content, Head):
@@ -92,8 +102,36 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
         show(offset, size)
     assert head is not None
     show(reader.offset, size or reader.offset)
-    total = sum(count for shard, (attempt, count) in expiring.items() if attempts[shard] == attempt)
-    return DumpSummary(head, attempts, keys, total, reader.offset, has_tuples, has_collections)
+    valid = [found for shard, found in counts.items() if ends[shard].attempt == found.attempt]
+    namespaces: Counter[str] = Counter()
+    for found in valid:
+        namespaces.update(found.namespaces)
+    return DumpSummary(
+        head,
+        {shard: end.attempt for shard, end in ends.items()},
+        keys,
+        sum(found.expiring for found in valid),
+        reader.offset,
+        has_tuples,
+        has_collections,
+        dict(sorted(namespaces.items())),
+        frozenset(key for end in ends.values() for key in end.ephemeral),
+        [wire.epoch_of(ends[shard].position) for shard in sorted(ends)],
+    )
+
+
+class _AttemptCounts:
+    """The numbers of entries in one attempt of a shard."""
+
+    def __init__(self, attempt: int) -> None:
+        self.attempt = attempt
+        self.expiring = 0
+        self.namespaces: Counter[str] = Counter()
+
+    def add(self, entries: Entries) -> None:
+        """Count a block."""
+        self.expiring += sum(map(bool, wire.unpack_u64(entries.expiries)))
+        self.namespaces.update(split(key)[0] or NO_NAMESPACE for key in entries.keys)
 
 
 class LoadBatch(NamedTuple):
@@ -102,6 +140,8 @@ class LoadBatch(NamedTuple):
     keys: list[str | bytes]
     values: list[Any]
     expiries: list[int]
+    if_absent: bool = False
+    """Whether these entries must not replace existing ones, whatever the load does with others."""
 
 
 class CollectionSink(Protocol):
@@ -113,10 +153,7 @@ class CollectionSink(Protocol):
 
 
 class Batches:
-    """Iterates over the valid entries of a dump whose keys start with a prefix, in batches.
-
-    A str prefix also selects bytes keys that start with its UTF-8 encoding. A tuple key is selected if its
-    partition is, or if the prefix is a stored tuple with which it starts.
+    """Iterates over the valid entries of a dump that `selection` selects, in batches, under their new keys.
 
     Collections are added to `collections`. Without that, each is an entry whose value is its header.
     """
@@ -125,7 +162,7 @@ class Batches:
         self,
         source: ByteSource,
         contents: DumpSummary,
-        prefix: str | bytes = "",
+        selection: Selection = EVERYTHING,
         *,
         max_keys: int = BATCH_KEYS,
         max_bytes: int = BATCH_BYTES,
@@ -133,64 +170,59 @@ class Batches:
     ) -> None:
         self._collections = collections
         self._source = source
-        self._attempts = contents.attempts
-        self._prefix = prefix
-        encoded = prefix.encode() if isinstance(prefix, str) else prefix
-        self._bytes_prefixes = (
-            (encoded,) if is_tuple(prefix) else (encoded, *map(partitions_starting_with, (prefix, encoded)))
-        )
+        self._contents = contents
+        self._selection = selection
+        self._target_of = selection.mapper() if selection.is_partial else None
         self._max_keys = max_keys
         self._max_bytes = max_bytes
         self.left_out = 0
-        """Number of valid entries so far whose keys do not start with the prefix."""
+        """Number of valid entries so far that are outside the selection."""
+        self.coordination = 0
+        """Number of coordination keys so far that are in the selection, but are skipped."""
+
+    @property
+    def skipped(self) -> int:
+        """Number of valid entries so far that are in no batch and no collection."""
+        return self.left_out + self.coordination
 
     def __iter__(self) -> Iterator[LoadBatch]:
-        batch, size = LoadBatch([], [], []), 0
+        data, locks, size = LoadBatch([], [], []), LoadBatch([], [], [], if_absent=True), 0
         last = 0
         for offset, content in Reader(self._source):
             # The size of a block is known only when the next one begins.
             size, last = size + offset - last, offset
-            if len(batch.keys) >= self._max_keys or size >= self._max_bytes:
-                if batch.keys:
-                    yield batch
-                batch, size = LoadBatch([], [], []), 0
+            if len(data.keys) + len(locks.keys) >= self._max_keys or size >= self._max_bytes:
+                yield from (batch for batch in (data, locks) if batch.keys)
+                data, locks, size = LoadBatch([], [], []), LoadBatch([], [], [], if_absent=True), 0
             if isinstance(content, Entries) and self._is_final_attempt(content):
-                self._add(batch, content)
+                self._add(content, data, locks)
             elif isinstance(content, Members) and self._collections and self._is_final_attempt(content):
                 self._collections.add_members(content)
-        if batch.keys:
-            yield batch
+        yield from (batch for batch in (data, locks) if batch.keys)
 
     def _is_final_attempt(self, entries: Entries | Members) -> bool:
         """Return whether the entries belong to their shard's final attempt."""
-        return self._attempts.get(entries.shard) == entries.attempt
+        return self._contents.attempts.get(entries.shard) == entries.attempt
 
-    def _add(self, batch: LoadBatch, entries: Entries) -> None:
-        keys, values, expiries = entries.keys, entries.values, wire.unpack_u64(entries.expiries)
-        if self._prefix:
-            indexes = [index for index, key in enumerate(keys) if self._has_prefix(key)]
-            self.left_out += len(keys) - len(indexes)
-            keys = [keys[index] for index in indexes]
-            values = [values[index] for index in indexes]
-            expiries = [expiries[index] for index in indexes]
-        if self._collections and has_headers(values):
-            for key, value, expires_ms in zip(keys, values, expiries, strict=True):
-                if header := header_of(value):
-                    self._collections.add_header(entries.shard, key, header, expires_ms)
-                else:
-                    batch.keys.append(key)
-                    batch.values.append(value)
-                    batch.expiries.append(expires_ms)
-            return
-        batch.keys.extend(keys)
-        batch.values.extend(values)
-        batch.expiries.extend(expiries)
-
-    def _has_prefix(self, key: str | bytes) -> bool:
-        start = self._prefix
-        if isinstance(key, str):
-            return isinstance(start, str) and key.startswith(start)
-        return key.startswith(self._bytes_prefixes)
+    def _add(self, entries: Entries, data: LoadBatch, locks: LoadBatch) -> None:
+        """Add each selected entry to `locks` if it is a coordination key, and else to `data` or the collections."""
+        selection, ephemeral = self._selection, self._contents.ephemeral
+        targets = entries.keys if self._target_of is None else map(self._target_of, entries.keys)
+        collections = self._collections if has_headers(entries.values) else None
+        rows = zip(entries.keys, targets, entries.values, wire.unpack_u64(entries.expiries), strict=True)
+        for key, target, value, expires_ms in rows:
+            is_coordination = has_coordination_name(key) or (expires_ms and key in ephemeral)
+            if target is None:
+                self.left_out += 1
+            elif target in selection.in_use or (is_coordination and (is_header(value) or not selection.with_locks)):
+                self.coordination += 1
+            elif collections and (header := header_of(value)):
+                collections.add_header(entries.shard, target, header, expires_ms)
+            else:
+                batch = locks if is_coordination else data
+                batch.keys.append(target)
+                batch.values.append(value)
+                batch.expiries.append(expires_ms)
 
 
 class Put(NamedTuple):
@@ -207,10 +239,10 @@ class Put(NamedTuple):
 
 def prepare_put(batch: LoadBatch, now_ms: int) -> Put:
     """Return the call that loads `batch` at cluster time `now_ms`."""
-    keys, values, expiries = batch
+    keys, values, expiries, _ = batch
     expired = count_expired(expiries, now_ms)
     if expired:
-        rows = [row for row in zip(*batch, strict=True) if not 0 < row[2] <= now_ms]
+        rows = [row for row in zip(keys, values, expiries, strict=True) if not 0 < row[2] <= now_ms]
         if not rows:
             return Put([], [], None, expired)
         keys, values, expiries = (list(column) for column in zip(*rows, strict=True))

@@ -6,20 +6,22 @@ once, so `Spool` copies it to a temporary file.
 
 from __future__ import annotations
 
+import random
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import IO, TYPE_CHECKING, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.client.plans import Many
+from zkv.client.plans import FetchMap, Many, Step
 from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
+from zkv.dump.ephemeral import list_ephemeral
 from zkv.dump.format import ByteSource
 from zkv.dump.load_batches import (
     BATCH_KEYS,
@@ -37,6 +39,7 @@ from zkv.dump.load_batches import (
 )
 from zkv.dump.rebuilding import Copy, Rebuilder, require_collections
 from zkv.dump.scratch import temporary_database
+from zkv.dump.selection import EVERYTHING, Selection
 from zkv.dump.sorting import SortedCollections
 from zkv.dump.tally import WriteCounts, WriteTally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
@@ -78,20 +81,20 @@ class Spool:
 
 
 def count(
-    source: ByteSource, contents: DumpSummary, *, prefix: str | bytes = "", show: OnProgress = ignore_progress
+    source: ByteSource, contents: DumpSummary, *, selection: Selection = EVERYTHING, show: OnProgress = ignore_progress
 ) -> Loaded:
     """Count what `load` would do with a verified dump, without contacting a cluster.
 
     Existing keys are therefore not counted, and this machine's clock decides what has expired.
     """
-    batches = Batches(source, contents, prefix)
+    batches = Batches(source, contents, selection)
     keys = expired = 0
     for batch in batches:
         batch_expired = count_expired(batch.expiries, time.time_ns() // 1_000_000)
         expired += batch_expired
         keys += len(batch.keys) - batch_expired
-        show(keys + expired + batches.left_out, contents.keys)
-    return Loaded(keys, expired, 0, batches.left_out)
+        show(keys + expired + batches.skipped, contents.keys)
+    return Loaded(keys, expired, 0, batches.left_out, batches.coordination)
 
 
 def check_limits(
@@ -100,21 +103,21 @@ def check_limits(
     settings: ClusterSettings,
     now_ms: int,
     *,
-    prefix: str | bytes = "",
+    selection: Selection = EVERYTHING,
     show: OnProgress = ignore_progress,
 ) -> int:
-    """Return the number of entries that `prefix` selects. Raises TooLarge if the cluster would refuse one of them."""
+    """Return the number of entries that a load would write. Raises TooLarge if the cluster would refuse one."""
     selected = 0
     with temporary_database() as db:
         collections = SortedCollections(db, lambda: now_ms)
-        batches = Batches(source, contents, prefix, collections=collections)
+        batches = Batches(source, contents, selection, collections=collections)
         for batch in batches:
             put = prepare_put(batch, now_ms)
             for what, items in ("key", put.keys), ("value", put.values):
                 if sizes := list(map(stored_size, items)):
                     _check_size(settings, what, max(sizes), put.keys[sizes.index(max(sizes))])
             selected += len(batch.keys)
-            show(selected + batches.left_out, contents.keys)
+            show(selected + batches.skipped, contents.keys)
         for copy in collections:
             if not 0 < copy.expires_ms <= now_ms:
                 _check_size(settings, "key", stored_size(copy.key), copy.key)
@@ -122,7 +125,7 @@ def check_limits(
                     _check_size(settings, "key", len(name), copy.key, "the name of an item")
                     _check_size(settings, "value", stored_size(value), copy.key, "an item")
             selected += 1
-            show(selected + batches.left_out, contents.keys)
+            show(selected + batches.skipped, contents.keys)
     return selected
 
 
@@ -153,36 +156,46 @@ def load(
     now_ms: Callable[[], int],
     *,
     if_absent: bool = False,
-    prefix: str | bytes = "",
+    selection: Selection = EVERYTHING,
     timeout_s: Duration | None = None,
     show: OnProgress = ignore_progress,
     tally: WriteTally | None = None,
 ) -> Loaded:
     """Write the entries of a verified dump. `source` must be rewound; it is read to its end and is not closed.
 
-    `now_ms` returns the cluster time. With `if_absent`, existing keys are left unchanged. `prefix` selects keys as
-    described for `Batches`. `timeout_s` applies to each call.
+    `now_ms` returns the cluster time. With `if_absent`, existing keys are left unchanged. `timeout_s` applies to each
+    call.
 
     Raises ZkvError. `tally` then tells how many keys were written, and repeating the load writes the rest.
     """
-    if contents.has_tuples and not prefix:
+    if contents.has_tuples and not selection.is_partial:
         kv.exists(("",), timeout_s=timeout_s)  # a cluster without tuple keys refuses this, and so gets no write
-    if contents.has_collections and not prefix:
+    if contents.has_collections and not selection.is_partial:
         require_collections(kv)
     with temporary_database() as db:
         collections = SortedCollections(db, now_ms)
-        batches = Batches(source, contents, prefix, max_keys=BATCH_KEYS, collections=collections)
+        batches = Batches(source, contents, selection, max_keys=BATCH_KEYS, collections=collections)
         loaded = write_batches(
             kv,
             batches,
             now_ms,
             if_absent=if_absent,
             timeout_s=timeout_s,
-            show=lambda done: show(done + batches.left_out, contents.keys),
+            show=lambda done: show(done + batches.skipped, contents.keys),
             tally=tally or WriteTally(),
             collections=collections,
         )
-    return loaded._replace(left_out=batches.left_out)
+    return loaded._replace(left_out=batches.left_out, coordination=batches.coordination)
+
+
+def ephemeral_keys(kv: Client) -> frozenset[str | bytes]:
+    """Return the ephemeral keys that exist in the cluster, for `Selection.in_use`. Raises ZkvError."""
+
+    def steps() -> Generator[Step, Any, list[dict[str | bytes, bool]]]:
+        shard_map: ShardMap = yield FetchMap(None)
+        return (yield from list_ephemeral(kv.manager, len(shard_map.shards), None, random.getrandbits))
+
+    return frozenset(key for keys in kv._run(steps()) for key, exists in keys.items() if exists)
 
 
 def write_batches(
@@ -267,7 +280,7 @@ class _BatchWriter:
         outcome = _Outcome(Loaded(0, 0, 0, 0))
         if put.keys:
             plan = Many(
-                self._op,
+                operations.PUT_IF_ABSENT if batch.if_absent else self._op,
                 put.keys,
                 self._finish,
                 values=put.values,

@@ -56,6 +56,13 @@ class PageRequest(NamedTuple):
     """For each shard, the cursor of the page; 0 for the first page."""
 
 
+def checked_page(page: Any) -> list[Any]:
+    """Return the fields of a page of a scan. Raises ProtocolError."""
+    if type(page) is not list or len(page) != 6:
+        raise ProtocolError("a node replied with a malformed page")
+    return page
+
+
 class _Shard:
     """A shard whose snapshot has begun."""
 
@@ -77,8 +84,8 @@ class _Shard:
 class SnapshotWriter:
     """Writes a dump. Until it is `done`, call `next_request`, fetch the pages, and pass them to `write_pages`.
 
-    If any of these steps fails, the dump has failed. `new_scan_id(bits)` must return an id that the client has not used
-    before.
+    Then call `finish`. If any of these steps fails, the dump has failed. `new_scan_id(bits)` must return an id that the
+    client has not used before.
     """
 
     def __init__(
@@ -108,7 +115,7 @@ class SnapshotWriter:
 
     @property
     def done(self) -> bool:
-        """Whether all shards are complete and the footer is written."""
+        """Whether all shards are complete."""
         return not self._remaining
 
     @property
@@ -148,10 +155,7 @@ class SnapshotWriter:
         Raises Unavailable after too many attempts for one shard, ProtocolError for a malformed page, and any exception
         of the sink. The dump is then unusable.
         """
-        for page in pages:
-            if type(page) is not list or len(page) != 6:
-                raise ProtocolError("a node replied with a malformed page")
-        received = list(zip(self._requested, versions, pages, strict=True))
+        received = list(zip(self._requested, versions, map(checked_page, pages), strict=True))
         inconsistent = [shard for shard, version, page in received if not self._write_page(shard, version, page)]
         for shard in inconsistent:
             self._restart(shard)
@@ -161,10 +165,12 @@ class SnapshotWriter:
         self._remaining -= len(complete)
         more = self._concurrency + len(complete)
         self._concurrency = max(1, self._concurrency // 2) if inconsistent else min(self._max_concurrency, more)
-        if self.done:
-            for shard in self._shards:
-                self._writer.end(shard.number, shard.attempt, shard.position or 0)
-            self._writer.foot()
+
+    def finish(self, ephemeral: Sequence[Sequence[str | bytes]]) -> None:
+        """Write the end blocks, with the ephemeral keys of each shard, and the footer."""
+        for shard, keys in zip(self._shards, ephemeral, strict=True):
+            self._writer.end(shard.number, shard.attempt, shard.position or 0, keys)
+        self._writer.foot()
 
     def _write_page(self, shard: _Shard, version: int, page: list[Any]) -> bool:
         """Write a page. Return False if it does not fit the cut, or the position of the shard's earlier pages."""

@@ -12,6 +12,7 @@ from zkv.dump import rebuilding
 from zkv.dump.dumping import dump
 from zkv.dump.format import Members, Reader
 from zkv.dump.loading import check_limits, count, load, verify
+from zkv.dump.selection import Selection
 from zkv.errors import TimedOut
 
 pytestmark = pytest.mark.process
@@ -45,15 +46,15 @@ def test_load_rebuilds_collections_with_each_option(steady_cluster, monkeypatch)
             return load(kv, io.BytesIO(data), summary, clock, **options)
 
         kv.put("long", "a value")
-        assert run(prefix="ha") == (1, 0, 0, KEYS)
-        assert run(if_absent=True) == (KEYS - 1, 0, 2, 0)
+        assert run(selection=Selection("ha")) == (1, 0, 0, KEYS, 0)
+        assert run(if_absent=True) == (KEYS - 1, 0, 2, 0, 0)
         assert kv.get("long") == "a value"
         for _ in range(2):
-            assert run() == (KEYS + 1, 0, 0, 0)
+            assert run() == (KEYS + 1, 0, 0, 0, 0)
             assert contents(kv) == before
         assert call(kv, JOBS, "queue.counts") == [3, 2, 0, 1]
         assert kv.ttl("long") == pytest.approx(1000, abs=100)
-        assert run(lambda: now_ms() + 2_000_000, prefix="long").expired == 1
+        assert run(lambda: now_ms() + 2_000_000, selection=Selection("long")).expired == 1
 
         def fail_after_first(copy, calls=rebuilding._calls):
             yield next(calls(copy))
@@ -61,5 +62,5 @@ def test_load_rebuilds_collections_with_each_option(steady_cluster, monkeypatch)
 
         monkeypatch.setattr(rebuilding, "_calls", fail_after_first)
         with pytest.raises(TimedOut):
-            run(prefix="long")
+            run(selection=Selection("long"))
         assert not kv.exists("long")

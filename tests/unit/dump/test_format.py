@@ -43,6 +43,7 @@ from zkv.dump.format import (
     _checksum,
 )
 from zkv.dump.loading import count, verify
+from zkv.dump.selection import Selection
 from zkv.errors import UsageError
 
 SMALL_HEAD = Head(cluster=7, shards=2, cluster_ms=1_700_000_000_000, writer="zkv test")
@@ -317,7 +318,7 @@ def test_internal_and_malformed_tuple_keys_are_refused(key: bytes) -> None:
 def test_prefix_selects_partitions_outside_namespaces(prefix: str | bytes, selected: int) -> None:
     tuples = [("cart:1", 1), ("cart:1", 2), ("cart:10",), (b"cart:2",), ("other", "cart:"), (f"{MARKER}n:cart:1", 2)]
     dump = dump_of(["cart:", *map(pack_tuple, tuples)])
-    assert count(io.BytesIO(dump), verify(io.BytesIO(dump)), prefix=prefix).keys == selected
+    assert count(io.BytesIO(dump), verify(io.BytesIO(dump)), selection=Selection(prefix)).keys == selected
 
 
 def test_corrupt_length_causes_no_large_read() -> None:
@@ -376,8 +377,8 @@ def test_invalid_blocks_with_valid_checksums_are_rejected(blocks: list[tuple[int
 
 
 def test_extra_fields_from_later_release_are_ignored() -> None:
-    dump = assemble((HEAD, [1, 1, 0, "zkv", "more"]), (END, [0, 1, 0, 0, 5]), (FOOT, [1, 0, 0]))
-    assert contents_of(dump) == [Head(1, 1, 0, "zkv"), End(0, 1, 0, 0), Foot(1, 0, 0)]
+    dump = assemble((HEAD, [1, 1, 0, "zkv", "more"]), (END, [0, 1, 0, 0, ["a"], 5]), (FOOT, [1, 0, 0]))
+    assert contents_of(dump) == [Head(1, 1, 0, "zkv"), End(0, 1, 0, 0, ["a"]), Foot(1, 0, 0)]
 
 
 # --- counting valid entries -------------------------------------------------------------------------------------------
@@ -387,9 +388,9 @@ def test_entries_of_voided_attempts_are_not_counted() -> None:
     contents = verify(io.BytesIO(small_dump()))
     assert contents.attempts == {0: 1, 1: 2}
     assert (contents.keys, contents.expiring) == (4, 2)
-    assert count(io.BytesIO(small_dump()), contents) == (4, 0, 0, 0)
-    assert count(io.BytesIO(small_dump()), contents, prefix="a") == (2, 0, 0, 2)
-    assert count(io.BytesIO(small_dump()), contents, prefix=b"a") == (1, 0, 0, 3)
+    assert count(io.BytesIO(small_dump()), contents) == (4, 0, 0, 0, 0)
+    assert count(io.BytesIO(small_dump()), contents, selection=Selection("a")) == (2, 0, 0, 2, 0)
+    assert count(io.BytesIO(small_dump()), contents, selection=Selection(b"a")) == (1, 0, 0, 3, 0)
 
 
 def test_empty_attempt_voids_earlier_attempts() -> None:
@@ -401,7 +402,7 @@ def test_empty_attempt_voids_earlier_attempts() -> None:
     assert writer.foot() == Foot(1, 0, 1)
     contents = verify(io.BytesIO(sink.getvalue()))
     assert (contents.keys, contents.expiring) == (0, 0)
-    assert count(io.BytesIO(sink.getvalue()), contents) == (0, 0, 0, 0)
+    assert count(io.BytesIO(sink.getvalue()), contents) == (0, 0, 0, 0, 0)
 
 
 def test_expired_entries_are_counted_separately() -> None:
@@ -414,7 +415,7 @@ def test_expired_entries_are_counted_separately() -> None:
     writer.foot()
     contents = verify(io.BytesIO(sink.getvalue()))
     assert (contents.keys, contents.expiring) == (3, 2)
-    assert count(io.BytesIO(sink.getvalue()), contents) == (1, 2, 0, 0)
+    assert count(io.BytesIO(sink.getvalue()), contents) == (1, 2, 0, 0, 0)
 
 
 # --- atomic files -----------------------------------------------------------------------------------------------------

@@ -7,7 +7,8 @@ zkv-admin:
     drill            the fault injection and measurement behind `drill`
     shards           rebalance, reset-shards
     settings         set
-    dump             dump, load
+    dump             dump
+    load             load
     secret           secret new, client, add, switch, retire
     datadir          verify, recover
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import click
 
+from zkv.cli.common.dump_context import describe_namespaces, dump_fields
 from zkv.cli.common.options import CONTEXT, Command, UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
@@ -24,7 +25,8 @@ _json_option: Final = click.option("--json", "json_", is_flag=True, help="Print 
     context_settings=CONTEXT,
     epilog="""\
 PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. The command verifies
-every checksum. For a cluster, it also checks that every shard has a complete replica. It contacts no cluster.
+every checksum. For a cluster, it also checks that every shard has a complete replica. For a dump, it prints
+the date and the namespaces. It contacts no cluster.
 
 Examples:
 
@@ -119,7 +121,7 @@ def _check_dump(path: Path) -> dict[str, Any]:
         return result | {"ok": False, "faults": [str(error)]}
     except OSError as error:
         return result | {"ok": False, "faults": [f"{path} cannot be read: {error.strerror}"]}
-    return result | {"ok": True, "faults": [], "keys": contents.keys, "shards": contents.head.shards}
+    return result | {"ok": True, "faults": [], **dump_fields(contents)}
 
 
 def _is_archive(path: Path) -> bool:
@@ -186,6 +188,12 @@ def _check_directory(path: Path) -> dict[str, Any]:
     return result | {"ok": not faults, "faults": faults}
 
 
+def _date(cluster_ms: int) -> str:
+    from zkv.text.cluster import local_time
+
+    return local_time(cluster_ms) if cluster_ms else "unknown"
+
+
 def _describe(result: dict[str, Any]) -> list[str]:
     lines = []
     for node in result.get("nodes", ()):
@@ -194,6 +202,11 @@ def _describe(result: dict[str, Any]) -> list[str]:
         if node["ends_early"] and not node["incomplete"]:
             lines.append("  later writes are missing: normal for a copy of a running node, but not of a stopped one")
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
+    if "namespaces" in result:
+        lines += [
+            f"Dumped at: {_date(result['cluster_ms'])}",
+            f"Namespaces: {describe_namespaces(result['namespaces'])}",
+        ]
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("complete") or (result["kind"] == "dump" and result["ok"]):
         lines.append(f"Every shard has a complete replica: {counted(result['keys'], 'key')}.")

@@ -3,6 +3,7 @@
 options            command classes, exit statuses, error messages, and options generated from the settings
 admin_context      options and the link to the manager, for `zkv-admin`
 client_context     options, argument parsing and the client, for `zkv-client`
+dump_context       options, progress and the description of a dump, for `dump`, `load` and `verify`
 launcher_context   the run directory and requests to the launcher, for `zkv-launch`
 output             terminal-safe printing and logging
 spelling           names commands in help and hints as the user typed them

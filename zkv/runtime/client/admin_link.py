@@ -18,7 +18,7 @@ from typing import Any, Final, Self, TypeVar
 import zmq
 
 from zkv.core.client.pending_peers import Denial
-from zkv.core.features import UNANNOUNCED_VERSION
+from zkv.core.features import UNANNOUNCED_VERSION, enabled_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import (
@@ -210,6 +210,10 @@ class AdminLink:
     def settings(self) -> ClusterSettings:
         """Return the cluster's settings. Raises ManagerUnreachable or ProtocolError."""
         return ClusterSettings.from_wire(self._request(Hello(None), Welcome).settings)
+
+    def features(self) -> frozenset[str]:
+        """Return the features that the cluster has enabled. Raises ManagerUnreachable or ProtocolError."""
+        return enabled_in(self._request(Hello(None), Welcome).settings)
 
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
         """Send an admin request and return the manager's reply. `zkv.core.manager.admin.commands` has the verbs.

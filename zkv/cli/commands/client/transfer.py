@@ -136,6 +136,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.loading import ClusterTime, write_batches
     from zkv.dump.scratch import temporary_database
+    from zkv.dump.selection import has_coordination_name
     from zkv.dump.tally import WriteTally
     from zkv.transfer.records import ReadOptions
     from zkv.transfer.staging import ImportStaging
@@ -162,19 +163,24 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
         staging = ImportStaging(stack.enter_context(temporary_database()), settings, now_ms, duplicates)
         adjust = _adjuster(context.named_namespace if dry_run else context.location.namespace, options)
+        locks = 0
         with counter("{:,} entries checked") as show:
             for number, record in enumerate(records, 1):
-                staging.add(adjust(record))
+                if has_coordination_name((adjusted := adjust(record)).key):
+                    locks += 1
+                else:
+                    staging.add(adjusted)
                 show(number)
         staging.finish()
-        notes += ["the source has no entries"] * (not staging.keys)
+        notes += ["the source has no entries"] * (not staging.keys and not locks)
+        notes += [f"keys of locks and other coordination were left out: {locks:,}"] * bool(locks)
         if dry_run:
             keys = _print_unexpired(staging.records(), now_ms())
             expired, kept = staging.keys - keys, 0
         else:
             tally.total = staging.keys
             with context.open(subscribe=True) as kv, counter(f"{{:,}} of {staging.keys:,} keys imported") as show:
-                keys, expired, kept, _ = write_batches(
+                keys, expired, kept, *_ = write_batches(
                     kv,
                     staging.batches(),
                     now_ms,

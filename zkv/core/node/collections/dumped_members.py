@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from zkv.core.keys import is_member, split_member
@@ -20,8 +20,10 @@ class DumpedMembers:
     A header that has expired but is not deleted yet keeps its members, so the selection does not depend on the time.
     """
 
-    def __init__(self, table: Mapping[Key, StoredEntry]) -> None:
+    def __init__(self, table: Mapping[Key, StoredEntry], selects: Callable[[Key], bool] | None = None) -> None:
+        """`selects` chooses the collections by their keys. By default, all are chosen."""
         self._table = table
+        self._selects = selects
 
     def __contains__(self, key: Key) -> bool:
         if isinstance(key, str) or not is_member(key):
@@ -29,4 +31,6 @@ class DumpedMembers:
         generation, suffix = split_member(key)
         name = unpack_entry(self._table.get(key[: len(key) - len(suffix)], ABSENT))[1]
         header = header_of(unpack_entry(self._table.get(name, ABSENT))[1]) if suffix else None
-        return header is not None and header.generation == generation and suffix.startswith(_NEEDED[header.kind])
+        if header is None or header.generation != generation or not suffix.startswith(_NEEDED[header.kind]):
+            return False
+        return self._selects is None or self._selects(name)

@@ -6,10 +6,12 @@ A missing cache entry is computed again. A missing lock, job or rendezvous makes
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from typing import Final
 
 from zkv.core import namespaces
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import StoredEntry, pack_entry, unpack_entry
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol.collections import QUEUE, header_of
 
@@ -26,6 +28,8 @@ _BROKER_KEY: Final = re.compile("kombu:(queue|exchange|removed):")
 """The queues and bindings of kombu. They may follow a prefix that the application has chosen."""
 MAX_EPHEMERAL_KEYS: Final = 2**16
 """Beyond this number, the keys that were renewed longest ago lose their protection."""
+RENEWAL_SLACK_MS: Final = 2000
+"""An ephemeral key expires within this time of what its last RENEW asked for, which a PUT may have followed."""
 
 
 def has_protected_name(key: Key) -> bool:
@@ -43,23 +47,42 @@ class ProtectedKeys:
     def __init__(self, state: NodeState) -> None:
         self._state = state
         self._ephemeral: dict[Key, int] = {}
-        """Key -> the expiry that its last RENEW asked for, oldest renewal first. Only that operation tells an ephemeral
-        key from a cached value. Its holder sends one before it writes the key.
+        """Key -> its shard, oldest renewal first. Only RENEW tells an ephemeral key from a cached value. Its holder
+        sends one before it writes the key.
         """
+        self._expiries: defaultdict[int, dict[Key, int]] = defaultdict(dict)
+        """Shard -> its ephemeral keys -> the expiry that the last RENEW asked for."""
 
-    def record_renewal(self, key: Key, expires_ms: int) -> None:
+    def record_renewal(self, shard: int, key: Key, expires_ms: int) -> None:
         """Protect an ephemeral key until the cluster time `expires_ms`."""
         ephemeral = self._ephemeral
         ephemeral.pop(key, None)
         oldest = next(iter(ephemeral), None)
-        if oldest is not None and (len(ephemeral) >= MAX_EPHEMERAL_KEYS or ephemeral[oldest] <= self._state.cluster_ms):
-            del ephemeral[oldest]
-        ephemeral[key] = expires_ms
+        if oldest is not None and (
+            len(ephemeral) >= MAX_EPHEMERAL_KEYS or not self._is_ephemeral(ephemeral[oldest], oldest)
+        ):
+            del self._expiries[ephemeral.pop(oldest)][oldest]
+        ephemeral[key], self._expiries[shard][key] = shard, expires_ms
+
+    def _is_ephemeral(self, shard: int, key: Key) -> bool:
+        return key in self._ephemeral and self._expiries[shard][key] > self._state.cluster_ms
+
+    def ephemeral_table(self, shard: int) -> dict[Key, StoredEntry]:
+        """Return a table of a shard's ephemeral keys, in which each value tells whether the key still exists.
+
+        A key that has been overwritten with another lifetime is not ephemeral any more.
+        """
+        table = {}
+        for key, renewed_ms in self._expiries[shard].items():
+            _, value, expires_ms = unpack_entry(self._state.storage.store.entry(shard, key))
+            if self._is_ephemeral(shard, key) and (value is None or abs(expires_ms - renewed_ms) <= RENEWAL_SLACK_MS):
+                table[key] = pack_entry(0, value is not None, 0)
+        return table
 
     def includes(self, shard: int, key: Key) -> bool:
         """Return whether an existing key must not be evicted."""
         store = self._state.storage.store
-        if has_protected_name(key) or (key in self._ephemeral and self._ephemeral[key] > self._state.cluster_ms):
+        if has_protected_name(key) or self._is_ephemeral(shard, key):
             return True
         if key not in store.collections.anchors.get(shard, ()):
             return False

@@ -63,7 +63,7 @@ class Dispatcher:
         deferred = DeferredRequests(state, primary, self._handle_deferred)
         lock_queue = LockQueue(state, primary, self._handle_after_lock)
         admission = self.admission = Admission(primary, memory, deferred, lock_queue)
-        self.scans = Scans(state)
+        self.scans = Scans(state, memory.evictor.protected.ephemeral_table)
         self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
         self.collections = CollectionExecutor(self.steps)
         keys = KeyHandler(admission, Executor(primary, expiration, memory, admission.deduplicator), read_leases)

@@ -253,7 +253,7 @@ class Executor:
         arguments = value, operand, until_ms, state.settings.value_limit_bytes, state.cluster_ms
         outcome = operations.EVALUATIONS[op](*entry, wire.new_tuple(Arguments, arguments))
         if op == operations.RENEW:
-            self.memory.evictor.protected.record_renewal(key, until_ms)
+            self.memory.evictor.protected.record_renewal(shard, key, until_ms)
         if op not in operations.BLIND_WRITES:
             reply.seen[position] = version
         if outcome.changes and self.memory.limited:

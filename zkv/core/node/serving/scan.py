@@ -11,23 +11,23 @@ shard from blocking other requests.
 The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
 request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
 position. A client that sees the position change restarts the shard. The snapshot of a dump may be an earlier copy of
-the shard (`zkv.core.node.transactions.dump_barrier`). Only a frozen scan of all keys includes the members of
-collections.
+the shard (`zkv.core.node.transactions.dump_barrier`). Only a frozen scan of all keys, or a dump's scan of a namespace,
+includes the members of collections.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
 import xxhash
 
-from zkv.core.keys import is_internal
-from zkv.core.namespaces import hidden_from
+from zkv.core.keys import EPHEMERAL_LIST, is_internal
+from zkv.core.namespaces import hidden_from, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
@@ -86,6 +86,7 @@ class ShardScan:
         "_overflow",
         "_part_bits",
         "_parts",
+        "_selects",
         "_sorted",
         "_unsorted",
         "epoch",
@@ -96,7 +97,9 @@ class ShardScan:
         "used_ms",
     )
 
-    def __init__(self, state: NodeState, source: Snapshot, prefix: Key, mode: int, cursor: int) -> None:
+    def __init__(
+        self, state: NodeState, source: Snapshot, prefix: Key, mode: int, cursor: int, *, is_dump: bool = False
+    ) -> None:
         table, self.epoch, self.position, self.mark = source
         self.mode = mode
         self.prefix = prefix
@@ -105,7 +108,8 @@ class ShardScan:
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
         table = TableView(table.copy()) if frozen else table
-        self._members = DumpedMembers(table if frozen and not prefix else {})
+        self._selects = _frozen_selection(prefix, is_dump=is_dump)
+        self._members = DumpedMembers(table if frozen and (is_dump or not prefix) else {}, self._selects)
         self._unsorted: Iterator[Any] | None = iter(table.items() if frozen else list(table))
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
         self._part_bits = _part_bits(len(table))
@@ -123,12 +127,12 @@ class ShardScan:
         chunk = list(islice(self._unsorted, max_keys))
         rows: list[Ranked]
         if self.mode == wire.SCAN_FROZEN:
+            selects = self._selects
             rows = [
                 (_hash_of(key), key, entry)
-                for key, entry in chunk  # an empty prefix selects str and bytes keys of all namespaces
+                for key, entry in chunk
                 if is_live(entry, cluster_ms)
-                and (not is_internal(key) or key in self._members)
-                and (not prefix or (type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)))
+                and (key in self._members if is_internal(key) else selects is None or selects(key))
             ]
         else:
             keys = [key for key in chunk if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)]
@@ -200,6 +204,20 @@ class ShardScan:
             yield part, bisect_left(part, cursor, key=_row_hash)
 
 
+def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | None:
+    """Return the test for the keys of a frozen scan, or None for all keys of its table, whatever their namespace.
+
+    The prefix of a dump is that of a namespace. The empty name stands for the keys outside namespaces.
+    """
+    if prefix in ("", b"", EPHEMERAL_LIST):
+        return None
+    if is_dump:
+        namespace = split(prefix)[0] or None
+        return lambda key: split(key)[0] == namespace
+    kind, hidden = type(prefix), hidden_from(prefix)
+    return lambda key: type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)
+
+
 def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int | None = None) -> Page:
     """Return a page with `keys`, and with their versions, values and expiries if `entries` is given."""
     if entries is None:
@@ -232,8 +250,10 @@ def _skip_ties(rows: list[Ranked], end: int) -> int:
 class Scans:
     """The open scans of one node."""
 
-    def __init__(self, state: NodeState) -> None:
+    def __init__(self, state: NodeState, ephemeral_table: Callable[[int], dict[Key, StoredEntry]]) -> None:
+        """`ephemeral_table` returns what a frozen scan of `EPHEMERAL_LIST` reads in a shard."""
         self.state = state
+        self._ephemeral_table = ephemeral_table
         self.dumps = DumpBarrier(state)
         self._scans: dict[tuple[int, int, int], ShardScan] = {}
         """(client, scan id, shard) -> scan, least recently used first."""
@@ -274,7 +294,10 @@ class Scans:
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page
             source = self.dumps.snapshot(client, shard) if is_dump else self.dumps.present(shard)
-            scan = ShardScan(state, source, prefix, scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), cursor)
+            if prefix == EPHEMERAL_LIST:
+                source = source._replace(table=TableView(self._ephemeral_table(shard)))
+            mode = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1)
+            scan = ShardScan(state, source, prefix, mode, cursor, is_dump=bool(is_dump))
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
         position = scan.position if scan.mode == wire.SCAN_FROZEN else state.storage.store.positions[shard]

@@ -1,0 +1,86 @@
+"""What `dump`, `load` and `verify` share: options, the link to the manager, progress, and a dump's description."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zkv.cli.common.options import resolve_location, resolve_manager
+from zkv.core.locations import checked_namespace
+from zkv.core.text import one_line
+from zkv.text.render import counted
+
+if TYPE_CHECKING:
+    from zkv.dump.loading import DumpSummary
+    from zkv.runtime.client.admin_link import AdminLink
+
+STDIO: Final = "-"
+"""The FILE argument that means standard output or standard input."""
+MANAGER_TIMEOUT_S: Final = 5.0
+"""Upper limit on the timeout of a request to the manager."""
+NAMESPACES_SHOWN: Final = 20
+
+
+def namespace_option(name: str, help: str) -> Callable[[Any], Any]:
+    """Return an option that takes the name of a namespace, or the empty string."""
+    return click.option(name, metavar="NAME", callback=lambda _, __, text: text and checked_namespace(text), help=help)
+
+
+def resolve_managers_for(named: str | None, namespace: str | None, *, changes_keys: bool = False) -> str:
+    """Do what `resolve_manager` does, but accept a URL that names the only namespace that the command uses."""
+    if namespace and (location := resolve_location(named)).namespace == namespace:
+        return location.managers
+    return resolve_manager(named, changes_keys=changes_keys)
+
+
+def manager_link(manager: str, timeout_s: float) -> AdminLink:
+    """Return a connection to the manager."""
+    from zkv.runtime.client.admin_link import AdminLink
+
+    return AdminLink(manager, timeout_s=min(timeout_s, MANAGER_TIMEOUT_S))
+
+
+def read_cluster_ms(manager: str, timeout_s: float) -> int:
+    """Return the cluster time, or 0 if the manager does not know it yet."""
+    with manager_link(manager, timeout_s) as link:
+        return link.cluster_ms()
+
+
+@contextmanager
+def progress_bar(label: str, quiet: bool) -> Iterator[Callable[[int, int, str], None]]:
+    """Yield `show(done, total, about)`, which updates a progress bar on stderr if that is a terminal."""
+    if quiet or not sys.stderr.isatty():
+        yield lambda done, total, about: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+
+    columns = TextColumn(label), BarColumn(), TaskProgressColumn(), TextColumn("{task.fields[about]}")
+    with Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True)) as bar:
+        task = bar.add_task(label, total=None, about="")
+        yield lambda done, total, about: bar.update(task, completed=done, total=total or None, about=about)
+
+
+def dump_fields(contents: DumpSummary) -> dict[str, Any]:
+    """Return the description of a dump for JSON output."""
+    head = contents.head
+    return {
+        "keys": contents.keys,
+        "expiring": contents.expiring,
+        "shards": head.shards,
+        "cluster": f"{head.cluster:016x}",
+        "cluster_ms": head.cluster_ms,
+        "writer": head.writer,
+        "namespaces": contents.namespaces,
+    }
+
+
+def describe_namespaces(keys: Mapping[str, int]) -> str:
+    """Return the largest namespaces of a dump with their numbers of keys, as text."""
+    largest = sorted(keys, key=lambda name: -keys[name])[:NAMESPACES_SHOWN]
+    parts = [f"{one_line(name) or '(none)'} ({counted(keys[name], 'key')})" for name in sorted(largest)]
+    return ", ".join(parts + [f"and {len(keys) - len(parts)} more"] * (len(keys) > len(parts))) or "no keys"

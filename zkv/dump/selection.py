@@ -1,0 +1,81 @@
+"""Decides which keys of a dump a load writes, and under which names. This module is pure.
+
+Invariant: a load never replaces a *coordination key*, whose value says what a running program holds at the moment. An
+old value would give a held lock to a second holder, or announce a process that has ended.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from zkv.client.namespaces import stored_key
+from zkv.client.recipes import caching
+from zkv.client.recipes.lock_record import LOCK_PREFIX
+from zkv.client.recipes.lock_stamp import STAMP_PREFIX
+from zkv.core.keys import is_tuple, partitions_starting_with
+from zkv.core.namespaces import MARKER, Key, split
+
+NO_NAMESPACE: Final = ""
+"""Stands for the keys outside namespaces where a namespace is expected."""
+_COORDINATION_NAME: Final = re.compile(
+    rf"(?:{MARKER}[^:]*:)?"
+    rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{caching.PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z|torchrun:)",
+    re.DOTALL,
+)
+
+
+def has_coordination_name(key: object) -> bool:
+    """Return whether a key is a lock or its stamp, a claim to compute a cached value, or part of a drill or rendezvous.
+
+    Ephemeral keys have no particular names (`zkv.dump.ephemeral`).
+    """
+    return type(key) is str and _COORDINATION_NAME.match(key) is not None
+
+
+class Selection(NamedTuple):
+    """What a load is asked to write."""
+
+    prefix: Key = ""
+    """Selects keys within `namespace`, or else outside namespaces.
+
+    A str also selects bytes keys that start with its UTF-8 encoding. A tuple key is selected if its partition is, or if
+    the prefix is a stored tuple with which it starts.
+    """
+    namespace: str | None = None
+    """None selects all namespaces."""
+    into: str | None = None
+    """The namespace into which `namespace` is written, if that is another one."""
+    with_locks: bool = False
+    """Whether the dump's coordination keys are written where the cluster has no such key."""
+    in_use: frozenset[Key] = frozenset()
+    """The ephemeral keys that the cluster has now. They are never written."""
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether any key may be outside the selection."""
+        return bool(self.prefix) or self.namespace is not None
+
+    def mapper(self) -> Callable[[Key], Key | None]:
+        """Return a function from a key of the dump to its key in the cluster, or to None if it is not selected."""
+        prefix, namespace, into = self.prefix, self.namespace, self.into
+        encoded = prefix.encode() if isinstance(prefix, str) else prefix
+        starts = (encoded,) if is_tuple(prefix) else (encoded, *map(partitions_starting_with, (prefix, encoded)))
+
+        def target_of(key: Key) -> Key | None:
+            name, rest = (None, key) if namespace is None else split(key)
+            if (name or NO_NAMESPACE) != (namespace or NO_NAMESPACE):
+                return None
+            if isinstance(rest, bytes):
+                has_prefix = rest.startswith(starts)
+            else:
+                has_prefix = isinstance(prefix, str) and rest.startswith(prefix)
+            if prefix and not has_prefix:
+                return None
+            return key if into is None else stored_key(into or None, rest)
+
+        return target_of
+
+
+EVERYTHING: Final = Selection()
