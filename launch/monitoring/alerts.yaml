@@ -52,3 +52,13 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "Writes at {{ $labels.node }} are waiting for a backup or a disk. See zkv admin slow."}
+      - alert: ZkvJobsWaiting
+        expr: zkv_queue_oldest_ready_seconds > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "A job of the queue {{ $labels.queue }} has waited for an hour. Check its workers."}
+      - alert: ZkvDeadLetters
+        expr: zkv_queue_dead_letters > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The queue {{ $labels.queue }} has {{ $value }} dead letters. See zkv queue dead."}

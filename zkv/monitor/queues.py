@@ -21,7 +21,7 @@ from zkv.client.recipes.queues.listing import (
     QueueSummary,
     ScanResult,
     count_collections,
-    has_had_old_workers,
+    has_old_clock,
     list_queues,
     merged,
     scan_for_queues,
@@ -90,7 +90,7 @@ class QueueMonitor:
             listing is None
             or self._scanned.old_jobs
             or (listing.is_cheap_to_scan and listing.entries not in (0, self._scanned_entries))
-            or (self._scanned_entries is None and not listing.is_cheap_to_scan and has_had_old_workers(self._kv))
+            or (self._scanned_entries is None and not listing.is_cheap_to_scan and has_old_clock(self._kv))
         ):
             started_s = self._clock_s()
             self._scanned = scan_for_queues(self._kv)

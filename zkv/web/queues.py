@@ -120,7 +120,7 @@ class QueuesSection:
             self._jobs = _Table("jobs", head, self._add_job_cell)
         self._controls.visible = False
         self._show()
-        ui.timer(TICK_S, lambda: self._view is self._monitor.view or self._show())
+        ui.timer(TICK_S, self._refresh)
 
     # --- queues -------------------------------------------------------------------------------------------------------
 
@@ -134,6 +134,10 @@ class QueuesSection:
     def _turn(self, by: int) -> None:
         self._page += by
         self._show()
+
+    def _refresh(self) -> None:
+        if self._view is not self._monitor.view:
+            self._show()
 
     def _show(self) -> None:
         view = self._view = self._monitor.view
@@ -161,7 +165,7 @@ class QueuesSection:
     def _add_job_cell(self, job_id: str, column: int) -> ui.label:
         if column < 6:
             return ui.label().classes("text" if column in (0, 5) else "")
-        with ui.element("button").on("click", partial(self._revive, self._selected, job_id)) as link:
+        with ui.element("button").on("click", partial(self._revive, job_id)) as link:
             label = ui.label()
         link.bind_visibility_from(label, "text", bool)
         return label
@@ -186,7 +190,7 @@ class QueuesSection:
     async def _follow(self, queue: QueueId) -> None:
         states = STATES if self._state.value == ALL_STATES else [self._state.value]
         name = _printable(queue.name) + f" in {_printable(queue.namespace)}" * bool(queue.namespace)
-        while not self._note.is_deleted:
+        while True:
             try:
                 page = await asyncio.to_thread(self._read, queue, states, self._most)
             except ZkvError as error:
@@ -223,12 +227,12 @@ class QueuesSection:
         note = f"{len(rows):,} of {sum(counts):,} jobs" if rows else "no such jobs" if summary.jobs else "no jobs"
         return JobsPage(rows, note, max(counts) > most, size)
 
-    async def _revive(self, queue: QueueId, job_id: str) -> None:
-        def revive() -> int:
+    async def _revive(self, job_id: str) -> None:
+        def revive(queue: QueueId) -> int:
             with self._inspect(queue) as (kv, inspector):
                 return kv.queue(queue.name).revive(*inspector.dead_letters({job_id}))
 
-        if await run_blocking(revive) == 0:
+        if await run_blocking(revive, self._selected) == 0:
             ui.notify("The job is no longer a dead letter. Nothing was changed.", type="warning", position="center")
         self._follow_anew()
 

@@ -111,7 +111,7 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
         if found.error is not None:
             echo("the list is incomplete", err=True)
             raise found.error
-        if not scans and listing.has_had_old_workers(kv, namespace or ""):
+        if not scans and listing.has_old_clock(kv, namespace or ""):
             echo(as_typed("jobs that zkv 0.1 has put are not included: `zkv queue list --scan` finds them"), err=True)
         elif not shown:
             echo("no queue has jobs", err=True)

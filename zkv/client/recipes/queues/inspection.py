@@ -13,7 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.recipes.queues.job import Job
-from zkv.client.recipes.queues.listing import QueueSummary, old_time_ms, summarize_old
+from zkv.client.recipes.queues.listing import QueueSummary, has_old_clock, old_time_ms, summarize_old
 from zkv.client.recipes.queues.old_format import OldJob
 from zkv.core.protocol.collections import STATES
 from zkv.errors import Unsupported
@@ -50,7 +50,7 @@ class QueueInspector:
     """One look at a queue. Its methods raise ZkvError."""
 
     def __init__(self, kv: Client, name: str, *, with_old_jobs: bool = True) -> None:
-        """`with_old_jobs` costs one scan of a 64th of the shards, or of all shards in a namespace."""
+        """`with_old_jobs` costs one scan of a 64th of the shards, or of all in a namespace that has had such jobs."""
         self._kv, self._queue, self._with_old_jobs = kv, kv.queue(name), with_old_jobs
 
     def _call(self, verb: str, *arguments: Any) -> Any:
@@ -59,8 +59,12 @@ class QueueInspector:
     @cached_property
     def _old(self) -> tuple[list[OldJob], int]:
         """The jobs in the old format, and the time of their clock."""
-        jobs = self._kv._run(self._queue._old.scan())[0] if self._with_old_jobs else []
-        return jobs, old_time_ms(self._kv, self._kv.namespace or "") if jobs else 0
+        kv, namespace = self._kv, self._kv.namespace or ""
+        # zkv 0.1 had no namespaces, and later clients start the clock when they put an old job.
+        if not self._with_old_jobs or (namespace and not has_old_clock(kv, namespace)):
+            return [], 0
+        jobs, _ = kv._run(self._queue._old.scan())
+        return jobs, old_time_ms(kv, namespace) if jobs else 0
 
     def _old_in(self, state: str) -> list[OldJob]:
         jobs, now_ms = self._old

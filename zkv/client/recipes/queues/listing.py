@@ -132,8 +132,8 @@ def _prefix(namespace: str) -> str:
     return prefix_of(namespace) if namespace else ""
 
 
-def has_had_old_workers(kv: Client, namespace: str = "") -> bool:
-    """Return whether any client has taken a job in the format of zkv 0.1. Raises ZkvError."""
+def has_old_clock(kv: Client, namespace: str = "") -> bool:
+    """Return whether the clock of the jobs in the old format exists, which every old worker starts. Raises ZkvError."""
     return kv._run(read_clock(kv, _prefix(namespace) + CLOCK_KEY, stored=True)) is not None
 
 
