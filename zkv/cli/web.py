@@ -85,7 +85,9 @@ def main(
     address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
     echo(f"Serving the page of the cluster at {manager} on {address}")
     if location.namespace is not None:
-        echo(f"Only keys of the namespace {location.namespace} are listed; the other sections show the whole cluster.")
+        echo(
+            f"Only keys and queues of the namespace {location.namespace} are listed; the rest shows the whole cluster."
+        )
     if not hangup_means_exit():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     if ready_fd is not None:
