@@ -7,6 +7,11 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations: {summary: "{{ $value }} shards have no copy that is up. zkv status shows which nodes held them."}
+      - alert: ZkvSlowStart
+        expr: zkv_shards{state="starting"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $value }} shards are not served until their nodes have started. See zkv status."}
       - alert: ZkvNoManager
         expr: zkv_manager_up == 0
         for: 30s

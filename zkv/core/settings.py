@@ -343,13 +343,13 @@ class ClusterSettings:
     on_loss: str = _setting(
         (
             "What happens to a shard when all its replicas are proven dead. keep: it stays unavailable; reset: it is "
-            "recreated empty."
+            "recreated empty after the grace period, even if a disk has its data, unless that node is starting."
         ),
         "keep",
         choices=("keep", "reset"),
     )
     loss_grace_s: float = _setting(
-        "How long a lost shard stays unavailable before it is reset.",
+        "How long a lost shard stays unavailable before it is reset; at least 5 s if a disk has its data.",
         10.0,
         unit="s",
         low=0,

@@ -4,7 +4,8 @@ The child reads its spec from the first line of its standard input. It replies w
 output, once every shard is served or the start has failed. A launcher that is bound to its parent exits when its
 standard input is closed or the parent exits.
 
-For a remote cluster, progress messages precede the reply, each as a line of JSON with the field "says".
+Other lines of JSON may precede the reply: with the field "progress" during a long start, and with the field "says" for
+the events of a remote cluster.
 """
 
 from __future__ import annotations
@@ -57,7 +58,11 @@ class DetachedLauncher:
             self.process.wait()
 
 
-def start_in_background(spec: ClusterSpec, announce: Callable[[str], None] = lambda _: None) -> DetachedLauncher:
+def start_in_background(
+    spec: ClusterSpec,
+    announce: Callable[[str], None] = lambda _: None,
+    on_progress: Callable[[str], None] = lambda _: None,
+) -> DetachedLauncher:
     """Start a launcher and return once every shard is served. Raises LaunchError, leaving nothing running."""
     process = subprocess.Popen(
         python_command("zkv.launcher.detached"),
@@ -70,7 +75,7 @@ def start_in_background(spec: ClusterSpec, announce: Callable[[str], None] = lam
     )
     launcher = DetachedLauncher(process, {})
     try:
-        reply = _read_reply(process, spec, announce)
+        reply = _read_reply(process, spec, announce, on_progress)
     except BaseException:
         process.send_signal(signal.SIGTERM)  # the launcher then shuts down its children
         launcher.close_pipes()
@@ -87,7 +92,12 @@ def start_in_background(spec: ClusterSpec, announce: Callable[[str], None] = lam
     return launcher
 
 
-def _read_reply(process: subprocess.Popen[bytes], spec: ClusterSpec, announce: Callable[[str], None]) -> dict[str, Any]:
+def _read_reply(
+    process: subprocess.Popen[bytes],
+    spec: ClusterSpec,
+    announce: Callable[[str], None],
+    on_progress: Callable[[str], None],
+) -> dict[str, Any]:
     assert process.stdin is not None
     assert process.stdout is not None
     lost = LaunchError(f"the launcher exited before it replied: see {spec.run_dir}/launcher.log for the reason")
@@ -103,9 +113,12 @@ def _read_reply(process: subprocess.Popen[bytes], spec: ClusterSpec, announce: C
         readable = selector.select(limit_s)
     for line in process.stdout if readable else ():
         reply: dict[str, Any] = json.loads(line)
-        if "says" not in reply:
+        if "says" in reply:
+            announce(reply["says"])
+        elif "progress" in reply:
+            on_progress(reply["progress"])
+        else:
             return reply
-        announce(reply["says"])  # a progress message
     raise lost
 
 
@@ -130,7 +143,7 @@ def main() -> None:
         if spec.bound_to_parent:
             supervisor.run(parent_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))
         else:
-            supervisor.run()
+            supervisor.run(on_progress=lambda line: send_reply(True, progress=line))
         # The parent may still be waiting for its reply.
         send_reply(False, error="the launcher was stopped before it was ready", exit_status=3)
     except LaunchError as error:

@@ -40,6 +40,7 @@ from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHO
 from zkv.runtime.signals import hangup_means_exit
 from zkv.runtime.system import open_pidfd, start_time_of
 from zkv.runtime.wal.node_directory import needs_rewrite
+from zkv.text.start_progress import StartProgress
 
 __all__ = ["Phase", "Supervisor"]
 
@@ -144,13 +145,20 @@ class Supervisor(ABC):
 
     # --- life cycle ------------------------------------------------------------------------------------------------
 
-    def run(self, *, parent_fd: int | None = None, parent_pid: int | None = None) -> None:
+    def run(
+        self,
+        *,
+        parent_fd: int | None = None,
+        parent_pid: int | None = None,
+        on_progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
         """Start the cluster, supervise it until it is told to stop, and stop it.
 
         If these arguments are given, the launcher also stops when `parent_fd` reaches end of file, or when `parent_pid`
-        is no longer its parent. Raises LaunchError if the cluster could not be started; no process is left running
-        then.
+        is no longer its parent. `on_progress` receives lines of text during a long start. Raises LaunchError if the
+        cluster could not be started; no process is left running then.
         """
+        self._progress = StartProgress(on_progress, time.monotonic())
         try:
             self.run_dir.acquire()
         except LaunchError:
@@ -293,6 +301,7 @@ class Supervisor(ABC):
         )
         # The manager may know a node whose endpoint has not been read from its pipe yet.
         if not formed or any(child.up and child.endpoint is None for child in self.children()):
+            self._progress.update(status, time.monotonic())
             self.call_later(_POLL_S, self._poll_readiness)
             return
         if "doubt" in status:
@@ -333,7 +342,7 @@ class Supervisor(ABC):
             child.name for child in self.nodes.children() if child.up and child.start_requested and not child.endpoint
         ]
         if self._is_resuming and reading:  # a node listens only after replaying its WAL, which may take long
-            self._log.announce(f"waiting for WAL replay on {', '.join(reading)}")
+            self._log.write(f"waiting for WAL replay on {', '.join(reading)}")
             self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
         elif self._is_resuming and (left_s := self._last_ready_s + self.spec.start_timeout_s - time.monotonic()) > 0:
             self._loop.call_later(left_s, self._on_start_timeout)  # a node that has just replayed must still join

@@ -7,9 +7,10 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.admin.health import health_apart_from_memory
+from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, starting_shards
 from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
+from zkv.text.start_progress import describe_start
 
 TIMELINE_LENGTH: Final = 200
 _FAILURES: Final = {"death": "crashed", "down": "stopped responding", "isolated": "was partitioned"}
@@ -86,6 +87,8 @@ class Summarizer:
             entry = entry._replace(
                 write_impact="writes to these shards fail" if kind == "lost" else "the keys of these shards are lost"
             )
+        elif kind == "starting":
+            entry = entry._replace(write_impact="writes to these shards fail until they have started")
         elif kind in ("back", "join"):
             self._failures.pop(node, None)
         elif kind == "formed":
@@ -127,6 +130,8 @@ class Summarizer:
         progress = self._healing_progress(status, now_ms)
         if health == "forming":
             return f"forming: {len(status['nodes'])} of {status['expected_nodes']} nodes have joined"
+        if shown_health(status) == "starting":
+            return f"starting: {describe_start(status)}"
         if health == "healthy":
             count = _REPLICA_COUNTS[replicas] if replicas < len(_REPLICA_COUNTS) else f"{replicas} replicas"
             parts = [f"healthy: {count} of every key"]
@@ -148,7 +153,7 @@ class Summarizer:
             for entry in failed[-2:]
         ]
         parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
-        if unserved := lost + status["withheld_shards"]:
+        if unserved := lost + starting_shards(status) + status["withheld_shards"]:
             parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")
         elif status["recovery"]:
             parts.append(status["recovery"])
@@ -169,7 +174,7 @@ class Summarizer:
         return "; ".join(parts)
 
     def _healing_progress(self, status: Mapping[str, Any], now_ms: float) -> str:
-        short, moving = status["short_shards"] - status["lost_shards"], status["moving"]
+        short, moving = status["short_shards"] - status["lost_shards"] - starting_shards(status), status["moving"]
         if short <= 0 or short > self._healing[0] or status["health"] == "degraded":
             self._healing = short, now_ms, moving["fill_keys"]
         most, began_ms, sent = self._healing

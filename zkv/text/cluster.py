@@ -7,11 +7,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.core.manager.admin.health import health_apart_from_memory
+from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, starting_shards
 from zkv.core.text import one_line
 from zkv.errors import UsageError
 from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
+from zkv.text.start_progress import describe_start
 
 if TYPE_CHECKING:
     from zkv.core.shardmap import Member, ShardMap
@@ -41,7 +42,7 @@ def headline(status: Mapping[str, Any]) -> str:
     """Return the first line of the status: health, shards, replicas, map version, and the manager's version of zkv."""
     version = f", zkv {as_text(status['version'])}" if "version" in status else ""
     return (
-        f"{status['health']}: {status['shards']} shards, {status['replicas']} replicas, "
+        f"{shown_health(status)}: {status['shards']} shards, {status['replicas']} replicas, "
         f"map version {status['map_version']}{version}"
     )
 
@@ -61,7 +62,10 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     if status["health"] == "forming":
         return [*lines, f"{len(status['nodes'])} of {status['expected_nodes']} nodes have joined", *problems]
     lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
-    inactive, short = status["inactive_shards"] - lost, status["short_shards"] - lost
+    starting = starting_shards(status)
+    inactive, short = (status[field] - lost - starting for field in ("inactive_shards", "short_shards"))
+    if starting:
+        lines.append(f"{_shards(starting)} starting: {describe_start(status)}")
     if lost:
         lines.append(f"{_shards(lost)} LOST: no replica is up (zkv admin map shows the last replicas)")
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
@@ -337,11 +341,11 @@ def _name_with_state(map: ShardMap, boot: int) -> str:
     return map.name_of(boot) if state == UP else f"{map.name_of(boot)} ({STATE_NAMES[state]})"
 
 
-def lost_shards(map: ShardMap) -> list[int]:
-    """Return the numbers of the shards that have no replica that is up."""
+def lost_shards(map: ShardMap, starting: Sequence[str] = ()) -> list[int]:
+    """Return the numbers of the shards that have no replica that is up, or on one of the nodes that are `starting`."""
     from zkv.core.shardmap import UP
 
-    up = {boot for boot, member in map.members.items() if member.state == UP}
+    up = {boot for boot, member in map.members.items() if member.state == UP or member.name in starting}
     return [number for number, shard in enumerate(map.shards) if up.isdisjoint(shard.replicas)]
 
 

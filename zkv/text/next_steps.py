@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from zkv.core.manager.admin.health import shown_health
 from zkv.text.render import counted
 
 _DISK_STEPS: Final = {
@@ -30,6 +31,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
     if status["reading"]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
+    elif shown_health(status) == "starting":
+        yield f"wait until the nodes have started; {_WATCH}"
     elif status["recovery"] and health == "forming":
         yield "stop the nodes that belong to other clusters, and restart the manager (`zkv launch restart manager`)"
     elif status["recovery"]:
@@ -40,7 +43,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"{start} (`zkv-node --name NAME`); the log of a running node says why it has not joined"
     elif status["lost_shards"]:
         yield _lost_shard_step(status)
-    if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")}):
+    starting = {*status["reading"], *status.get("starting_nodes", ())}
+    if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - starting):
         resume = f"zkv launch kill {' '.join(silent[:3])} --signal CONT"
         yield f"check the machines and the network of the nodes that do not respond; if they are paused, run `{resume}`"
     if health == "healing":

@@ -12,6 +12,7 @@ from html import escape
 from itertools import cycle, groupby
 from typing import Any, Final
 
+from zkv.core.manager.admin.health import shown_health
 from zkv.core.placement.initial import natural_order
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import ALL, Speed, View
@@ -24,7 +25,7 @@ HEIGHTS: Final = {"primary": 12, "backup": 5, "learner": 9}
 ICONS: Final = {
     **dict.fromkeys(("healthy", "healed", "up", "formed", "regained"), ("✓", "good")),
     **dict.fromkeys(("join", "back"), ("+", "good")),
-    **dict.fromkeys(("healing", "forming", "takeover"), ("↻", "warn")),
+    **dict.fromkeys(("healing", "forming", "starting", "takeover"), ("↻", "warn")),
     **dict.fromkeys(("degraded", "suspect", "memory", "full", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
     **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset"), ("✕", "bad")),
     **dict.fromkeys(("fill", "draining", "drain", "drained"), ("→", "plain")),
@@ -42,7 +43,7 @@ def icon(kind: str) -> str:
 
 def headline(view: View) -> str:
     """Render the one-line summary of the cluster."""
-    return f"{icon(view.status['health'] if view.is_fresh else 'unknown')}<span>{escape(view.summary)}</span>"
+    return f"{icon(shown_health(view.status) if view.is_fresh else 'unknown')}<span>{escape(view.summary)}</span>"
 
 
 def shard_strips(map: ShardMap) -> dict[str, str]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from zkv.core.manager.admin.health import starting_shards
 from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
@@ -131,7 +132,11 @@ class Metrics(Collector):
             [(health, status["health"] == health) for health in HEALTHS],
         )
         shards = [(state, status[f"{state}_shards"]) for state in ("inactive", "short", "lost", "withheld")]
-        shards += [("moving", status["moving"]["shards"]), ("all", status["shards"])]
+        shards += [
+            ("starting", starting_shards(status)),
+            ("moving", status["moving"]["shards"]),
+            ("all", status["shards"]),
+        ]
         yield _family("shards", "Shards by state; a shard can be in several states.", ["state"], shards)
         yield _family("takeovers_total", "Completed takeovers after node failures.", [], [[counts.get("takeover", 0)]])
         yield _family("fills_total", "Completed backfills of a node.", [], [[counts.get("fill", 0)]])

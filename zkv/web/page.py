@@ -14,6 +14,7 @@ from typing import Final
 from nicegui import ui
 
 from zkv.client import Client
+from zkv.core.manager.admin.health import shown_health
 from zkv.core.placement.initial import natural_order
 from zkv.monitor.observer import ALL, Observer, View
 from zkv.monitor.queues import QueueMonitor
@@ -90,7 +91,7 @@ class DashboardPage:
             self._faults.show(view)
         if not status:
             return
-        if (health := status["health"] if view.is_fresh else "no manager") != self._health:
+        if (health := shown_health(status) if view.is_fresh else "no manager") != self._health:
             self._health = health
             ui.page_title(f"{health} · zkv")
         up = sum(node["state"] == "up" for node in status["nodes"])

@@ -8,6 +8,7 @@ from tests.unit.cli.test_main import find_command
 from tests.unit.text.golden_files import check_golden
 from tests.unit.text.test_cluster import GOLDEN, LOST, TWO, node, status
 from zkv.cli.common.live import COLOURS
+from zkv.core.manager.admin.health import shown_health
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.text.cluster import node_table, status_text
 from zkv.text.next_steps import next_steps
@@ -43,6 +44,7 @@ STATES = {
     "unavailable, node awaited": UNAVAILABLE | {"awaited": [{"name": "server2"}]},
     "unavailable, WAL replay": UNAVAILABLE | {"reading": {"server2": 0.5}},
     "unavailable, map recovery": UNAVAILABLE | {"recovery": "RECOVERY"},
+    "unavailable, starting": UNAVAILABLE | {"lost_shards": 0, "starting_shards": 2},
     "unavailable, withheld": LAYOUT | {"health": "unavailable", "withheld_shards": 1},
     "unavailable, lost and withheld": UNAVAILABLE | LAYOUT | {"withheld_shards": 1},
     "health of a newer manager": {"health": "other"},
@@ -54,7 +56,7 @@ def test_healthy_cluster_gets_no_advice():
 
 
 def test_states_cover_every_health():
-    assert {state["health"] for state in STATES.values()} >= COLOURS.keys() - {"healthy"}
+    assert {shown_health(status(*TWO) | state) for state in STATES.values()} >= COLOURS.keys() - {"healthy"}
 
 
 @pytest.mark.parametrize("name", STATES)

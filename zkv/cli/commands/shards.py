@@ -53,10 +53,10 @@ def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -
     "reset-shards",
     cls=Command,
     epilog="""\
-A shard is lost when none of its replicas is up. Requests for it fail while the manager waits, because a node that
-was only paused or partitioned may return with the data. The reset is refused until every node that had a complete
-replica is proven dead; the error names the node and says what to do. For this purpose, an unresponsive node counts
-as dead if a new process has its name and address. For a cache, --on-loss reset does the reset automatically.
+A shard is lost when none of its replicas is up or starting. Requests for it fail while the manager waits, because a
+node that was only paused or partitioned may return with the data. The reset is refused until every node that had a
+complete replica is proven dead; the error names the node and says what to do. For this purpose, an unresponsive node
+counts as dead if a new process has its name and address. For a cache, --on-loss reset does the reset automatically.
 
 Examples:
 
@@ -78,21 +78,24 @@ def reset_shards(
     """
     if bool(shards) == all_lost:
         raise UsageError("pass either shard numbers (17 20-23) or --all-lost")
+    from zkv.core.manager.event_log import join_names
     from zkv.text.cluster import loss_text, lost_shards, spans
 
     manager = resolve_manager(manager)
     where = f"the cluster at {manager}"
     with open_admin_link(manager, timeout) as link:
         current = link.map()
-        numbers = lost_shards(current) if all_lost else _parse_shards(shards)
+        starting = link.status().get("starting_nodes", [])
+        lost, wait = lost_shards(current, starting), f": wait for {join_names(starting)} to start" if starting else ""
+        numbers = lost if all_lost else _parse_shards(shards)
         out_of_range = [number for number in numbers if number >= len(current.shards)]
         if out_of_range:
             raise UsageError(f"shard {out_of_range[0]} does not exist: the cluster has 0 to {len(current.shards) - 1}")
         if not numbers:
-            raise UsageError("no shard is lost")
-        served = sorted(set(numbers).difference(lost_shards(current)))
+            raise UsageError(f"no shard is lost{wait}")
+        served = sorted(set(numbers).difference(lost))
         if served:
-            raise UsageError(f"shard {served[0]} is not lost")
+            raise UsageError(f"shard {served[0]} is not lost{wait}")
         if not json_:
             echo(loss_text(current, numbers))
         if not yes and (json_ or not sys.stdin.isatty()):

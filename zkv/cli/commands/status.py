@@ -44,6 +44,8 @@ Health is one of:
   degraded      replicas are missing and no node can take them, a node's disk is full or has failed,
                 or a node has refused writes for lack of memory in the last 10 seconds
   unavailable   a shard has no replica that is up, or is withheld by the shard map file
+  starting      the only unavailable shards are those whose nodes are restarting; in JSON, "health" is
+                "unavailable", and "starting_shards" counts them
   forming       the cluster is waiting for its nodes to join
 
 Unless the cluster is healthy, lines that start with "what to do" give the next steps.
@@ -155,11 +157,11 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ig
     the command can serve as a readiness probe. A cluster whose memory is full is ready, because it serves the reads and
     deletes that make room.
     """
-    from zkv.core.manager.admin.health import health_apart_from_memory
+    from zkv.core.manager.admin.health import health_apart_from_memory, shown_health
 
     with open_admin_link(manager, timeout) as link:
         found = link.status()
-    health = health_apart_from_memory(found)
+    health = "starting" if shown_health(found) == "starting" else health_apart_from_memory(found)
     only_disks = health == "degraded" and not found["short_shards"]
     why = "" if health == "healthy" or (ignore_disks and only_disks) else f"the cluster is {health}"
     if name and not any(
@@ -253,7 +255,7 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
     epilog="""\
 The event log survives restarts of the manager. Events are numbered, so a script can resume where it stopped.
 Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory,
-reset, lost, layout, layout_refused, manager, doubt, isolated, pardoned, shunned.
+reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned, shunned.
 
 Examples:
 

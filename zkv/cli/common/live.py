@@ -21,7 +21,13 @@ from zkv.text.cluster import event_line, headline, node_table, remarks
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-COLOURS: Final = {"healthy": "green", "healing": "yellow", "degraded": "yellow", "forming": "yellow"}
+COLOURS: Final = {
+    "healthy": "green",
+    "healing": "yellow",
+    "degraded": "yellow",
+    "forming": "yellow",
+    "starting": "yellow",
+}
 """Colour of each health state; any other state is red."""
 STATE_COLOURS: Final = {"up": "green", "draining": "yellow", "down": "red", "dead": "red"}
 _PLAIN_LINE_S: Final = 1.0

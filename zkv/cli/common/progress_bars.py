@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from zkv.core.manager.admin.health import starting_shards
 from zkv.text.cluster import target_copies
 from zkv.text.render import counted
 
@@ -32,8 +33,8 @@ class ProgressTracker:
     def update(self, status: Mapping[str, Any]) -> list[Bar]:
         """Return the bars for this status. Call this with every status, in order."""
         left: dict[str, int] = {}
-        if status["short_shards"] > status["lost_shards"]:
-            left["re-replicating (shards)"] = status["short_shards"] - status["lost_shards"]
+        if (short := status["short_shards"] - status["lost_shards"] - starting_shards(status)) > 0:
+            left["re-replicating (shards)"] = short
         for node in status["nodes"]:
             if node["draining"]:
                 left[f"draining {node['name']} (replicas)"] = node["primaries"] + node["backups"]

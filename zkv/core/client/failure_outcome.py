@@ -96,8 +96,12 @@ def unavailable_shards(shard_map: ShardMap) -> dict[int, str]:
             reasons[shard] = f"the operator's placement assigns no node to shard {shard}; its data is kept"
         elif dead.issuperset(entry.replicas):
             disks = sorted(shard_map.members[boot].name for boot in entry.replicas if boot in with_disk)
-            rest = f"its keys were on the disks of {', '.join(disks)}" if disks else "its keys are lost"
-            reasons[shard] = f"every node that held shard {shard} is dead; {rest}"
+            # The map does not show a node that replays its WAL, so only the manager knows whether one is starting.
+            reasons[shard] = (
+                f"shard {shard} is waiting for {', '.join(disks)} to start with its keys from disk (see `zkv status`)"
+                if disks
+                else f"every node that held shard {shard} is dead; its keys are lost"
+            )
     return reasons
 
 

@@ -23,6 +23,7 @@ from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.reconfigure import referenced, subset_violation
 from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
+from zkv.core.manager.shards.starting_shards import StartingShards, expected_after_restart
 from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol.messages import Active
 from zkv.core.settings import ClusterSettings
@@ -69,7 +70,8 @@ class ClusterState:
         self.scheduler.layout = self.placement.layout
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
-        self.lost_shards = LostShards(settings, log)
+        self.starting = StartingShards()
+        self.lost_shards = LostShards(settings, log, self.starting)
         self.disk_rejoin = DiskRejoin()
         self.least_epoch = 0
         """The epoch to which a load has asked to raise the shards, until that is done; otherwise 0."""
@@ -110,6 +112,17 @@ class ClusterState:
             self.roster.prune(self.map, self.reports.active)
         if self.roster.dirty:
             self._health = None
+
+    def update_starting(self) -> None:
+        """Determine which shards are starting. Call this in each tick, and when the members have changed."""
+        roster = self.roster
+        self.disk_rejoin.forget_readers(roster.is_retired, roster.awake_ms)
+        returning = self.disk_rejoin.returning(roster.members, roster.awake_ms)
+        if self.recovery.expects_restarts:
+            returning |= expected_after_restart(roster.members)
+        if self.starting.update(self.map, roster.members, self.reports.maybe_backfilled, returning):
+            self._health = None
+            self.lost_shards.is_current = False
 
     def update_placement(self, wall_ms: int) -> str | None:
         """Apply a changed placement file. Return the text to store, or None if the stored text stays the same."""
@@ -161,7 +174,15 @@ class ClusterState:
         if self._health is None:
             members, graceful = self.roster.members.values(), self.graceful_moves.since_ms.keys()
             can_repair = make_repair_check(self.roster.eligible_members(on_probation=True), self.placement.layout)
-            report = assess_health(self.map, members, self.reports.active, graceful, self.scheduler.wanted, can_repair)
+            report = assess_health(
+                self.map,
+                members,
+                self.reports.active,
+                graceful,
+                self.starting.shards,
+                self.scheduler.wanted,
+                can_repair,
+            )
             if report.health == "healthy" and not self.recovery.is_done:
                 report = report._replace(health="healing")  # the manager could not repair a failure yet
             self._health = report

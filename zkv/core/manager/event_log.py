@@ -32,6 +32,7 @@ KINDS: Final = frozenset(
         "reset",  # lost shards were recreated empty
         "regained",  # lost shards were restored from disk
         "lost",
+        "starting",  # shards have no replica that is up, but a node is on its way back with their data
         "layout",  # a placement file was applied, or is no longer used
         "layout_refused",
         "manager",

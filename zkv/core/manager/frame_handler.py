@@ -178,7 +178,7 @@ class FrameHandler:
         """Admit a node, or record its progress if it is still replaying its WAL."""
         boot, roster = header.sender, state.roster
         if request.reading is not None:
-            state.disk_rejoin.record_reading(request, roster.awake_ms)
+            state.disk_rejoin.record_reading(boot, request, roster.awake_ms)
             return
         release = Release.announced(request.version, request.features)
         if boot not in roster.members:

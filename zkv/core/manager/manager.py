@@ -165,6 +165,8 @@ class Manager:
         if state.map.version or self._may_form:  # until then, members may bring back a lost cluster and its time
             state.resolve_time(wall_ms)
         state.evaluate_members(prune=is_tick)
+        if is_tick or state.roster.dirty:
+            state.update_starting()
         persist = self._decide(wall_ms, is_tick=is_tick)
         if persist.delta is not None:
             state.apply(persist.delta)
@@ -254,14 +256,16 @@ class Manager:
         reports = NodeReports(roster.load, self._features.version_of, troubles, refusing, state.memory.settings)
         weighted = state.pressure.weighted(members.values())
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
-        waiting = state.recovery.describe_wait(members) if state.map.version else self._foreign.describe_conflict()
+        health = state.health()
+        waiting = state.recovery.describe_wait(members, is_starting=health.starting > 0)
         optional = {"leader": self._elected, "doubt": self._builder.stale_data_warning}
         return {
-            **status(state.map, state.settings, members.values(), weighted, state.health(), reports),
+            **status(state.map, state.settings, members.values(), weighted, health, reports),
             **self._features.status(members),
             "resets": state.resets,
             "layout": state.placement.status(),
-            "recovery": waiting,
+            "recovery": waiting if state.map.version else self._foreign.describe_conflict(),
+            "starting_nodes": state.starting.names if health.starting else [],
             "reading": state.disk_rejoin.reading(roster.awake_ms),
             "unreachable": roster.unreachable(),
             "awaited": [

@@ -14,6 +14,8 @@ Each version also carries all changes of the roster.
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from zkv.core.epochs import first_epoch, first_map_version
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
@@ -58,7 +60,7 @@ class MapBuilder:
         else:
             shards = self._fail_over(version)
             if is_tick or state.lost_shards.reset_requested:
-                shards.update(self._reset_lost())
+                shards.update(self._reset_lost(restored=shards))
             if state.least_epoch and not shards:
                 shards = self._raise_epochs(version)
             if is_tick and not shards:
@@ -89,7 +91,8 @@ class MapBuilder:
         state = self._state
         roster, recovery = state.roster, state.recovery
         if not recovery.try_finish(roster.members, roster.awake_ms):
-            if recovery.is_stuck and not self._has_logged_stuck and (text := recovery.describe_wait(roster.members)):
+            is_news = recovery.is_stuck and not self._has_logged_stuck and not state.starting.shards
+            if is_news and (text := recovery.describe_wait(roster.members)):
                 self._has_logged_stuck = True
                 state.log.add("manager", text)
             return None
@@ -171,13 +174,14 @@ class MapBuilder:
             )
         return None
 
-    def _reset_lost(self) -> dict[int, Shard]:
-        """Return entries that re-create lost shards empty (SAFETY 33)."""
+    def _reset_lost(self, restored: Container[int]) -> dict[int, Shard]:
+        """Return entries that re-create lost shards empty, except those `restored` in this step (SAFETY 33)."""
         state = self._state
         roster = state.roster
         due = state.lost_shards.due_for_reset(
             state.map, roster.members, state.reports.maybe_backfilled, roster.awake_ms
         )
+        due = [number for number in due if number not in restored]
         if not due:
             return {}
         state.scheduler.update_target(state.view(), at_once=True)

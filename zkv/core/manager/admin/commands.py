@@ -182,17 +182,20 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Re-create lost shards empty, provided that no node can still have their data (SAFETY 33)."""
     _require_formed(state)
     map, members = state.map, state.roster.members
+    starting = f": wait for {join_names(state.starting.names)} to start" if state.starting.shards else ""
     requested = args.get("shards")
     if requested is None:
-        requested = sorted(state.lost_shards.since_ms)
+        requested = sorted(state.lost_shards.since_ms.keys() - state.starting.shards)
         if not requested:
-            raise CommandRefused("no shard is lost")
+            raise CommandRefused(f"no shard is lost{starting}")
     if not isinstance(requested, list) or not all(
         type(shard) is int and 0 <= shard < len(map.shards) for shard in requested
     ):
         raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {len(map.shards) - 1}")
     replaced: set[int] = set()
     for number in requested:
+        if number in state.starting.shards:
+            raise CommandRefused(f"shard {number} is not lost{starting}")
         if number not in state.lost_shards.since_ms:
             raise CommandRefused(f"shard {number} is not lost")
         held = possible_survivors(map, members, state.reports.maybe_backfilled.get(number, set()), number)

@@ -1,6 +1,7 @@
 """Determine the health of the cluster from the state of its shards.
 
-- *unavailable*: a shard has no replica that is up, or the placement file assigns it to no node.
+- *unavailable*: a shard has no replica that is up, or the placement file assigns it to no node. If all such
+  shards are starting, people are shown *starting* instead (`shown_health`).
 - *healing*: a shard's primary does not serve it yet, or a shard has too few copies and can get more.
 - *degraded*: a shard has too few copies and no node could take another. STATUS also reports this state while a node has
   a disk problem or refuses writes for lack of memory.
@@ -28,13 +29,15 @@ class HealthReport(NamedTuple):
     inactive: int = 0
     """Shards whose primary has not reported that it serves them."""
     lost: int = 0
-    """Shards that should have replicas but have none that is up."""
+    """Shards that should have replicas but have none that is up, and are not starting."""
     withheld: int = 0
     """Shards that the placement file assigns to no node."""
     short: int = 0
     """Shards with too few in-sync replicas that are up."""
     moving: int = 0
     """Shards with learners."""
+    starting: int = 0
+    """Shards that have no replica that is up, but whose data is on its way back."""
 
 
 def assess_health(
@@ -42,6 +45,7 @@ def assess_health(
     members: Collection[Member],
     active: Sequence[int],
     graceful: AbstractSet[int],
+    starting: AbstractSet[int],
     wanted: Callable[[int], int],
     can_repair: RepairCheck,
 ) -> HealthReport:
@@ -50,13 +54,14 @@ def assess_health(
     `active` gives, by shard, the newest epoch that its primary has reported as active.
 
     `graceful` holds the shards that have just moved for balance with all their copies, and may therefore be inactive
-    briefly. `wanted(shard)` is the number of copies that a shard should have.
+    briefly. `starting` holds the shards whose data is on its way back. `wanted(shard)` is the number of copies that a
+    shard should have.
     """
     if not map.version:
         return HealthReport("forming")
     up = {member.boot for member in members if member.state == UP}
     living: dict[tuple[int, ...], frozenset[int]] = {}
-    unserved = inactive = lost = withheld = short = moving = 0
+    unserved = inactive = lost = returning = withheld = short = moving = 0
     repairing = False
     for number, shard in enumerate(map.shards):
         alive = living.get(shard.replicas)
@@ -71,16 +76,31 @@ def assess_health(
             unserved += number not in graceful
         if len(alive) < wanted(number):
             short += 1
-            lost += not alive
+            lost += not alive and number not in starting
+            returning += not alive and number in starting
             repairing = repairing or bool(alive and (shard.learners or can_repair(number, alive)))
     health = "healthy"
-    if lost or withheld:
+    if lost or returning or withheld:
         health = "unavailable"
     elif unserved:
         health = "healing"
     elif short:
         health = "healing" if repairing else "degraded"
-    return HealthReport(health, inactive, lost, withheld, short, moving)
+    return HealthReport(health, inactive, lost, withheld, short, moving, returning)
+
+
+def starting_shards(status: Mapping[str, Any]) -> int:
+    """Return the number of starting shards in a STATUS. The manager of an earlier release counts them as lost."""
+    return int(status.get("starting_shards", 0))
+
+
+def shown_health(status: Mapping[str, Any]) -> str:
+    """Return the health to show to people: "starting" if a restart is the only reason why shards are unavailable.
+
+    The field "health" never has that value, because programs rely on "unavailable" to know that calls fail.
+    """
+    is_starting = starting_shards(status) and not (status["lost_shards"] or status["withheld_shards"])
+    return "starting" if is_starting else str(status["health"])
 
 
 def health_apart_from_memory(status: Mapping[str, Any]) -> str:

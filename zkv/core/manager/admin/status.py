@@ -107,6 +107,7 @@ def status(
         "expected_nodes": settings.nodes,
         "inactive_shards": health.inactive if map.version else settings.shards,
         "lost_shards": health.lost,
+        "starting_shards": health.starting,
         "withheld_shards": health.withheld,
         "short_shards": health.short,
         "moving": {

@@ -14,7 +14,7 @@ While any in-sync replica of a shard is up, no copy on disk is used, because it 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
@@ -32,6 +32,19 @@ lost its last writes, or know a newer map, if the manager's state is stale.
 
 READING_TIMEOUT_MS: Final = 3000.0
 """A progress report expires after this time. A node that is replaying its WAL sends several per second."""
+RETURN_TIMEOUT_MS: Final = 10_000.0
+"""How long after its last progress report, or after the last new claim, a node still counts as returning. This is
+longer than `REJOIN_WAIT_MS`, and outlasts a stall of the node.
+"""
+
+
+class _Progress(NamedTuple):
+    """The last report of a node that is replaying its WAL."""
+
+    boot: int
+    fraction: float
+    reported_ms: float
+    """On the awake clock."""
 
 
 class DiskClaim(NamedTuple):
@@ -54,8 +67,10 @@ class DiskRejoin:
 
     def __init__(self) -> None:
         self._claims: dict[int, DiskClaim] = {}
-        self._reading: dict[str, tuple[float, float]] = {}
-        """By node name, the fraction of its WAL that it has replayed, and when it reported that on the awake clock."""
+        self._reading: dict[str, _Progress] = {}
+        """By node name."""
+        self._progress_ms = float("-inf")
+        """When a node last reported progress or made a new claim, on the awake clock."""
         self.incomplete: list[int] = []
         """The shards that the last call of `restore` assigned to incomplete copies."""
 
@@ -66,21 +81,44 @@ class DiskRejoin:
             positions = dict(reversed([*zip(joining.shards, joining.positions, strict=True)]))
             is_incomplete = len(positions) < len(joining.shards)  # an incomplete WAL lists a shard twice
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
+            self._progress_ms = max(self._progress_ms, since_ms)
             formers = frozenset(joining.formers)
             self._claims[boot] = DiskClaim(formers, positions, is_incomplete, bool(joining.restored), since_ms)
         else:
             self._claims.pop(boot, None)
 
-    def record_reading(self, joining: Join, awake_ms: float) -> None:
+    def record_reading(self, boot: int, joining: Join, awake_ms: float) -> None:
         """Record the progress of a node that is still replaying its WAL."""
-        self._reading[joining.name] = joining.reading or 0.0, awake_ms
+        self._reading[joining.name] = _Progress(boot, joining.reading or 0.0, awake_ms)
+        self._progress_ms = awake_ms
+
+    def forget_readers(self, has_exited: Callable[[int], bool], awake_ms: float) -> None:
+        """Forget the nodes that have exited or fallen silent during their replay."""
+        self._reading = {
+            name: progress
+            for name, progress in self._reading.items()
+            if awake_ms - progress.reported_ms < RETURN_TIMEOUT_MS and not has_exited(progress.boot)
+        }
 
     def reading(self, awake_ms: float) -> dict[str, float]:
         """Return the fraction replayed so far by each node that is still replaying its WAL."""
-        self._reading = {
-            name: progress for name, progress in self._reading.items() if awake_ms - progress[1] < READING_TIMEOUT_MS
+        return {
+            name: progress.fraction
+            for name, progress in self._reading.items()
+            if awake_ms - progress.reported_ms < READING_TIMEOUT_MS
         }
-        return {name: part for name, (part, _) in self._reading.items()}
+
+    def returning(self, members: Mapping[int, Member], awake_ms: float) -> set[int]:
+        """Return the members whose data a new process is replaying, or has just offered."""
+        if awake_ms - self._progress_ms >= RETURN_TIMEOUT_MS:
+            return set()
+        offered = {
+            former
+            for boot, claim in self._claims.items()
+            if boot in members and members[boot].state == UP
+            for former in claim.formers
+        }
+        return {boot for boot, member in members.items() if boot in offered or member.name in self._reading}
 
     def __bool__(self) -> bool:
         return bool(self._claims)

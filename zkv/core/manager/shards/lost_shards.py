@@ -2,7 +2,7 @@
 
 A lost shard keeps its last list of replicas, because a member that is merely silent may return with all of the data.
 The data is discarded only if the operator or the settings ask for it *and* every node that held all of it is proven
-dead.
+dead. A shard that is starting (see `starting_shards`) is tracked here too, but is neither called lost nor reset.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from collections.abc import Set as AbstractSet
 from zkv.core.epochs import first_epoch
 from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.manager.shards.reconfigure import is_proven_lost, reset_entry
+from zkv.core.manager.shards.starting_shards import StartingShards
+from zkv.core.manager.state.map_recovery import RESTART_WAIT_MS
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 
@@ -20,9 +22,12 @@ from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 class LostShards:
     """The shards that are currently lost."""
 
-    def __init__(self, settings: ClusterSettings, log: EventLog) -> None:
+    def __init__(self, settings: ClusterSettings, log: EventLog, starting: StartingShards) -> None:
         self._settings = settings
         self._log = log
+        self._starting = starting
+        self._logged: dict[int, bool] = {}
+        """For each shard of `since_ms`, whether the last event about it said that it is starting."""
         self.is_current = False
         """False until `refresh` is called, and whenever it must be called again."""
         self.since_ms: dict[int, float] = {}
@@ -46,7 +51,19 @@ class LostShards:
         }
         found = sorted(lost - self.since_ms.keys())
         self.since_ms = {number: self.since_ms.get(number, awake_ms) for number in sorted(lost)}
-        if found:
+        self._log_changes(map, members, backfilled)
+        return found
+
+    def _log_changes(
+        self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]]
+    ) -> None:
+        """Log the shards that have begun to start, and those that have become lost."""
+        before, self._logged = self._logged, {number: number in self._starting.shards for number in self.since_ms}
+        changed = [number for number, is_starting in self._logged.items() if before.get(number) != is_starting]
+        if starting := [number for number in changed if self._logged[number]]:
+            text = f"{len(starting)} shards are starting from the disks of {join_names(self._starting.names)}"
+            self._log.add("starting", text, shards=len(starting), first=starting[0])
+        if found := [number for number in changed if not self._logged[number]]:
             text = f"{len(found)} shards are UNAVAILABLE: none of their replicas is up"
             awaited = self.awaited(map, members, backfilled)
             on_disk = {members[boot] for number in found for boot in map.shards[number].replicas if members[boot].disk}
@@ -56,7 +73,6 @@ class LostShards:
             elif awaited:
                 text += f"; {describe_awaited([member.name for member in awaited])}"
             self._log.add("lost", text, shards=len(found), first=found[0])
-        return found
 
     def awaited(
         self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]]
@@ -65,6 +81,7 @@ class LostShards:
         boots = {
             boot
             for number in self.since_ms
+            if number not in self._starting.shards
             for boot in possible_survivors(map, members, backfilled.get(number, set()), number)
         }
         return [member for boot, member in members.items() if boot in boots]
@@ -75,20 +92,23 @@ class LostShards:
         """Return the lost shards to re-create now.
 
         All nodes with their data must be proven dead. In addition, an operator must have asked, or the settings must
-        allow a reset and the grace period must have passed.
+        allow a reset, the grace period must have passed, and the shard must not be starting.
         """
         requested, self.reset_requested = self.reset_requested, set()
-        before_ms = awake_ms - 1000 * self._settings.loss_grace_s
-        automatic = self._settings.on_loss == "reset"
         return [
             number
             for number, since_ms in sorted(self.since_ms.items())
-            if (
-                number in requested
-                or (automatic and since_ms <= before_ms and not _on_disks(map.shards[number], members))
-            )
+            if (number in requested or self._is_given_up(number, map.shards[number], members, awake_ms - since_ms))
             and is_proven_lost(map.shards[number], members, backfilled.get(number, frozenset()))
         ]
+
+    def _is_given_up(self, number: int, shard: Shard, members: Mapping[int, Member], lost_ms: float) -> bool:
+        """Return whether the settings ask for the reset of a shard that has had no replica for `lost_ms`."""
+        if self._settings.on_loss != "reset" or number in self._starting.shards:
+            return False
+        # Without this minimum, the last node to exit in an orderly stop would receive the others' shards, empty.
+        least_ms = RESTART_WAIT_MS if any(members[boot].disk for boot in shard.replicas) else 0.0
+        return lost_ms >= max(least_ms, 1000 * self._settings.loss_grace_s)
 
     def reset(
         self, map: ShardMap, members: Mapping[int, Member], due: Sequence[int], target: Sequence[tuple[int, ...]]
@@ -109,13 +129,8 @@ class LostShards:
             text = f"DATA LOSS: {len(made)} shards were re-created empty because all their replicas are dead"
             self._log.add("reset", text, shards=len(made), first=min(made))
         for number in made:
-            del self.since_ms[number]
+            del self.since_ms[number], self._logged[number]
         return made
-
-
-def _on_disks(shard: Shard, members: Mapping[int, Member]) -> bool:
-    """Return whether a dead replica may return with the data on its disk."""
-    return any(members[boot].disk for boot in shard.replicas)
 
 
 def describe_awaited(names: Iterable[str]) -> str:

@@ -133,18 +133,25 @@ class MapRecovery:
         """Whether the recovery cannot finish until silent members return or are declared dead."""
         return self._stuck and not self.is_done
 
-    def describe_wait(self, members: Mapping[int, Member]) -> str | None:
+    @property
+    def expects_restarts(self) -> bool:
+        """Whether the manager has only just started, and may not yet have heard the nodes that started with it."""
+        return not self.is_done and self._awake_ms < NO_MEMBERS_WAIT_MS
+
+    def describe_wait(self, members: Mapping[int, Member], *, is_starting: bool = False) -> str | None:
         """Return a message that tells operators what the manager is waiting for and what they can do, or None if it is
-        not waiting.
+        not waiting. `is_starting` says that nodes are on their way back, so that waiting is all there is to do.
         """
         if self.is_done:
             return None
         missing = self._missing(members)
         silent = join_names([members[boot].name for boot in missing])
         heard = f"{len(self._heard.intersection(self._expected))} of {len(self._expected)} members have responded"
+        if not missing and is_starting:
+            return None
         if not missing:
             return "all known members are dead: the manager is waiting in case another node has a newer map"
-        if not self._stuck:
+        if not self._stuck or is_starting:
             return f"the manager has started and is waiting for {silent} before it changes the map ({heard})"
         return (
             f"the manager's map MAY BE STALE: only {heard} since it started. Nodes keep serving, but the map cannot "

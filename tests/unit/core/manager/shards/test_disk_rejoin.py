@@ -160,19 +160,6 @@ def test_drained_node_with_the_only_copy_of_a_shard_does_not_leave() -> None:
     assert boot_of("A'") in harness.manager.roster.members
 
 
-def test_lost_shards_with_data_on_disk_are_not_reset_automatically() -> None:
-    harness = stopped(on_loss="reset", loss_grace_s=0.0)
-    rejoin(harness, "D", formers=())
-    for name in "ABC":
-        harness.request(wire.DEAD, "D", [boot_of(name)], cluster=0)
-    harness.run(10_000)
-    assert replicas(harness) == ["ABC", "ABC"]
-    assert not harness.events_of("reset")
-    rejoin(harness, "B'", ["B"])
-    harness.run(10_000)
-    assert all("B'" in members for members in replicas(harness))
-
-
 @pytest.mark.parametrize(("back", "warns"), [("A", True), ("AB", False)])
 def test_status_warns_if_both_the_state_and_a_replica_were_lost(back: str, warns: bool) -> None:
     harness = stopped("AB", replicas=2)

@@ -1,0 +1,52 @@
+"""Tell the shards that are *starting* from those that are lost (SAFETY 33).
+
+Neither kind has a replica that is up. A shard is starting while a node that held all of it is on its way back: the node
+is replaying its WAL, it has joined and waits for the other replicas, or the manager has only just started, as it does
+when the whole cluster restarts. Each of these signs expires, so a shard whose nodes do not arrive becomes lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+
+from zkv.core.shardmap import UP, Member, ShardMap
+
+
+class StartingShards:
+    """The shards that are starting, as of the last `update`."""
+
+    def __init__(self) -> None:
+        self.shards: frozenset[int] = frozenset()
+        self.names: list[str] = []
+        """The sorted names of the nodes that these shards are waiting for."""
+        self._inputs: object = None
+        """What `shards` was computed from. It rarely changes, and the computation visits every shard."""
+
+    def update(
+        self,
+        map: ShardMap,
+        members: Mapping[int, Member],
+        backfilled: Mapping[int, AbstractSet[int]],
+        returning: AbstractSet[int],
+    ) -> bool:
+        """Find the starting shards, given the members whose data is `returning`. Return whether they have changed."""
+        up = {boot for boot, member in members.items() if member.state == UP} if returning else set()
+        inputs = (map.version, up, returning) if returning else None
+        if inputs == self._inputs:
+            return False
+        self._inputs = inputs
+        awaited = {
+            number: holders
+            for number, shard in enumerate(map.shards)
+            if up.isdisjoint(shard.replicas) and (holders := returning & {*shard.replicas, *backfilled.get(number, ())})
+        }
+        before, self.shards = self.shards, frozenset(awaited)
+        self.names = sorted({members[boot].name for holders in awaited.values() for boot in holders})
+        return self.shards != before
+
+
+def expected_after_restart(members: Mapping[int, Member]) -> set[int]:
+    """Return the members that have a disk, and under whose name no node is up."""
+    back = {member.name for member in members.values() if member.state == UP}
+    return {boot for boot, member in members.items() if member.disk and member.name not in back}
