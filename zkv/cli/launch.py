@@ -138,7 +138,7 @@ Examples:
     metavar="SIZE",
     help="The node's memory limit, such as 2GiB.  [default: as given to start]",
 )
-@click.option("--wait", is_flag=True, help="Wait until the rebalance has finished.")
+@click.option("--wait", is_flag=True, help="Wait until the rebalance has finished; exit with 3 if it cannot.")
 @click.option("--json", "json_", is_flag=True, help="Print JSON.")
 @run_dir_option
 def add(
@@ -152,6 +152,8 @@ def add(
     run_dir: Path | None,
 ) -> None:
     """Start N more nodes."""
+    from zkv.runtime.client.admin_waits import check_rebalanced
+
     if count is not None and count_ is not None:
         raise click.UsageError("pass either N or --count N, not both")
     request: dict[str, Any] = {
@@ -176,9 +178,10 @@ def add(
             echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
     try:
         if wait:
-            health = _wait_for_rebalance(run_dir, names, quiet=json_)
+            settled = _wait_for_rebalance(run_dir, names, quiet=json_)
+            check_rebalanced(settled, names)
             if not json_:
-                echo(f"The rebalance has finished; the cluster is {health}.")
+                echo(f"The rebalance has finished; the cluster is {settled['health']}.")
     except (ZkvError, CommandFailure) as error:
         raise CommandFailure(
             f"added {', '.join(names)}, but could not wait for the rebalancing ({error}): do not repeat the command, "
@@ -194,8 +197,8 @@ def _print_nodes(nodes: list[dict[str, Any]]) -> None:
     echo(as_json({"nodes": nodes}))
 
 
-def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
-    """Wait until the nodes `names` have their share of the shards, and return the cluster's health."""
+def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) -> dict[str, Any]:
+    """Show how the nodes `names` receive their share of the shards, and return the status once nothing moves."""
     from contextlib import nullcontext
 
     from zkv.cli.common.live import progress
@@ -209,7 +212,7 @@ def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) 
     manager = launched()["manager"]["endpoint"]
     label = f"adding {', '.join(names)}"
     bar = nullcontext(lambda done, total: None) if quiet else progress(label, "replicas")
-    health, total = "", 0
+    total = 0
     try:
         with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link, bar as show:
             for status in poll_until_settled(link, lambda: launched()["nodes"]):
@@ -218,13 +221,12 @@ def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) 
                 total = round(sum(share.get(name, 0) for name in names))
                 if total:
                     show(min(total, sum(held.get(name, 0) for name in names)), total)
-                health = status["health"]
             if total:
                 show(total, total)  # zone constraints may allow fewer replicas than the weights suggest
     except KeyboardInterrupt:
         echo("\nThe nodes have been added, and the rebalance continues in the background.", err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
-    return health
+    return status
 
 
 @main.command()
@@ -234,7 +236,8 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     """Stop all processes of the cluster and wait for them to exit.
 
     The data is kept for the next start. With --durability none it is lost, so on a terminal the command asks for
-    confirmation if the cluster has keys. The exit status is 3 if a node could not save its data.
+    confirmation if the cluster has keys. The exit status is 3 if a node could not save its data, or may still
+    be running on a host that ssh could not reach.
     """
     from zkv.launcher.files.data_check import has_node_data
 
@@ -267,6 +270,8 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         reasons = "; ".join(not_saved.values())
         check = f"zkv admin verify {shlex.quote(str(data_dir))}"
         raise CommandFailure(f"{where} {state}, but data may be lost ({reasons}): check it with `{check}`", 3)
+    if outcome.get("incomplete"):
+        raise CommandFailure(f"{where} {state}, where its nodes may still be running", 3)
     if data_dir is None or (phase == "starting" and not on):
         echo(f"{where} {state}")
     elif on or has_node_data(Path(data_dir)):

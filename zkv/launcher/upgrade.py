@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from zkv import __version__
 from zkv.core.features import UNANNOUNCED_VERSION
-from zkv.core.manager.admin.health import health_apart_from_memory
+from zkv.core.manager.admin.health import health_apart_from_memory, shown_health
 from zkv.core.shardmap import UP
 from zkv.errors import LaunchError, ManagerUnreachable
 from zkv.launcher.control.channel import call
@@ -67,7 +67,10 @@ class RollingUpgrade:
                 self._restart_node(node["name"])
         with suppress(LaunchError):  # a member that this launcher did not start may block a feature
             self._wait("features", lambda: not self._link.status()["features"]["pending"], _ANNOUNCE_S)
-        return self._link.status()
+        status = self._link.status()
+        if status["features"]["pending"] and not status["features"]["blocked_by"]:
+            raise LaunchError("all nodes are upgraded, but the manager has not enabled the new features yet")
+        return status
 
     def _resume(self) -> None:
         """Start the node that an interrupted run has stopped or begun to drain."""
@@ -184,9 +187,10 @@ class RollingUpgrade:
             # Before the first restart, these states will not resolve themselves. Later, a node is about to rejoin.
             health = health_apart_from_memory(status)
             is_stuck = not self.restarted and not self.current and health in ("degraded", "unavailable")
+            is_stuck &= shown_health(status) != "starting"
             if is_stuck or now_ms() >= deadline_ms:
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
-                raise LaunchError(f"the cluster is {status['health']}{waited}; `zkv status` shows why")
+                raise LaunchError(f"the cluster is {shown_health(status)}{waited}; `zkv status` shows why")
         return status
 
     def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:

@@ -20,6 +20,7 @@ from zkv.cli.common.spelling import as_typed
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
+from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
 from zkv.launcher.spec import Autoscale, ClusterSpec, Remote, web_flags
@@ -36,7 +37,8 @@ _LAST_START: Final = "last-start.json"
     cls=Command,
     epilog="""\
 The command starts a manager on --port, and server1 ... serverN on free ports. The cluster is ready when all nodes
-have joined and every shard is served.
+have joined and every shard is served. While nodes replay their WAL, the progress is printed on stderr. If the data
+of some shards is missing, the cluster serves the others, and --detach exits with status 3.
 
 Data is stored in the run directory, and the next start recovers it after `zkv-launch stop` or a crash. Options that
 are not given keep their values from the last start on this data. Use --fresh to start empty, and --restore to start
@@ -312,21 +314,26 @@ def start(
         memory_settings=partial(memory_limit_for, settings["mem"]) if settings["mem"] else None,
         no_direct=no_direct,
     )
-    spec, notes = built.spec, _inheritance_notes(built, options)
+    spec = built.spec
+    notes = [f"Warning: {text}." for text in ineffective_options(options, spec, has_data_dir=bool(data_dir))]
+    notes += _inheritance_notes(built, options)
 
     def ready(status: dict[str, Any]) -> None:
         lines = notes + _note_data_dir(spec, was_chosen=bool(data_dir or fresh or was_given(context, "durability")))
         _print_ready(spec, status, lines, detached=detach, has_old_data=built.previous is not None)
 
+    show_progress = partial(echo, err=True)
     try:
         if detach:
             from zkv.launcher.detached import start_in_background
 
-            ready(start_in_background(spec, echo).status)
+            ready(status := start_in_background(spec, echo, show_progress).status)
+            if "lacks_data" in status:
+                raise CommandFailure("the cluster keeps running, but does not serve every shard: see `zkv status`", 3)
         else:
             from zkv.launcher.factory import create_supervisor
 
-            create_supervisor(spec, on_ready=ready, say=echo).run()
+            create_supervisor(spec, on_ready=ready, say=echo).run(on_progress=show_progress)
     except LaunchError as error:
         raise CommandFailure(str(error), error.exit_status) from None
 
@@ -413,7 +420,7 @@ def _print_ready(
     if spec.shard_map is not None:
         copies = f"with shards placed by {spec.shard_map}"
     lines = [
-        f"A cluster of {counted(spec.nodes, 'node')} {copies} is ready.",
+        f"A cluster of {counted(spec.nodes, 'node')} {copies} is {'running' if 'lacks_data' in status else 'ready'}.",
         *([as_typed(_MISSING_DATA)] if "lacks_data" in status else []),
         *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
         *notes,

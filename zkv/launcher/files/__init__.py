@@ -5,6 +5,7 @@ datadir         the data directory and `plan.json`, from which the next start re
 spec_builder    builds the spec of a start from its options and the data directory
 resume          which options the next start inherits
 data_check      refuses a start that could serve none of the stored data
+ineffective     finds options that have no effect together with the others
 spec_recovery   rebuilds a lost `plan.json` from the other files
 disk_writer     writes durable files in a thread
 dir_lock        the lock on either directory

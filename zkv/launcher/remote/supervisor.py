@@ -228,8 +228,13 @@ class RemoteSupervisor(Supervisor):
         }
 
     def _stop_result(self) -> dict[str, Any]:
-        unreached = sorted({self._locations.hosts[name] for name in self._unreached} | self._abandoned_hosts)
-        return super()._stop_result() | {"unreached": unreached}
+        hosts = {self._locations.hosts[name] for name in self._unreached}
+        # Slurm ends what is left of a job, and a node on an abandoned host is no longer a member.
+        is_incomplete = bool(hosts) and self._backend.persistent
+        return super()._stop_result() | {
+            "unreached": sorted(hosts | self._abandoned_hosts),
+            "incomplete": is_incomplete,
+        }
 
     # --- machines --------------------------------------------------------------------------------------------------
 

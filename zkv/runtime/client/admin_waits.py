@@ -71,6 +71,15 @@ def _is_settled(link: AdminLink, status: Mapping[str, Any]) -> bool:
         return False
 
 
+def check_rebalanced(settled: Mapping[str, Any], names: Iterable[str]) -> None:
+    """Raise Unavailable if a cluster has settled without giving the new nodes `names` their share."""
+    up = {node["name"] for node in settled["nodes"] if node["state"] == "up"}
+    if absent := [name for name in names if name not in up]:
+        raise Unavailable(f"no longer up: {', '.join(absent)}")
+    if settled["lost_shards"]:
+        raise Unavailable("some shards are lost, and cannot move")
+
+
 def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> Iterator[int]:
     """Yield the number of replicas that a draining node still holds, until it has left the cluster.
 
@@ -87,7 +96,9 @@ def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> I
             if found and found[0]["state"] == "up":
                 raise Unavailable(f"the drain of {name} was cancelled")
             # A drained node is removed before its process exits. A dead node that is still listed died as a member.
-            if boot and found and found[0]["state"] == "dead" and left != 0:
+            # It is not listed any more once a new process has taken its name.
+            has_died = found[0]["state"] == "dead" if found else _has_successor(nodes, name)
+            if boot and has_died and left != 0:
                 raise Unavailable(f"{name} died before its drain finished: other nodes will replace its replicas")
             return
         boot, left = node["boot"], node["primaries"] + node["backups"]
@@ -106,6 +117,10 @@ def poll_until_settings_apply(link: AdminLink) -> Iterator[list[dict[str, Any]]]
         if all(node["has_settings"] is not False for node in nodes):
             return
         time.sleep(POLL_S)
+
+
+def _has_successor(nodes: Iterable[Mapping[str, Any]], name: str) -> bool:
+    return any(node["name"] == name and node["state"] == "up" for node in nodes)
 
 
 def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) -> int:

@@ -1,7 +1,8 @@
-"""Waiting until a node can be stopped, against a manager that runs in the test."""
+"""Waiting for a stop, a drain or a rebalance, against a manager that runs in the test."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from zkv.runtime.client import admin_waits
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     monkeypatch.setattr(admin_waits, "MAP_POLL_S", 0)
+    monkeypatch.setattr(admin_waits, "POLL_S", 0)
 
 
 def prepare_stop(cluster, name):
@@ -63,3 +65,27 @@ def test_stop_raises_if_drain_cannot_continue(second_stop, event):
     event(cluster)
     with pytest.raises(Unavailable):
         next(steps)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_drain_raises_if_the_node_dies_even_if_a_new_process_has_its_name(is_replaced):
+    cluster = ManagerHarness("ABCD", shards=12, working=True)
+    cluster.admin("drain", name="A")
+    steps = admin_waits.poll_until_drained(SimpleNamespace(status=cluster.manager.status), "A")
+    assert next(steps) > 0
+    cluster.report_dead("A")
+    if is_replaced:
+        cluster.join("A'", node="A")
+    cluster.run_until_stable()
+    with pytest.raises(Unavailable):
+        next(steps)
+
+
+@pytest.mark.parametrize(("replicas", "victim", "fails"), [(2, "C", True), (1, "A", True), (2, "A", False)])
+def test_rebalance_fails_if_the_new_node_dies_or_shards_are_lost(replicas, victim, fails):
+    cluster = ManagerHarness("AB", shards=12, replicas=replicas, working=True)
+    cluster.join("C")
+    cluster.report_dead(victim)
+    cluster.run_until_stable()
+    with pytest.raises(Unavailable) if fails else nullcontext():
+        admin_waits.check_rebalanced(cluster.manager.status(), ["C"])

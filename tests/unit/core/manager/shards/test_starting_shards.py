@@ -9,9 +9,12 @@ from zkv.core.client.failure_outcome import unavailable_shards
 from zkv.core.manager.shards.disk_rejoin import RETURN_TIMEOUT_MS
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, RESTART_WAIT_MS
 from zkv.core.protocol import wire
+from zkv.monitor.observer import View
 from zkv.monitor.summaries import Summarizer
 from zkv.text.cluster import headline, lost_shards, remarks
 from zkv.text.start_progress import PATIENCE_S, StartProgress
+from zkv.web import charts
+from zkv.web.metrics import Metrics
 
 RESET = {"on_loss": "reset", "loss_grace_s": 1.0}
 
@@ -65,6 +68,16 @@ def test_restart_of_the_cluster_is_never_a_loss_however_long_the_replay_takes(is
     assert (replicas(harness), counts(harness)) == (["A'B'C'"] * 2, (0, 0))
     assert shard_events(harness) == ["starting", "regained"]
     assert not [event for event in harness.events if "declare-dead" in event.text]
+
+
+def test_metrics_and_web_page_show_starting_shards():
+    harness = with_dead_node()
+    replay(harness, "A", 1)
+    view = View(is_fresh=True, status=harness.manager.status())
+    (family,) = (family for family in Metrics(view).collect() if family.name == "zkv_shards")
+    shards = {sample.labels["state"]: sample.value for sample in family.samples}
+    assert (shards["starting"], shards["lost"]) == (1, 0)
+    assert charts.icon("starting") in charts.headline(view)
 
 
 def test_shards_become_lost_if_no_node_arrives():

@@ -1,0 +1,34 @@
+"""Finds the options of a start that cannot do what their help says, given the other options.
+
+They are not refused, because scripts that pass them have always started a cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from zkv.launcher.files.resume import Options
+from zkv.launcher.spec import ClusterSpec
+
+
+def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool) -> Iterator[str]:
+    """Yield a sentence about each such option. `spec` includes what is kept from the last start, and `given` does not.
+
+    `has_data_dir` says whether --data-dir was given.
+    """
+    settings = spec.cluster_settings()
+    if "loss_grace_s" in given.settings and settings.on_loss != "reset":
+        yield "--loss-grace has no effect without --on-loss reset"
+    if given.settings.get("eviction", "none") != "none" and not settings.memory_limit_bytes:
+        yield "--eviction has no effect on nodes without a --memory-limit"
+    if spec.autoscale is None:
+        for name in given.autoscale_times or ():
+            yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"
+    if has_data_dir and not (spec.remote.directory if spec.remote else spec.data_dir):
+        yield "--data-dir stores nothing with --durability none"
+    if spec.shard_map is not None:
+        placing = {"zones": given.zones, "weights": given.weights, "scatter-width": "scatter_width" in given.settings}
+        for name in filter(placing.get, placing):
+            yield f"--{name} has no effect on the placement, which --shard-map fixes"
+    elif 0 < len(set(given.zones)) < spec.replicas:
+        yield f"--zones names fewer zones than the {spec.replicas} replicas of a key, so some of those share a zone"
