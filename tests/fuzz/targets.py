@@ -34,6 +34,7 @@ RARE_MESSAGES: Final = (
     messages.Accuse([2**40]),
     messages.Rest(1, 500.0),
     messages.StatusPull(),
+    messages.StatusPull(0),
     messages.Fence([0], [1]),
     messages.Fenced([0], [1]),
     messages.ReadRecall(1),

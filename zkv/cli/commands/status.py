@@ -217,7 +217,7 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
             request["node"],
             request["op"],
             request["keys"],
-            request["namespace"] or NO_NAMESPACE,
+            request["namespace"] or (NO_NAMESPACE if request["label"] else ""),
             request["label"],
         )
         for request in slowest

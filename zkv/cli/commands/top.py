@@ -94,7 +94,7 @@ def read_top(link: AdminLink, limit: int, timeout_s: float) -> dict[str, Any]:
         time.sleep(POLL_S)
         reports |= usage_reports(link.timings({"nodes": counting}, min(left_s, 1.0), census_age_ms=_ANY_AGE_MS))
     if not any(reports.values()):
-        why = "the nodes run an earlier release: upgrade them" if reports else "no node replied: see `zkv status`"
+        why = "the nodes run an earlier release and need an upgrade" if reports else "no node replied"
         raise Unavailable(f"cannot list the keys, because {why}")
     return combine_usage(status, reports, min(limit, REPORTED_KEYS), limit)
 

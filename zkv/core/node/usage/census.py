@@ -127,7 +127,7 @@ class Census:
         """Return every nth of the keys that are visited in a table."""
         keys: Iterator[Key] = iter(table)
         if len(table) > VISITED_ENTRIES:
-            newest = reversed(table)  # type: ignore[call-overload]
+            newest: Iterator[Key] = reversed(table)  # type: ignore[arg-type]
             keys = chain(islice(keys, VISITED_ENTRIES // 2), islice(newest, VISITED_ENTRIES // 2))
         return list(islice(keys, xxh3_64_intdigest(shard.to_bytes(4), int(self.began_ms)) % stride, None, stride))
 

@@ -1,8 +1,8 @@
 """Remember the keys of the largest entries, at the cost of one comparison for most writes.
 
 The owner adds each key whose size exceeds `floor`. Sizes are not stored but looked up when they are needed, so deletes
-and overwrites cost nothing. A key is forgotten while `KEPT` larger ones exist. If those are deleted later, only its
-next write or a `census` finds it again.
+and overwrites cost nothing. A key may be forgotten while more than `KEPT` / 2 larger ones exist. If those are deleted
+later, only its next write or a `census` finds it again.
 """
 
 from __future__ import annotations
@@ -57,6 +57,6 @@ class LargeKeys:
         self.floor = rows[-1][0] if 2 * len(rows) > KEPT else self._least
 
     def review(self) -> None:
-        """Lower `floor` if the keys that have raised it are gone."""
-        if self.floor > self._least:
+        """Raise `floor` if there are enough keys for that, or lower it if those that have raised it are gone."""
+        if self.floor > self._least or 2 * len(self._shards) > KEPT:
             self.trim()
