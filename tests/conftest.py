@@ -26,6 +26,7 @@ EXTENDED = (
     "tests/compat/test_queue_command_with_release.py",
     "tests/compat/test_recipes_with_release.py",
     "tests/compat/test_refused_start.py",
+    "tests/compat/test_restore_with_release.py",
     "tests/compat/test_stored_data.py::test_run_directory",
     "tests/compat/test_transactions_with_release.py",
     "tests/docs/test_documentation.py",

@@ -198,14 +198,14 @@ def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
 
 @pytest.mark.parametrize("version", versions_with("dump.zkv"))
 def test_dump_of_a_release_loads_with_exact_contents(version, kv):
-    done = run("admin", "load", str(FIXTURES / version / "dump.zkv"), "--manager", kv.manager)
+    done = run("admin", "load", str(FIXTURES / version / "dump.zkv"), "--with-locks", "--manager", kv.manager)
     assert done.returncode == 0, done.stderr
     check_everything(kv, read_json(version, "facts.json"), is_copy=True)
 
 
 @pytest.mark.parametrize("version", versions_with("export.jsonl"))
 def test_export_of_a_release_imports_with_exact_contents(version, kv):
-    done = run("client", "import", str(FIXTURES / version / "export.jsonl"), "--manager", kv.manager)
+    done = run("client", "import", str(FIXTURES / version / "export.jsonl"), "--with-locks", "--manager", kv.manager)
     assert done.returncode == 0, done.stderr
     check_everything(kv, read_json(version, "facts.json"), is_copy=True)
 

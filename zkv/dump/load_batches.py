@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgpack import ExtType
 
 from zkv.core.keys import any_special
-from zkv.core.namespaces import split
+from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import Header, header_of, is_header
 from zkv.dump.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
@@ -42,7 +42,7 @@ class DumpSummary(NamedTuple):
     has_collections: bool
     namespaces: dict[str, int]
     """The number of keys in each namespace that has any, sorted by name."""
-    ephemeral: frozenset[str | bytes]
+    ephemeral: frozenset[Key]
     """The keys that are marked as ephemeral. Earlier releases mark none."""
     epochs: list[int]
     """For each shard, the epoch of its last write."""

@@ -19,6 +19,7 @@ from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
 from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
 from zkv.dump.rebuilding import Copy
+from zkv.dump.selection import has_coordination_name
 from zkv.errors import UsageError
 from zkv.transfer.records import BadInput, CollectionPart, Record
 
@@ -133,6 +134,9 @@ class ImportStaging:
         """Yield the values in batches for writing. A TTL starts when its batch is made."""
         batch, size = LoadBatch([], [], []), 0
         for record, _, _ in self._select("NOT kind"):
+            if has_coordination_name(record.key):
+                yield LoadBatch([_stored_key(record)], [record.value], [self._expiry(record)], if_absent=True)
+                continue
             batch.keys.append(_stored_key(record))
             batch.values.append(record.value)
             batch.expiries.append(self._expiry(record))

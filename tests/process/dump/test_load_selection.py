@@ -145,8 +145,10 @@ def test_import_leaves_locks_out(cluster, tmp_path):
         with kv.lock("report", ttl_s=1000):
             succeed("client", "export", exported, "--manager", cluster.manager)
         with kv.lock("report", ttl_s=1000) as lock:
-            succeed("client", "import", exported, "--manager", cluster.manager)
+            succeed("client", "import", exported, "--with-locks", "--manager", cluster.manager)
             lock.renew()
+        succeed("client", "import", exported, "--manager", cluster.manager)
+        assert not kv.exists("zkv:lock:report")
 
 
 def test_fencing_tokens_exceed_those_of_the_dumped_cluster(cluster, file):

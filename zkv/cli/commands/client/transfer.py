@@ -105,6 +105,7 @@ and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUT
 @click.argument("source", type=UserPath(allow_dash=True, readable=False))
 @click.option("--dry-run", is_flag=True, help="Print the entries as JSON Lines and write nothing; needs no cluster.")
 @click.option("--if-absent", is_flag=True, help="Do not overwrite existing keys.")
+@click.option("--with-locks", is_flag=True, help="Also import the locks that do not exist.")
 @click.option(
     "--duplicates",
     type=click.Choice(["refuse", "first", "last"]),
@@ -166,14 +167,14 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         locks = 0
         with counter("{:,} entries checked") as show:
             for number, record in enumerate(records, 1):
-                if has_coordination_name((adjusted := adjust(record)).key):
+                if has_coordination_name((adjusted := adjust(record)).key) and not options["with_locks"]:
                     locks += 1
                 else:
                     staging.add(adjusted)
                 show(number)
         staging.finish()
         notes += ["the source has no entries"] * (not staging.keys and not locks)
-        notes += [f"keys of locks and other coordination were left out: {locks:,}"] * bool(locks)
+        notes += [f"keys of locks and other coordination were left out (see --with-locks): {locks:,}"] * bool(locks)
         if dry_run:
             keys = _print_unexpired(staging.records(), now_ms())
             expired, kept = staging.keys - keys, 0
