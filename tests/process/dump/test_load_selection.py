@@ -169,3 +169,13 @@ def test_fencing_tokens_exceed_those_of_the_dumped_cluster(cluster, file):
         loaded = run("admin", "load", file, "--manager", cluster.manager)
         assert (loaded.returncode, kv.get("data"), "fencing tokens" in loaded.stderr) == (0, 2, True)
         assert [shard.epoch for shard in link.map().shards] == epochs
+
+
+def test_load_with_a_client_secret_warns_about_fencing_tokens(steady_cluster, file, tmp_path):
+    own, clients = str(tmp_path / "cluster.secret"), str(tmp_path / "client.secret")
+    succeed("admin", "secret", "new", own)
+    succeed("admin", "secret", "client", clients, "--secret", own)
+    write_dump(file, {"data": 1})
+    manager = steady_cluster(1, shards=2, secret=own).manager
+    loads = [run("admin", "load", file, "--manager", manager, "--secret", secret) for secret in (clients, own)]
+    assert [(load.returncode, "fencing tokens" in load.stderr) for load in loads] == [(0, True), (0, False)]

@@ -28,7 +28,7 @@ from zkv.cli.common.options import CONTEXT, Command, UserPath, confirm_or_exit, 
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
 from zkv.dump.tally import WriteTally
-from zkv.errors import Unavailable, UsageError
+from zkv.errors import AccessDenied, Unavailable, UsageError
 from zkv.runtime.clock import now_ms
 from zkv.text.render import as_json, byte_count, counted
 
@@ -181,8 +181,9 @@ def _load(
     with manager_link(manager, timeout_s) as link:
         try:
             raise_epochs(link, contents, clock.now_ms(), timeout_s)
-        except AdminRefused:
+        except (AdminRefused, AccessDenied) as error:
             why = "the manager cannot raise the epochs that far, or runs an earlier release"
+            why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
             echo(f"Warning: fencing tokens may be lower than those of the dumped cluster: {why}", err=True)
     with Client(manager, timeout_s=timeout_s) as kv:
         selection = selection._replace(in_use=ephemeral_keys(kv))
