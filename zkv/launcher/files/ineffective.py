@@ -21,13 +21,19 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
         yield "--loss-grace has no effect without --on-loss reset"
     if given.settings.get("eviction", "none") != "none" and not settings.memory_limit_bytes:
         yield "--eviction has no effect on nodes without a --memory-limit"
+    if "timeout_limit_ms" in given.settings:
+        from zkv.client.options import DEFAULT_TIMEOUT_S  # imported late, because commands must start quickly
+
+        if settings.timeout_limit_ms < 1000 * DEFAULT_TIMEOUT_S:
+            yield f"--timeout-limit-ms makes clients fail unless they lower their timeout of {DEFAULT_TIMEOUT_S:g} s"
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"
     if has_data_dir and not (spec.remote.directory if spec.remote else spec.data_dir):
         yield "--data-dir stores nothing with --durability none"
     if spec.shard_map is not None:
-        placing = {"zones": given.zones, "weights": given.weights, "scatter-width": "scatter_width" in given.settings}
+        placing = {"zones": bool(given.zones), "weights": bool(given.weights)}
+        placing |= {"scatter-width": "scatter_width" in given.settings, "shards": "shards" in given.settings}
         for name in filter(placing.get, placing):
             yield f"--{name} has no effect on the placement, which --shard-map fixes"
     elif 0 < len(set(given.zones)) < spec.replicas:
