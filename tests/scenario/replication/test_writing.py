@@ -419,7 +419,7 @@ def test_backup_distrusts_primary_that_commits_unsent_version() -> None:
     bench.put("P", S, "one")
     primary, shard = bench.node("P").state, shard_of(S, 2)
     entry = bench.map.shards[shard]
-    claim = ActivePart([shard], [entry.epoch], [(entry.epoch << 40) + 2**30])
+    claim = ActivePart([shard], [entry.epoch], [primary.storage.store.positions[shard] + 2**30])
     primary.peers.send_batch(bench.boot("B"), packed_parts([claim]))
     bench.advance(1000)
     assert bench.node("B").backup.distrusted == {bench.boot("P")}
