@@ -80,3 +80,14 @@ def test_lower_limit_without_eviction_refuses_writes_and_loses_nothing():
     cluster.set(memory_limit_bytes=LIMIT, eviction="none")
     assert (cluster.write(1), cluster.evicted) == (0, 0)
     assert set(cluster.get(cluster.writer, [f"key{number}" for number in range(250)]).values()) == {VALUE}
+
+
+def test_idle_nodes_apply_a_change_at_once_and_become_idle_again():
+    cluster = Cluster(dead_ms=60_000)
+
+    def is_idle():
+        return all(node.core.manager_link.is_idle for node in cluster.nodes.values())
+
+    assert cluster.until(is_idle)
+    cluster.set(memory_limit_bytes=LIMIT)
+    assert cluster.until(is_idle)

@@ -189,8 +189,8 @@ class ClusterState:
         return self._health
 
     def is_busy(self) -> bool:
-        """Return whether shards are moving, being repaired, or waiting for activation."""
-        if self.scheduler.is_planning:
+        """Return whether shards are moving, being repaired or waiting for activation, or settings are changing."""
+        if self.scheduler.is_planning or self.memory.lacks_settings(self.settings, self.roster.members):
             return True
         report = self.health()
         return report.health in ("forming", "healing") or report.moving > 0 or report.inactive > report.lost

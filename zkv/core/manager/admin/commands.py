@@ -258,6 +258,7 @@ def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         _check_memory_limit(new)
     if changed := {name: getattr(new, name) for name in LIVE if getattr(new, name) != getattr(old, name)}:
         state.settings = new
+        state.idle_mode.record_activity(state.now_ms)  # an idle node rarely sends a HELLO
         text = ", ".join(f"{name} from {getattr(old, name)} to {value}" for name, value in changed.items())
         state.log.add("settings", f"an operator changed {text}", settings=changed)
     return {name: getattr(new, name) for name in LIVE}

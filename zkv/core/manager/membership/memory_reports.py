@@ -8,6 +8,7 @@ from typing import Final
 
 from zkv.core.manager.event_log import EventLog
 from zkv.core.protocol.messages import NEARLY_FULL, Load, MemoryReport, SettingsReport
+from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member
 
 REFUSED_MS: Final = 10_000.0
@@ -30,6 +31,12 @@ class MemoryReports:
         self._refused: dict[int, int] = {}
         """By boot id, the counter of refused writes at the last update."""
         self._logged_ms: dict[int, float] = {}
+
+    def lacks_settings(self, settings: ClusterSettings, members: Mapping[int, Member]) -> bool:
+        """Return whether a member that is up has last reported other settings than these."""
+        fingerprint = settings.live_fingerprint
+        behind = (boot for boot, report in self.settings.items() if report and report.fingerprint != fingerprint)
+        return any(boot in members and members[boot].state == UP for boot in behind)
 
     def record(self, boot: int, report: MemoryReport | None) -> None:
         """Record the report in a member's HELLO, or its absence."""
