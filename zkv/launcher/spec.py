@@ -229,6 +229,11 @@ class ClusterSpec:
         kept = [name for name in LIVE if name not in self.given_settings]
         return ["--amend", "--keep", ",".join(kept), *_setting_flags(omitted)]
 
+    def changes(self, previous: Mapping[str, Any]) -> bool:
+        """Return whether this start was given other replicas or settings than the one that `previous` describes."""
+        given = {name: self.settings[name] for name in self.given_settings}
+        return self.replicas != previous["replicas"] or not given.items() <= previous["settings"].items()
+
     def to_json(self) -> str:
         """Return the spec as one line of JSON."""
         return json.dumps(asdict(self))

@@ -1,6 +1,7 @@
 """`zkv admin set` on real processes."""
 
 import json
+import shutil
 
 import pytest
 
@@ -68,3 +69,26 @@ def test_next_start_keeps_the_settings_unless_it_gives_them(local_cluster, tmp_p
         assert settings(cluster) == (8 * MIB, "lru")
     with start(memory_limit="4MiB") as cluster:
         assert settings(cluster) == (4 * MIB, "lru")
+
+
+def test_start_without_the_managers_state_does_not_evict_under_the_former_limit(local_cluster, tmp_path):
+    def start(**options):
+        return local_cluster(nodes=1, shards=4, data_dir=tmp_path / "data", **NO_FAILOVER, **options)
+
+    with start(memory_limit="1MiB", eviction="lru") as cluster, cluster.client(timeout_s=30) as kv:
+        admin_set(cluster, "--memory-limit", "8MiB")
+        kv.mput({f"key{number}": bytes(10_000) for number in range(200)})
+    shutil.rmtree(tmp_path / "data" / "manager")
+    with start() as cluster, cluster.client(timeout_s=30) as kv:
+        assert admin_set(cluster)["settings"]["memory_limit_bytes"] == 8 * MIB
+        assert kv.count() == 200
+
+
+def test_options_of_the_next_start_are_checked_against_the_changed_limit(local_cluster, tmp_path):
+    def start(**options):
+        return local_cluster(nodes=1, shards=4, data_dir=tmp_path / "data", **NO_FAILOVER, **options)
+
+    with start() as cluster:
+        admin_set(cluster, "--memory-limit", "8MiB")
+    with start(overflow="disk") as cluster:
+        assert admin_set(cluster)["settings"]["memory_limit_bytes"] == 8 * MIB

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from zkv.core.settings import ClusterSettings
 from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
 from zkv.launcher.files.resume import Options, resume
-from zkv.launcher.spec import ClusterSpec, Remote
+from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
 
 
 class BuiltSpec(NamedTuple):
@@ -45,6 +47,8 @@ def build_spec(
     directory = data_dir or unused_data_dir
     stored = None if directory is None else previous_cluster(directory)
     previous = None if options.fresh or data_dir is None else stored
+    if previous and data_dir:
+        previous = _with_current_limit(previous, data_dir)
 
     settings = options.settings
     if memory_settings is not None and "memory_limit_bytes" not in settings:
@@ -76,3 +80,18 @@ def build_spec(
         **launcher_fields,
     )
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes)
+
+
+def _with_current_limit(previous: dict[str, Any], data_dir: str) -> dict[str, Any]:
+    """Return `previous` with the memory limit in the manager's state, which `zkv admin set` may have changed.
+
+    Other options are checked against that limit.
+    """
+    from zkv.runtime.wal.verify import stored_state
+
+    state, settings = None, previous["settings"]
+    with suppress(OSError):  # a start does not otherwise need room for temporary files
+        state = stored_state(Path(data_dir, MANAGER))
+    if state is None or state.settings.memory_limit_bytes == settings.get("memory_limit_bytes", 0):
+        return previous
+    return previous | {"settings": settings | {"memory_limit_bytes": state.settings.memory_limit_bytes}}

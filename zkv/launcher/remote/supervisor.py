@@ -122,11 +122,7 @@ class RemoteSupervisor(Supervisor):
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         self._reattaching = self._backend.persistent and bool(self._previous_record.get("on")) and not self.spec.fresh
         locations, stored = DataLocations.read(self._data_dir), previous_cluster(str(self._data_dir))
-        if (
-            self._reattaching
-            and stored
-            and (stored["replicas"], stored["settings"]) != (self.spec.replicas, self.spec.settings)
-        ):
+        if self._reattaching and stored and self.spec.changes(stored):
             raise LaunchError(
                 "the cluster is still running: to change its settings, reattach with the old ones and stop it first",
                 exit_status=2,

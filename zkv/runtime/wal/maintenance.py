@@ -99,6 +99,8 @@ class Maintenance:
                 self._trouble, self._pause_ms, self._logged = "", RETRY_MS, ""
                 logger.info("the WAL in %s was rewritten and is up to date", wal.path)
                 self._mark_complete()
+        elif self._node.needs_header and not wal.is_full:
+            wal.roll(self._node.segment_header())
         else:
             self._mark_complete()
             try:

@@ -154,3 +154,12 @@ def test_memory_limit_is_derived_from_the_history_size_unless_it_is_given(tmp_pa
 
     store_cluster(tmp_path)
     assert (limit_of(), limit_of(history_bytes=5 * MIB), limit_of(memory_limit_bytes=64 * MIB)) == (12, 20, 64)
+
+
+@pytest.mark.parametrize(("given", "changes"), [((), False), (("eviction",), False), (("memory_limit_bytes",), True)])
+def test_only_a_given_setting_is_a_change_of_a_running_cluster(given, changes):
+    settings = {"memory_limit_bytes": 8 * MIB, "eviction": "lru"}
+    spec = ClusterSpec(run_dir="/run", nodes=3, replicas=2, settings=settings, given_settings=given)
+    previous = {"replicas": spec.replicas, "settings": settings | {"memory_limit_bytes": MIB}}
+    assert spec.changes(previous) == changes
+    assert spec.changes(previous | {"replicas": 1})

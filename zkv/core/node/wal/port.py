@@ -43,6 +43,10 @@ class WalPort:
         self._reset = reset
         self.recovered = RecoveredShards()
         self.health = DiskHealth()
+        self.needs_header = False
+        """Whether the settings have changed since the last `segment_header`, so that a new segment should be started.
+        A restart replays the WAL under the settings in that header, and a manager without its state adopts them.
+        """
         self._last_append: tuple[Sequence[WalRecord], bytes] = (), b""
         """The records that `take_records` returned last, and their packed form."""
 
@@ -174,6 +178,7 @@ class WalPort:
 
     def segment_header(self) -> bytes:
         """Return the first append of a new WAL segment. After it, older segments are needed only for their entries."""
+        self.needs_header = False
         return segment_header(self.state, self.recovered)
 
     def compact(self, old: Iterable[EntryRow]) -> None:
