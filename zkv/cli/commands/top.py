@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.common.admin_context import admin_options, open_admin_link
-from zkv.cli.common.options import Command
+from zkv.cli.common.options import Command, FiniteRange
 from zkv.cli.common.output import echo
 from zkv.errors import ManagerUnreachable, Unavailable
 from zkv.text.render import as_json
@@ -28,7 +28,7 @@ _ANY_AGE_MS: Final = 2**40
     epilog="""\
 Rates come from a sample of the last ten seconds. A key is listed only if it stands out, so an even load has no hot
 keys. Sizes are those of one replica, and include the overhead in memory and any values on disk. The keys and sizes
-of namespaces are exact up to 20,000 keys for each node, and estimated above that.
+of namespaces are exact up to 20,000 keys for each node, and estimated above that or beside large collections.
 
 With a secret, the command needs the member secret. Exit status 3 also means that no node has reported.
 
@@ -52,7 +52,7 @@ Examples:
 @click.option(
     "--interval",
     "interval_s",
-    type=click.FloatRange(min=0.05),
+    type=FiniteRange(0.05, 86400),
     default=2.0,
     show_default=True,
     metavar="SECONDS",
