@@ -18,7 +18,7 @@ VALUE = b"v" * 1000
 
 class Cluster(ManagedCluster):
     def __init__(self, **settings):
-        super().__init__(nodes=2, replicas=2, **settings)
+        super().__init__(**{"nodes": 2, "replicas": 2} | settings)
         self.form()
         self.writer, self.numbers = self.client(), count()
 
@@ -69,7 +69,7 @@ def test_cache_shrinks_to_a_lower_limit_without_a_write_and_keeps_its_locks():
     cluster.put(cluster.writer, {"zkv:lock:leader": "held"})
     cluster.write(250)
     cluster.set(memory_limit_bytes=LIMIT)
-    cluster.advance(2000)
+    cluster.advance(10_000)
     assert 0.7 * LIMIT < cluster.used_bytes <= WRITE_THRESHOLD * LIMIT
     assert cluster.get(cluster.writer, ["zkv:lock:leader"]) == {"zkv:lock:leader": "held"}
 
@@ -91,3 +91,29 @@ def test_idle_nodes_apply_a_change_at_once_and_become_idle_again():
     assert cluster.until(is_idle)
     cluster.set(memory_limit_bytes=LIMIT)
     assert cluster.until(is_idle)
+
+
+def test_cache_that_shrinks_stays_full_and_keeps_the_keys_that_are_in_use():
+    cluster = Cluster(nodes=3, shards=12, eviction="lru")
+    cluster.looks_at_nodes = False
+    cluster.put(cluster.writer, {f"key{number}": VALUE for number in range(1500)})
+    hot = [f"key{number}" for number in range(30)]
+    assert execute(cluster.processes[MANAGER_PID].core.state, Admin("set", {"memory_limit_bytes": 3 * LIMIT})).ok
+    for _ in range(150):
+        values = cluster.get(cluster.writer, hot)
+        cluster.advance(100)
+    assert 0.8 * 3 * LIMIT < cluster.used_bytes <= WRITE_THRESHOLD * 3 * LIMIT
+    assert list(values.values()).count(VALUE) >= 25
+
+
+def test_no_shard_moves_while_the_nodes_learn_of_a_higher_limit():
+    cluster = Cluster(nodes=3, shards=12, memory_limit_bytes=LIMIT)
+    manager, late = cluster.processes[MANAGER_PID].core, next(iter(cluster.nodes.values())).core
+    late._update_settings = lambda _: None
+    cluster.write(500)
+    version = manager.map.version
+    assert execute(manager.state, Admin("set", {"memory_limit_bytes": 10 * LIMIT})).ok
+    for _ in range(20):
+        cluster.write(5)
+        cluster.advance(500)
+    assert manager.map.version == version

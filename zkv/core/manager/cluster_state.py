@@ -139,6 +139,8 @@ class ClusterState:
             return None
         busy = self.placement.layout is not None or self.scheduler.is_planning or self.health().moving > 0
         roster = self.roster
+        # A node that has not heard of a higher limit yet only seems to be shorter of memory than the others.
+        busy |= self.memory.lacks_settings(self.settings, roster.members)
         changed = self.pressure.update(self.map, roster.eligible_members(), roster.load, busy, roster.awake_ms)
         return self.pressure.factors if changed else None
 

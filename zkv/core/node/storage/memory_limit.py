@@ -52,6 +52,11 @@ EVICTED_TOMBSTONE_MS: Final = 200.0
 """The time after which the tombstones of evicted entries are assumed to have been dropped."""
 SEARCH_MS: Final = 100.0
 """Interval between searches for victims after a sweep has found none."""
+SHRINKING_PER_S: Final = 0.85
+"""A cache that exceeds a new limit approaches it by this factor in each second. The nodes learn of the limit at
+different times, and the first would otherwise evict all its own keys before LRU had seen any of them being used.
+"""
+SHRINKING_STEP_MS: Final = 50.0
 WAITS_FOR_ROOM: Final = "its memory is full, and evicted or deleted data has not been freed yet"
 """The cause that a reply names when `admit` has returned BUSY."""
 _LARGEST_NUMBER: Final = 2**63
@@ -65,7 +70,21 @@ class MemoryLimit:
         self.primary = primary
         self.evictor = Evictor(primary)
         self._share = Share(primary)
-        self._wanted_until_ms = self._evicted_ms = self._searched_ms = -inf
+        self._wanted_until_ms = self._evicted_ms = self._searched_ms = self._shrunk_ms = -inf
+        self._final_limit_bytes = 0
+        """The limit that `storage.limit_bytes` is approaching, or 0."""
+
+    def apply_settings(self) -> None:
+        """Apply a changed limit or policy."""
+        state, storage = self.state, self.state.storage
+        storage.update_limit()
+        self.evictor.sweep.restart()  # another policy may find victims
+        self._final_limit_bytes = 0
+        is_cache = state.settings.eviction != "none" and not storage.overflow.max_bytes
+        if is_cache and self.primary.active and 0 < storage.limit_bytes < storage.used_bytes:
+            self._final_limit_bytes, self._shrunk_ms = storage.limit_bytes, state.now_ms
+            storage.limit_bytes = int(storage.used_bytes / TRACK_ACCESS_THRESHOLD)  # accesses are seen for a second
+        state.timer.request()
 
     @property
     def limited(self) -> bool:
@@ -206,7 +225,20 @@ class MemoryLimit:
                 self._evict(excess, limit, set(spared), include_recent=True)
 
     def tick(self) -> float:
-        """Evict entries ahead of need, and for the writes that wait. Return the time of the next tick."""
+        """Lower the limit if it is shrinking, and evict entries. Return the time of the next tick."""
+        return min(self._shrink(), self._evict_ahead())
+
+    def _shrink(self) -> float:
+        storage, now_ms = self.state.storage, self.state.now_ms
+        if storage.limit_bytes <= self._final_limit_bytes or not self._final_limit_bytes:
+            return inf
+        if now_ms >= self._shrunk_ms + SHRINKING_STEP_MS:
+            lower = int(storage.limit_bytes * SHRINKING_PER_S ** (SHRINKING_STEP_MS / 1000))
+            storage.limit_bytes, self._shrunk_ms = max(lower, self._final_limit_bytes), now_ms
+        return self._shrunk_ms + SHRINKING_STEP_MS
+
+    def _evict_ahead(self) -> float:
+        """Evict entries ahead of need, and for the writes that wait."""
         state = self.state
         if state.now_ms >= self._wanted_until_ms:
             state.storage.wanted_bytes = 0
