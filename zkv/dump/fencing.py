@@ -28,11 +28,20 @@ def needs_new_epochs(contents: DumpSummary, shard_map: ShardMap) -> bool:
     return any(epoch > shard.epoch for epoch, shard in zip(contents.epochs, shard_map.shards, strict=False))
 
 
-def raise_epochs(link: AdminLink, contents: DumpSummary, cluster_ms: int, timeout_s: float) -> None:
-    """Raise the epochs if that is needed, and wait until it is done. Raises Unavailable, and the errors of `ask`."""
-    if not needs_new_epochs(contents, link.map()):
+def raise_epochs(
+    link: AdminLink, contents: DumpSummary, cluster_ms: int, timeout_s: float, *, moves_keys: bool = False
+) -> None:
+    """Raise the epochs if that is needed, and wait until it is done. Raises Unavailable, and the errors of `ask`.
+
+    `moves_keys` says that the keys go to another namespace, and so to other shards even in the same cluster.
+    """
+    shard_map, deadline_s = link.map(), now_s() + timeout_s
+    if needs_new_epochs(contents, shard_map):
+        epoch = epoch_after_backup(max(contents.epochs, default=0), cluster_ms)
+    elif moves_keys:
+        epoch = 1 + max(shard.epoch for shard in shard_map.shards)
+    else:
         return
-    epoch, deadline_s = epoch_after_backup(max(contents.epochs, default=0), cluster_ms), now_s() + timeout_s
     while link.ask("raise-epochs", epoch=epoch).get("behind"):
         if now_s() >= deadline_s:
             raise Unavailable(f"the manager has not changed the shard map in {timeout_s:g} s: check `zkv status`")

@@ -171,6 +171,21 @@ def test_fencing_tokens_exceed_those_of_the_dumped_cluster(cluster, file):
         assert [shard.epoch for shard in link.map().shards] == epochs
 
 
+def test_fencing_tokens_in_another_namespace_exceed_those_of_the_dumped_one(cluster, file):
+    with (
+        cluster.client(namespace="old", timeout_s=WAIT_S) as old,
+        cluster.client(namespace="new", timeout_s=WAIT_S) as new,
+    ):
+        old.put("data", 1)
+        admin(cluster, "dump", file, "--namespace", "old")
+        token = max(old.lock(f"lock{number}").acquire() for number in range(30))
+        admin(cluster, "load", file, "--into", "new")
+        assert (
+            min(new.lock(f"lock{number}").acquire() for number in range(30)) >> wire.COUNTER_BITS
+            > token >> wire.COUNTER_BITS
+        )
+
+
 def test_load_with_a_client_secret_warns_about_fencing_tokens(steady_cluster, file, tmp_path):
     own, clients = str(tmp_path / "cluster.secret"), str(tmp_path / "client.secret")
     succeed("admin", "secret", "new", own)

@@ -180,7 +180,7 @@ def _load(
     clock = ClusterTime(_wait_for_cluster_time(manager, timeout_s, contents))
     with manager_link(manager, timeout_s) as link:
         try:
-            raise_epochs(link, contents, clock.now_ms(), timeout_s)
+            raise_epochs(link, contents, clock.now_ms(), timeout_s, moves_keys=selection.into is not None)
         except (AdminRefused, AccessDenied) as error:
             why = "the manager cannot raise the epochs that far, or runs an earlier release"
             why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
