@@ -4,9 +4,11 @@ import random
 
 import pytest
 
+from tests.scenario import harness
 from tests.scenario.collection_calls import C, call
 from tests.scenario.transaction_calls import cluster
 from zkv.core import operations
+from zkv.core.epochs import ORIGIN_MS
 from zkv.core.node.collections import collection, queues
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.serving.handlers import queue_lists
@@ -219,3 +221,14 @@ def test_list_does_not_end_idle_mode():
     bench.beacon(rest_ms=60_000)
     bench.advance(3000)
     assert (listed(bench), bench.node("P").manager_link.is_idle) == ({C: [1, 0, 0, 0, 8000]}, True)
+
+
+def test_rule_53_claims_do_not_recur_in_a_later_generation_whatever_the_clock_shows(monkeypatch):
+    monkeypatch.setattr(harness, "BEGAN_MS", ORIGIN_MS)
+    bench, claims = cluster(), []
+    bench.advance(1000)
+    for number in range(3):
+        put(bench, "job")
+        claims += take(bench)
+        assert call(bench, "queue.done", claims, False) == [False] * number + [True]
+    assert len(set(claims)) == 3

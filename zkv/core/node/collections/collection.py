@@ -34,7 +34,9 @@ class Collection:
 
     def __init__(self, state: NodeState, shard: int, header: Header) -> None:
         self.kind, self.generation, self.length, self.cursor = header
-        self.state, self.shard = state, shard
+        self.state = state
+        self.last_version = 0
+        """The last version that the primary had allocated when the current call began, in the shard's epoch."""
         self.prefix = member_prefix(shard, header.generation)
         self._stored = partial(state.storage.store.entry, shard)
         self._order = MemberOrder(state.storage.store.collections.members, shard, self.prefix)

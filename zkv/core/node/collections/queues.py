@@ -18,7 +18,6 @@ from collections.abc import Sequence
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from zkv.core.epochs import first_counter
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.protocol import wire
@@ -44,8 +43,6 @@ HEAD_JOBS: Final = 32
 MAX_PROBES: Final = 256
 """Once that search has read this many jobs, it reads only the first of each remaining priority."""
 _TIME_BYTES: Final = 8
-_MAX_SKIPPED_TO: Final = 2**63 - 2**56
-"""The cursor is a signed 64-bit number, and needs room to count on."""
 
 Claims = Sequence[tuple[bytes, int]]
 Delivery = tuple[bytes, int, int, Any]
@@ -96,12 +93,11 @@ def _next_number(queue: Collection) -> int:
 
 
 def _next_claim(queue: Collection) -> int:
-    """Return a new claim. A restore takes the cursor back, so it first catches up with the epoch and the clock."""
-    state = queue.state
-    present = state.map.shards[queue.shard].epoch << wire.COUNTER_BITS | first_counter(
-        state.cluster_ms, state.map.version
-    )
-    queue.cursor = max(queue.cursor, min(present, _MAX_SKIPPED_TO))
+    """Return a new claim. A restore takes the cursor back, so it first catches up with the shard's versions.
+
+    It must not overtake them, because the next generation of the queue starts from a version (SAFETY 53).
+    """
+    queue.cursor = max(queue.cursor, queue.last_version % 2**62)
     return _next_number(queue)
 
 

@@ -148,6 +148,7 @@ class Staging:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
         self._collections[collection.generation] = collection
         self._called = collection
+        collection.last_version = self._primary.bases[self._shard] | self._primary.counter
         collection.begin_call(sum(len(items) for items in arguments if type(items) is list))
         try:
             result = _FUNCTIONS[name](collection, *arguments)
