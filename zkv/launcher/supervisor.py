@@ -439,13 +439,18 @@ class Supervisor(ABC):
         self._changed = True
         (self._log.announce if announce else self._log.write)(f"stopping: {reason}")
         self.nodes.fail_additions("the cluster is being stopped")
-        for node in self.nodes.children():
-            self._terminate(node)
+        for child in self.children() if self._stops_all_at_once else self.nodes.children():
+            self._terminate(child)
         self._stop_manager_after_nodes()
 
+    @property
+    def _stops_all_at_once(self) -> bool:
+        """Whether a manager could give a node that is slow to exit the shards of the others, empty (SAFETY 33)."""
+        return self.spec.cluster_settings().on_loss == "reset"
+
     def _stop_manager_after_nodes(self) -> None:
-        # Managers stop last, so that no node loses its manager while it shuts down.
-        if not any(node.up for node in self.nodes.children()):
+        # Managers normally stop last, so that no node loses its manager while it shuts down.
+        if not self._stops_all_at_once and not any(node.up for node in self.nodes.children()):
             for manager in self._managers():
                 self._terminate(manager)
 

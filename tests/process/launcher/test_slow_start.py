@@ -25,6 +25,13 @@ if "zkv.cli.node" in sys.orig_argv:
     WalWriter.records = records
 """
 """A `sitecustomize` that slows the replay down until it is deleted."""
+SLOW_EXIT = """
+import sys
+if "zkv.cli.node" in sys.orig_argv:
+    from zkv.runtime.signals import Termination
+    Termination._on_signal = lambda *_: None
+"""
+"""A `sitecustomize` with which nodes run until they are killed."""
 
 
 def test_restart_shows_its_progress_and_loses_no_shard(tmp_path):
@@ -70,6 +77,20 @@ def test_restart_shows_its_progress_and_loses_no_shard(tmp_path):
             assert kv.count() == 1000
     finally:
         run("launch", "stop", **here)
+
+
+def test_stop_with_on_loss_reset_ends_the_manager_without_waiting_for_a_slow_node(tmp_path):
+    """The manager would otherwise re-create the shards of the nodes that have exited on the slow one."""
+    here = {"ZKV_RUN_DIR": str(tmp_path / "run")}
+    (tmp_path / "sitecustomize.py").write_text(SLOW_EXIT)
+    path = os.pathsep.join(filter(None, (str(tmp_path), environment().get("PYTHONPATH"))))
+    try:
+        succeed("launch", "start", "--detach", "--port=0", "--nodes=1", "--on-loss=reset", PYTHONPATH=path, **here)
+    finally:
+        run("launch", "stop", **here)
+    (log,) = tmp_path.rglob("launcher.log")
+    after_stop = log.read_text().partition("stopping: ")[2]
+    assert after_stop.index("manager") < after_stop.index("server1")
 
 
 def test_stop_fails_if_a_machine_was_not_reached(tmp_path, monkeypatch):

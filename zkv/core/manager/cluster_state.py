@@ -120,6 +120,9 @@ class ClusterState:
         returning = self.disk_rejoin.returning(roster.members, roster.awake_ms)
         if self.recovery.expects_restarts:
             returning |= expected_after_restart(roster.members)
+        self.starting.update_spared(
+            roster.members, returning, self.disk_rejoin.offered(roster.members), roster.awake_ms
+        )
         if self.starting.update(self.map, roster.members, self.reports.maybe_backfilled, returning):
             self._health = None
             self.lost_shards.is_current = False

@@ -112,13 +112,17 @@ class DiskRejoin:
         """Return the members whose data a new process is replaying, or has just offered."""
         if awake_ms - self._progress_ms >= RETURN_TIMEOUT_MS:
             return set()
-        offered = {
+        offered = self.offered(members)
+        return {boot for boot, member in members.items() if boot in offered or member.name in self._reading}
+
+    def offered(self, members: Mapping[int, Member]) -> set[int]:
+        """Return the earlier processes whose data a node that is up has offered."""
+        return {
             former
             for boot, claim in self._claims.items()
             if boot in members and members[boot].state == UP
             for former in claim.formers
         }
-        return {boot for boot, member in members.items() if boot in offered or member.name in self._reading}
 
     def __bool__(self) -> bool:
         return bool(self._claims)

@@ -92,7 +92,7 @@ class LostShards:
         """Return the lost shards to re-create now.
 
         All nodes with their data must be proven dead. In addition, an operator must have asked, or the settings must
-        allow a reset, the grace period must have passed, and the shard must not be starting.
+        allow a reset, the grace period must have passed, and the shard must be neither starting nor spared.
         """
         requested, self.reset_requested = self.reset_requested, set()
         return [
@@ -105,6 +105,8 @@ class LostShards:
     def _is_given_up(self, number: int, shard: Shard, members: Mapping[int, Member], lost_ms: float) -> bool:
         """Return whether the settings ask for the reset of a shard that has had no replica for `lost_ms`."""
         if self._settings.on_loss != "reset" or number in self._starting.shards:
+            return False
+        if not self._starting.spared.isdisjoint(shard.replicas):
             return False
         # Without this minimum, the last node to exit in an orderly stop would receive the others' shards, empty.
         least_ms = RESTART_WAIT_MS if any(members[boot].disk for boot in shard.replicas) else 0.0

@@ -3,14 +3,20 @@
 Neither kind has a replica that is up. A shard is starting while a node that held all of it is on its way back: the node
 is replaying its WAL, it has joined and waits for the other replicas, or the manager has only just started, as it does
 when the whole cluster restarts. Each of these signs expires, so a shard whose nodes do not arrive becomes lost.
+
+A node may only have stalled, however, so such a shard is *spared* from an automatic reset for a while longer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
+from typing import Final
 
 from zkv.core.shardmap import UP, Member, ShardMap
+
+SPARED_MS: Final = 60_000.0
+"""How long a member is still expected after the last sign of its return."""
 
 
 class StartingShards:
@@ -22,6 +28,18 @@ class StartingShards:
         """The sorted names of the nodes that these shards are waiting for."""
         self._inputs: object = None
         """What `shards` was computed from. It rarely changes, and the computation visits every shard."""
+        self.spared: set[int] = set()
+        """The members whose data was returning within `SPARED_MS`, and may still arrive."""
+        self._returning_ms: dict[int, float] = {}
+        """By member, when its data was last returning, on the awake clock."""
+
+    def update_spared(
+        self, members: Mapping[int, Member], returning: AbstractSet[int], offered: AbstractSet[int], awake_ms: float
+    ) -> None:
+        """Find the spared members. A member is not spared once its node is up again and has not `offered` its data."""
+        recent = {boot: ms for boot, ms in self._returning_ms.items() if awake_ms - ms < SPARED_MS}
+        self._returning_ms = recent = recent | dict.fromkeys(returning, awake_ms)
+        self.spared = recent.keys() & (expected_after_restart(members) | offered) if recent else set()
 
     def update(
         self,

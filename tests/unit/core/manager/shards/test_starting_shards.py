@@ -4,9 +4,10 @@ import pytest
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
-from tests.unit.core.manager.shards.test_disk_rejoin import rejoin, replicas, stopped
+from tests.unit.core.manager.shards.test_disk_rejoin import rejoin, replicas, restart, stopped
 from zkv.core.client.failure_outcome import unavailable_shards
 from zkv.core.manager.shards.disk_rejoin import RETURN_TIMEOUT_MS
+from zkv.core.manager.shards.starting_shards import SPARED_MS
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, RESTART_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.monitor.observer import View
@@ -134,6 +135,37 @@ def test_rule_33_starting_shard_is_reset_neither_automatically_nor_by_an_operato
     rejoin(harness, "A'", ["A"])
     harness.run(1000)
     assert (sorted(replicas(harness)), shard_events(harness)) == (["A'", "B"], ["lost", "starting", "regained"])
+
+
+def with_late_node():
+    """Return a restarted cluster in which only B has arrived. A has the other shard."""
+    harness = ManagerHarness("", join=False, nodes=2, replicas=1, working=True, **RESET)
+    for name in "AB":
+        rejoin(harness, name, formers=())
+    harness.run(500)
+    restart(harness)
+    for name in "AB":
+        harness.report_dead(name)
+    rejoin(harness, "B'", ["B"])
+    return harness
+
+
+def with_stalled_replay():
+    harness = with_dead_node(**RESET)
+    replay(harness, "A", 20)
+    return harness
+
+
+@pytest.mark.parametrize("begin", [with_late_node, with_stalled_replay])
+@pytest.mark.parametrize(("delay_ms", "formers"), [(30_000, ["A"]), (30_000, []), (SPARED_MS + 15_000, ["A"])])
+def test_on_loss_reset_waits_a_minute_for_a_node_that_has_stalled_during_a_start(begin, delay_ms, formers):
+    harness = begin()
+    harness.run(delay_ms)
+    is_late = delay_ms > SPARED_MS
+    assert ("reset" in shard_events(harness)) == is_late
+    rejoin(harness, "A'", formers)
+    harness.run(1000)
+    assert (counts(harness), "reset" in shard_events(harness)) == ((0, 0), is_late or not formers)
 
 
 def test_launcher_reports_a_replay_at_once_and_absent_nodes_later_but_each_line_only_once():
