@@ -218,6 +218,8 @@ class BatchKind(NamedTuple):
     """Whether any in-sync replica may serve the operations."""
     timeout_class: int
     """Binary order of magnitude of the calls' timeouts. A batch has one deadline, which must suit all of them."""
+    columns: tuple[bool, bool]
+    """Whether the calls have values, and operands. A caller may give a column that its operation ignores."""
 
 
 class Batch:

@@ -80,9 +80,9 @@ class Router:
             op = self._read_op_for(boot, shard, op)
         else:
             boot = self.primaries[shard]
-        kind = wire.new_tuple(
-            BatchKind, (op, call.ack, any_replica, int(call.deadline_ms - call.started_ms).bit_length())
-        )
+        timeout_class = int(call.deadline_ms - call.started_ms).bit_length()
+        columns = call.values is not None, call.operands is not None
+        kind = wire.new_tuple(BatchKind, (op, call.ack, any_replica, timeout_class, columns))
         link = self.state.links.get(boot)
         if link is None:
             link = self.state.links[boot] = Link()

@@ -101,6 +101,17 @@ def test_calls_with_different_ack_or_timeout_get_separate_batches(how: str) -> N
     assert [request.keys for request in harness.requests()] == [[S], [S2]]
 
 
+@pytest.mark.parametrize("column", ["values", "operands"])
+def test_calls_with_and_without_an_ignored_column_get_separate_batches(column: str) -> None:
+    harness = ClientHarness()
+    submit(harness, operations.DELETE, [S])
+    call = Call(operations.DELETE, [S2], None, harness.now_ms, harness.now_ms + 5000.0)
+    setattr(call, column, [0])
+    harness.core.submit(call)
+    harness.step()
+    assert [request.keys for request in harness.requests()] == [[S], [S2]]
+
+
 def test_shared_batch_has_earliest_deadline() -> None:
     harness = ClientHarness()
     submit(harness, operations.PUT, [S], timeout_ms=5000)
