@@ -54,6 +54,7 @@ def clients(cluster):
                 print(expression, file=process.stdin, flush=True)
                 return ast.literal_eval(process.stdout.readline())
 
+            old("kv.exists('connect')")  # some calls have timeouts that are too short for connecting
             yield kv, old
 
 

@@ -6,13 +6,14 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
 from tests.support import namespaces
 from tests.support.processes import Children, Closing
 from tests.support.services import start_etcd, until
+from zkv.errors import ManagerUnreachable
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -97,7 +98,13 @@ def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) ->
     repair = cluster.strike(leader, fault)
     if node:
         cluster.strike(node, "killed")
-    until(lambda: cluster.leader() != leader, "another manager leads")
+
+    def is_replaced() -> bool:
+        with suppress(ManagerUnreachable):  # no manager leads for a moment
+            return cluster.leader() != leader
+        return False
+
+    until(is_replaced, "another manager leads")
     led_s = time.monotonic()
     if node:
         until(lambda: sum(listed["state"] == "up" for listed in cluster.link.status()["nodes"]) < NODES, "it is missed")
