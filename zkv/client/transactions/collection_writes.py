@@ -16,6 +16,7 @@ from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, size_on_wire
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
+from zkv.core.namespaces import split
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
@@ -67,10 +68,10 @@ class CollectionWrites:
                 break
             if reply.value is not None:
                 self._drafted = end
-                return result_of(reply, self.key, shard_map)
+                return result_of(reply, split(self.key)[1], shard_map)
             self._on_lost_draft()
         reply, shard_map = yield self._plan(operations.EVALUATE, op, [*self._rows, _row(op)])
-        return result_of(reply, self.key, shard_map)
+        return result_of(reply, split(self.key)[1], shard_map)
 
     def _on_lost_draft(self) -> None:
         """Start a new draft. If others keep changing the collection, that would be necessary for every call."""

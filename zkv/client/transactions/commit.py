@@ -194,13 +194,14 @@ class TransactionAttempt:
         """Return the error for a step in which an operation has failed."""
         index, details = reply.value
         op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
+        namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
         if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
-            return call_failure(reply, op.key, self._map) or LockLost(
+            return call_failure(reply, own_key, self._map) or LockLost(
                 "the transaction has not committed, because its job was already completed, released or taken again"
             )
-        if reply.status == wire.TOO_LARGE and (namespace := split(op.key)[0]) is not None:
+        if reply.status == wire.TOO_LARGE and namespace is not None:
             details = [*details, len(prefix_of(namespace))]
-        key = user_key(op.key)
+        key = user_key(own_key)
         return rejection_of(reply.status, details, reply.source, key, self._map) or ConditionFailed(
             f"the condition on {short(key)} does not hold, so none of the operations was executed"
         )
