@@ -123,6 +123,7 @@ class SimulatedDump(SimulatedCommand):
         self._at_once = at_once
         self._sink = io.BytesIO()
         self._state: Dumped | None = None
+        self._has_returned = False
         self._requested: Sequence[int] = ()
         """The shards whose pages are being fetched."""
         self._cut_ms = sim.clock.now_ms
@@ -159,6 +160,7 @@ class SimulatedDump(SimulatedCommand):
         except (TimedOut, Unavailable):
             self._finish(False)
         else:
+            self._has_returned = True
             self.sim.counters["dump snapshots restarted"] += done.restarts
             self._finish(True)
 
@@ -200,7 +202,7 @@ class SimulatedDump(SimulatedCommand):
         except BadDump as error:
             if error.offset != len(self.data):  # a simulated dump can only be interrupted between two blocks
                 raise Violation("wrong-dump", f"an interrupted dump is corrupt, not just truncated: {error}") from error
-        if whole != (self._state is not None and self._state.shards == self._state.total_shards):
+        if whole != self._has_returned:
             raise Violation("wrong-dump", f"an interrupted dump has a footer, or a complete dump lacks one: {done}")
         return done
 
