@@ -22,6 +22,7 @@ for variable in [name for name in os.environ if name.startswith("ZKV_")]:
 pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.stalls"]
 
 EXTENDED = (
+    "tests/compat/test_collections_with_release.py",
     "tests/compat/test_manager_state.py",
     "tests/compat/test_queue_command_with_release.py",
     "tests/compat/test_recipes_with_release.py",

@@ -28,12 +28,12 @@ from zkv.sim.__main__ import (
 )
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 
-SEEDS = (*range(1, 19), 33, 58, 99, 1062)
+SEEDS = (*range(1, 18), 19, 21, 46, 55, 62)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (1001, 1003, 1009, 1015, 1054)
+DUMP_SEEDS = (1002, 1008, 1033, 1039, 1042)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
-DISK_SEEDS = (1, 2, 3, 4, 5)
+DISK_SEEDS = (1001, 1002, 1003, 1004, 1009)
 """Seeds that cover `DISK_COUNTERS`."""
 DISK_RULES = (34, 35, 36, 37, 41)
 """The safety rules that are fully exercised only when nodes restart from disk."""
