@@ -1,20 +1,15 @@
-"""Finds the delimiter and the header of a CSV file from its first rows. A file that is ambiguous is refused."""
+"""Finds the header of a CSV file among its first rows. A file that is ambiguous is refused."""
 
 from __future__ import annotations
 
-import csv
 import re
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from itertools import takewhile
-from typing import Final, NamedTuple
+from typing import Final
 
-from zkv.core.settings import MAX_VALUE_BYTES
+from zkv.transfer.csv_parsing import CsvRow
 from zkv.transfer.records import BadInput, ReadOptions
-from zkv.transfer.text_input import LINE_LIMIT
 from zkv.values.codes import short
 
-DELIMITERS: Final = ",;\t|"
 _TITLE_ROWS: Final = 20
 """The header is sought among this many rows."""
 _COLUMN_WORD: Final = re.compile(
@@ -24,66 +19,6 @@ _COLUMN_WORD: Final = re.compile(
     r"|parameter|property|price|cost|amount|qty|quantity|count|total|stock|score|age|size|weight|colou?r|status|type"
     r"|category|tag|role|date|time|timestamp|year|ttl)s?|(col|column|field)\d+|k|v"
 )
-
-
-class CsvRow(NamedTuple):
-    """The cells of a row, and the line at which it starts."""
-
-    line: int
-    cells: list[str]
-
-    @property
-    def filled(self) -> list[str]:
-        """The cells that are not blank."""
-        return [cell for cell in self.cells if cell.strip()]
-
-
-def parse_rows(lines: Iterable[tuple[int, str]], delimiter: str, *, skip_spaces: bool = False) -> Iterator[CsvRow]:
-    """Yield all rows, including empty ones. Raises BadInput."""
-    start = length = 0
-
-    def texts() -> Iterator[str]:
-        nonlocal start, length
-        for number, line in lines:
-            start, length = start or number, length + len(line)
-            if length > LINE_LIMIT:
-                raise csv.Error(f"more than {LINE_LIMIT:,} characters")
-            yield line
-
-    csv.field_size_limit(MAX_VALUE_BYTES)
-    try:
-        for cells in csv.reader(texts(), delimiter=delimiter, strict=True, skipinitialspace=skip_spaces):
-            yield CsvRow(start, cells)
-            start = length = 0
-    except csv.Error as error:
-        advice = "check that each quoted cell is closed and that quotes inside it are doubled, or pass --delimiter"
-        raise BadInput(f"the row is not valid CSV ({error}): {advice}", start) from None
-
-
-def sample_rows(sample: list[tuple[int, str]], delimiter: str, *, skip_spaces: bool = False) -> list[CsvRow]:
-    """Return the rows that are not empty, up to the first error. The sample may end within a row."""
-    rows: list[CsvRow] = []
-    with suppress(BadInput):
-        for row in parse_rows(sample, delimiter, skip_spaces=skip_spaces):
-            rows += [row] if row.filled else []
-    return rows
-
-
-def find_delimiter(sample: list[tuple[int, str]]) -> str:
-    """Return the delimiter that splits the most rows, or among those the one that gives all rows the same width."""
-    scores, first_lines = {}, {}
-    for delimiter in DELIMITERS:
-        rows = [row for row in sample_rows(sample, delimiter) if len(row.cells) > 1]
-        if rows:
-            # A wrong delimiter leaves the quotes of the real cells within its own.
-            clean = sum(not any(re.search(f'[{DELIMITERS}]"', cell) for cell in row.cells) for row in rows)
-            scores[delimiter] = len(rows), len({len(row.cells) for row in rows}) == 1, clean
-            first_lines[delimiter] = rows[0].line
-    best = [delimiter for delimiter, score in scores.items() if score == max(scores.values())]
-    if len(best) > 1:
-        cause = f"the cells could be separated by {' or '.join(map(repr, best))}: pass --delimiter"
-        raise BadInput(cause, first_lines[best[0]])
-    return best[0] if best else ","
 
 
 def normalized(name: str) -> str:
@@ -102,7 +37,7 @@ def find_header(rows: list[CsvRow], options: ReadOptions) -> tuple[list[CsvRow],
     titles = list(takewhile(lambda row: row.filled == row.cells[:1] or _is_comment(row), rows[:_TITLE_ROWS]))
     rest = rows[len(titles) :]
     is_set_apart = bool(titles and rest) and rest[0].line > titles[-1].line + 1  # an empty row follows the titles
-    if rest and (_is_header(rest[0], options) or (options.header and is_set_apart)):
+    if rest and (is_header(rest[0], options) or (options.header and is_set_apart)):
         return titles, rest[0]
     titles = list(takewhile(lambda row: len(row.cells) == 1, rows))
     if len(titles) == len(rows):
@@ -110,7 +45,7 @@ def find_header(rows: list[CsvRow], options: ReadOptions) -> tuple[list[CsvRow],
     first, *others = rows[len(titles) :]
     if options.header and first.filled != first.cells[:1]:
         return titles, first
-    if later := next((row for row in others[:_TITLE_ROWS] if _is_header(row, options)), None):
+    if later := next((row for row in others[:_TITLE_ROWS] if is_header(row, options)), None):
         raise BadInput(
             f"the row {short(later.cells)} looks like a header, but there are rows above it: pass --skip-lines "
             f"{later.line - 1} to skip them, or --header or --no-header to say what line {first.line} is",
@@ -138,7 +73,7 @@ def _column_names(options: ReadOptions) -> set[str]:
     return {normalized(column) for column in columns if column and not column.isdecimal()}
 
 
-def _is_header(row: CsvRow, options: ReadOptions) -> bool:
+def is_header(row: CsvRow, options: ReadOptions) -> bool:
     """Return whether a row has the names that the options select, or else usual column names in its first two cells."""
     if names := _column_names(options):
         return names <= set(map(normalized, row.cells))

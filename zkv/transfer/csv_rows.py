@@ -3,46 +3,45 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from itertools import chain, takewhile
 from typing import Final
 
 from zkv.errors import UsageError
 from zkv.text.render import counted
 from zkv.text.tuple_keys import parse_tuple
-from zkv.transfer.csv_layout import CsvRow, find_delimiter, find_header, normalized, parse_rows, sample_rows
+from zkv.transfer.csv_delimiter import find_delimiter
+from zkv.transfer.csv_layout import find_header, normalized
+from zkv.transfer.csv_parsing import CsvRow, Dialect, Null, Sample, parse_rows, parse_tab_rows, quoting_of_start
 from zkv.transfer.records import BadInput, ReadOptions, Record, ttl_to_ms
-from zkv.transfer.text_input import TextInput
+from zkv.transfer.text_input import BOM, Line, TextInput
 from zkv.values import TYPED
 from zkv.values.codes import short
 
-_SAMPLE_LINES: Final = 1000
-_SAMPLE_CHARACTERS: Final = 2**20
+_ESCAPE: Final = re.compile(r"\\[\\ntrN]")
 
 
 def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
     """Yield the record of each row, and append to `notes` what was assumed and skipped. Raises BadInput."""
-    sample = _sample(text)
-    declared = re.fullmatch(r'"?sep=([^"\r\n])"?\1*\s*', sample[0][1], re.IGNORECASE) if sample else None
-    start = sample.pop(0)[0] if declared else 0
-    delimiter = options.delimiter or (declared[1] if declared else find_delimiter(sample))
-    rows = sample_rows(sample, delimiter)
-    titles, header = find_header(rows, options) if rows else ([], None)
-    notes += [f"line {row.line} was skipped as a title: {short(delimiter.join(row.filled))}" for row in titles]
-    skip_spaces = header is not None and all(cell.startswith(" ") for cell in header.cells[1:])
-    if header:
-        notes.append(f"line {header.line} was taken as the header: {short(header.filled)}")
-    else:
-        notes.append("no line was taken as a header")
-    if skip_spaces:
+    remarks = _Remarks()
+    lines, declared = _after_preamble(text.lines(), remarks)
+    sample = Sample.take(lines)
+    delimiter = options.delimiter or declared or find_delimiter(sample, text.suffix, options)
+    dialect = Dialect(delimiter, options.quoting or "csv")
+    infers_quoting = delimiter == "\t" and not options.quoting
+    first_rows = _first_rows(sample, dialect, infers_quoting=infers_quoting)
+    header = _find_header(first_rows, delimiter, options, notes)
+    if header is not None and all(cell.startswith(" ") for cell in header.cells[1:]):
+        dialect = dialect._replace(skips_spaces=True)
         notes.append("spaces after delimiters were removed, because the header has them too")
     columns = _Columns(header, options, notes) if header else None
-    empty = padded = 0
-    for row in parse_rows((line for line in text.lines() if line[0] > start), delimiter, skip_spaces=skip_spaces):
+    lines = chain(sample.lines, lines)
+    for row in parse_tab_rows(lines, dialect, notes) if infers_quoting else parse_rows(lines, dialect):
         if not row.filled:
-            empty += 1
+            remarks.empty_rows += 1
         elif header is None or row.line > header.line:
-            if not rows and options.header is None:
+            if not first_rows and options.header is None:
                 raise BadInput(
                     "the first row is too far down or too long to look for a header: pass --no-header", row.line
                 )
@@ -51,24 +50,71 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
                 record = columns.record(row)
             except UsageError as error:
                 raise BadInput(str(error), row.line) from None
-            padded += isinstance(record.key, str) and record.key != record.key.strip()
+            remarks.examine(row, record, looks_for_escapes=infers_quoting)
             yield record
-    notes += [f"{counted(empty, 'empty row')} skipped"] * bool(empty)
-    notes += [f"spaces at the start or the end were kept in {counted(padded, 'key')}"] * bool(padded)
+    notes += remarks.notes()
 
 
-def _sample(text: TextInput) -> list[tuple[int, str]]:
-    """Return the first lines, not counting empty ones at the start."""
-    sample: list[tuple[int, str]] = []
-    size = 0
-    with closing(text.lines()) as lines:
-        for number, line in lines:
-            if sample or line.strip():
-                sample.append((number, line))
-                size += len(line)
-            if len(sample) >= _SAMPLE_LINES or size >= _SAMPLE_CHARACTERS:
-                break
-    return sample
+def _after_preamble(lines: Iterator[Line], remarks: _Remarks) -> tuple[Iterator[Line], str]:
+    """Skip empty lines and a `sep=` line. Return the other lines, and the delimiter that it declares or ""."""
+    for number, line in lines:
+        if declared := re.fullmatch(r'\ufeff?"?sep=([^"\r\n])"?\1*\s*', line, re.IGNORECASE):
+            return lines, declared[1]
+        if line.lstrip(BOM).strip():
+            return chain([(number, line)], lines), ""
+        remarks.empty_rows += 1
+    return lines, ""
+
+
+def _first_rows(sample: Sample, dialect: Dialect, *, infers_quoting: bool) -> list[CsvRow]:
+    """Return the rows of a sample that are not empty, up to the first invalid one."""
+    if infers_quoting:
+        dialect = dialect._replace(quoting=quoting_of_start(sample))
+    return [row for row in takewhile(bool, sample.rows(dialect)) if row]
+
+
+def _find_header(rows: list[CsvRow], delimiter: str, options: ReadOptions, notes: list[str]) -> CsvRow | None:
+    titles, header = find_header(rows, options) if rows else ([], None)
+    notes += [f"line {row.line} was skipped as a title: {short(delimiter.join(row.filled))}" for row in titles]
+    if header:
+        notes.append(f"line {header.line} was taken as the header: {short(header.filled)}")
+    else:
+        notes.append("no line was taken as a header")
+    return header
+
+
+class _Remarks:
+    """Counts the rows that were imported as they stand, but may not be what the user means."""
+
+    def __init__(self) -> None:
+        self.empty_rows = 0
+        self._counts: Counter[str] = Counter()
+        self._first: dict[str, CsvRow] = {}
+
+    def examine(self, row: CsvRow, record: Record, *, looks_for_escapes: bool) -> None:
+        if isinstance(record.key, str) and record.key != record.key.strip():
+            self._add("padded", row)
+        if row.last_line > row.line:
+            self._add("joined", row)
+        if looks_for_escapes and _ESCAPE.search(row.text):
+            self._add("escaped", row)
+
+    def _add(self, kind: str, row: CsvRow) -> None:
+        self._counts[kind] += 1
+        self._first.setdefault(kind, row._replace(cells=[], text=""))
+
+    def notes(self) -> Iterator[str]:
+        counts = self._counts
+        if self.empty_rows:
+            yield f"{counted(self.empty_rows, 'empty row')} skipped"
+        if counts["padded"]:
+            yield f"spaces at the start or the end were kept in {counted(counts['padded'], 'key')}"
+        if row := self._first.get("joined"):
+            where = f"the first in lines {row.line} to {row.last_line}"
+            yield f"cells span several lines in {counted(counts['joined'], 'row')}, {where}"
+        if row := self._first.get("escaped"):
+            where = f"{counted(counts['escaped'], 'row')}, the first in line {row.line}"
+            yield f"backslashes were kept as text in {where}; --quoting backslash reads the escapes of databases"
 
 
 class _Columns:
@@ -105,7 +151,8 @@ class _Columns:
             raise UsageError(f"the row {short(cells)} has no key: fill it in, or pass --key-column")
         if normalized(key) == self._normalized[self._key] and list(map(normalized, cells[:width])) == self._normalized:
             raise UsageError(f"the row repeats the header in line {self._line}: remove it, or pass --no-header")
-        value = dict(zip(self._names, cells, strict=False)) if self._value is None else cells[self._value]
+        values = [None if type(cell) is Null else cell for cell in cells]
+        value = dict(zip(self._names, values, strict=False)) if self._value is None else values[self._value]
         ttl = "" if self._ttl is None else cells[self._ttl].strip()
         # Only whole seconds: 1.500 and 1,500 mean different numbers in different countries.
         if ttl and not re.fullmatch(r"[0-9]{1,12}", ttl):

@@ -1,9 +1,8 @@
-"""Reads and writes JSON Lines with one record in each line. docs/guide/import-export.md describes the fields."""
+"""Converts records to lines of JSON, and JSON objects to records. docs/guide/import-export.md describes the fields."""
 
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -16,8 +15,10 @@ from zkv.core.text import CONTROLS
 from zkv.errors import UsageError
 from zkv.text.tuple_keys import key_to_json, parse_tuple, tuple_from_json
 from zkv.transfer.json_items import item_from_json, item_to_json
+from zkv.transfer.json_objects import JsonObject, located, objects_of_arrays, objects_of_lines
 from zkv.transfer.json_types import from_json, to_json
 from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, ttl_to_ms
+from zkv.transfer.text_input import Line, TextInput
 from zkv.values.codes import short
 from zkv.values.keys import utf8_length
 
@@ -71,56 +72,36 @@ def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
     return CollectionPart(_KINDS[name], [item_from_json(_KINDS[name], item) for item in items], number, has_more)
 
 
-def read_jsonl(lines: Iterable[tuple[int, str]], options: ReadOptions) -> Iterator[Record]:
+def read_json(text: TextInput, options: ReadOptions) -> Iterator[Record]:
+    """Yield the record of each line that is not empty, or of each item if the file is an array. Raises BadInput."""
+    if text.starts_with_array:
+        return _records(objects_of_arrays(text.pieces(), _valid_fields(options)), options)
+    return read_jsonl(text.lines(), options)
+
+
+def read_jsonl(lines: Iterable[Line], options: ReadOptions) -> Iterator[Record]:
     """Yield the record of each line that is not empty. Raises BadInput."""
-    if options.delimiter or options.header is not None:
-        raise BadInput("--delimiter and --header apply only to CSV: remove them, or pass --format csv")
+    return _records(objects_of_lines(lines, _valid_fields(options)), options)
+
+
+def _valid_fields(options: ReadOptions) -> frozenset[str] | None:
+    """Return the fields that an object may have, or None if the options select some from arbitrary objects."""
     selects_fields = options.key_column or options.value_column or options.ttl_column or options.as_dict
-    for number, line in lines:
-        if line.strip():
-            try:
-                fields = _parse_object(line)
-                record = _record(_select(fields, options) if selects_fields else fields, number)
-                if options.tuple_keys and isinstance(record.key, str):
-                    record = record._replace(key=parse_tuple(record.key))
-            except UsageError as error:
-                raise BadInput(str(error), number) from None
-            yield record
+    return None if selects_fields else frozenset((*FIELDS, *COLLECTION_FIELDS))
 
 
-def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    for name, value in pairs:
-        if name in fields:
-            raise UsageError(f"the field {short(name)} appears twice: remove one of them")
-        fields[name] = value
-    return fields
-
-
-def _finite(text: str) -> float:
-    if math.isinf(number := float(text)):
-        raise UsageError(f"the number {short(text)} is too large for a float: write it as a string")
-    return number
-
-
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_unique_fields, parse_float=_finite)
-
-
-def _parse_object(line: str) -> dict[str, Any]:
-    advice = "write one JSON object in each line; `jq -c .` converts indented JSON, and `jq -c '.[]'` an array"
-    try:
-        fields = _DECODER.decode(line)
-    except json.JSONDecodeError as error:
-        raise UsageError(f"invalid JSON at column {error.pos + 1} ({error.msg}): {advice}") from None
-    except UsageError:
-        raise
-    except (ValueError, RecursionError):
-        raise UsageError(
-            "the line has too long a number or is nested too deeply: write the value as a string"
-        ) from None
-    if not isinstance(fields, dict):
-        raise UsageError(f"{short(fields)} is not a JSON object: {advice}")
-    return fields
+def _records(objects: Iterable[JsonObject], options: ReadOptions) -> Iterator[Record]:
+    if options.delimiter or options.quoting or options.header is not None:
+        raise BadInput("--delimiter, --quoting and --header apply only to CSV: remove them, or pass --format csv")
+    selects_fields = _valid_fields(options) is None
+    for line, item, fields in objects:
+        try:
+            record = _record(_select(fields, options) if selects_fields else fields, line)
+            if options.tuple_keys and isinstance(record.key, str):
+                record = record._replace(key=parse_tuple(record.key))
+        except UsageError as error:
+            raise located(error, line, item) from None
+        yield record
 
 
 def _select(fields: dict[str, Any], options: ReadOptions) -> dict[str, Any]:

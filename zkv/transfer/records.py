@@ -63,6 +63,7 @@ class ReadOptions(NamedTuple):
     format: str | None = None
     encoding: str | None = None
     delimiter: str | None = None
+    quoting: str | None = None
     header: bool | None = None
     skip_lines: int = 0
     key_column: str | None = None

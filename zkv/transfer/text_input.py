@@ -1,4 +1,4 @@
-"""Detects the format and the encoding of a file, and reads its lines with a limit on their length."""
+"""Detects the format and the encoding of a file, and reads its text once, with a limit on the length of lines."""
 
 from __future__ import annotations
 
@@ -6,96 +6,121 @@ import codecs
 import io
 import json
 import re
-from collections.abc import Generator
+from collections.abc import Iterator
 from pathlib import PurePath
 from typing import IO, Final
 
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.format import SIGNATURE
+from zkv.transfer.compression import SUFFIXES, open_decompressed
 from zkv.transfer.records import BadInput, ReadOptions
 
 LINE_LIMIT: Final = 2 * MAX_VALUE_BYTES
-"""The maximum length of a line or a CSV row in characters. The largest value fits if it is written in base64."""
-_CHUNK_BYTES: Final = 2**20
+"""The maximum length of a line, a CSV row or an item of a JSON array, in characters. The largest value fits if it is
+written in base64.
+"""
+BOM: Final = "\ufeff"
+_PIECE_CHARACTERS: Final = 2**16
 _UNDECODABLE: Final = "zkv-undecodable"
 """An error handler that yields a lone surrogate, which valid text never has, so that errors are found by line."""
 codecs.register_error(_UNDECODABLE, lambda error: ("\udcff", getattr(error, "end", 0)))
+_INVALID: Final = re.compile("[\udc80-\udcff]")
+_NOT_WINDOWS_1252: Final = re.compile(
+    "[^\0-\x7f\udc80-\udcff]|[\udcc0-\udcff]{4}|[\udc81\udc87-\udc8b\udc8d-\udc90\udc9d\udc9f]"
+)
+"""In text that was decoded as UTF-8: valid sequences indicate a damaged or mixed file, runs of other bytes indicate
+another script, and the listed bytes are accented letters in the encodings of DOS and the classic Mac OS.
+"""
 
 _SAVE_AS_CSV: Final = "save the sheet as CSV, and import that file"
 _OTHER_FILES: Final = {
-    b"PK\x03\x04": f"a workbook (.xlsx, .ods) or a ZIP archive: {_SAVE_AS_CSV}",
-    b"\xd0\xcf\x11\xe0": f"an Excel workbook (.xls): {_SAVE_AS_CSV}",
-    b"\x1f\x8b": "compressed: use `gzip -dc FILE | zkv import -`",
-    b"\x28\xb5\x2f\xfd": "compressed: use `zstd -dc FILE | zkv import -`",
-    b"REDIS00": "a Redis snapshot: start a Redis server with it, and import from redis://HOST:PORT",
-    SIGNATURE: "a zkv dump: use `zkv admin load`",
+    rb"PK\x03\x04": f"a workbook (.xlsx, .ods) or a ZIP archive: {_SAVE_AS_CSV}",
+    rb"\xd0\xcf\x11\xe0": f"an Excel workbook (.xls): {_SAVE_AS_CSV}",
+    rb"\x1f\x8b": "compressed twice: use `gzip -dc FILE | zkv import -`",
+    rb"\x28\xb5\x2f\xfd": "compressed with zstd: use `zstd -dc FILE | zkv import -`",
+    rb"(?s:.{257})ustar(?:\0|  \0)": "a tar archive: use `tar -xOf FILE NAME | zkv import -`",
+    rb"REDIS00": "a Redis snapshot: start a Redis server with it, and import from redis://HOST:PORT",
+    re.escape(SIGNATURE): "a zkv dump: use `zkv admin load`",
 }
-_FORMATS: Final = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
+_FORMATS: Final = {
+    **dict.fromkeys((".csv", ".tsv", ".tab", ".psv"), "csv"),
+    **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
+}
+
+Line = tuple[int, str]
+"""The number of a line, and its text or a piece of it, including the line ending."""
 
 
 class TextInput:
-    """A seekable binary file that is read as text. Raises BadInput. Assumptions are appended to `notes`."""
+    """A binary file or pipe that is read as text. Raises BadInput. Assumptions are appended to `notes`."""
 
     def __init__(self, file: IO[bytes], name: str, options: ReadOptions, notes: list[str]) -> None:
-        self._file = file
-        self._skip_lines = options.skip_lines
-        start = file.read(4096)
+        start, self._file = open_decompressed(file)
         for signature, what in _OTHER_FILES.items():
-            if start.startswith(signature):
+            if re.match(signature, start):
                 raise BadInput(f"the file is {what}")
+        path = PurePath(name.lower())
+        self.suffix = PurePath(path.stem).suffix if path.suffix in SUFFIXES else path.suffix
+        """The extension of the file's name, apart from that of a compression."""
         self._encoding = options.encoding or json.detect_encoding(start)
         try:
-            is_json = re.match(r"[\s\ufeff]*(\{|\[\s*\{)", start.decode(self._encoding, "replace"))
+            text = start.decode(self._encoding, "replace")
         except (LookupError, UnicodeError):
             raise BadInput(f"--encoding {self._encoding!r} is unknown: use a name such as utf-8 or cp1251") from None
-        self.format = options.format or _FORMATS.get(PurePath(name).suffix.lower(), "jsonl" if is_json else "csv")
-        if self.format == "csv" and self._encoding == "utf-8" and not options.encoding and self._is_windows_1252():
-            self._encoding = "cp1252"
-            notes.append("the file is not UTF-8 and was read as Windows-1252; --encoding selects another encoding")
+        text = "".join(io.StringIO(text, newline="").readlines()[options.skip_lines :])
+        is_json = re.match(r"[\s\ufeff]*(\{|\[\s*\{)", text)
+        self.format = options.format or _FORMATS.get(self.suffix, "jsonl" if is_json else "csv")
+        self.starts_with_array = bool(re.match(r"[\s\ufeff]*\[", text))
+        self._skip_lines, self._notes = options.skip_lines, notes
+        self._may_be_1252 = self.format == "csv" and self._encoding == "utf-8" and not options.encoding
+        self._first_1252_line = 0
         if options.skip_lines:
             notes.append(f"skipped up to line {options.skip_lines}")
 
-    def lines(self) -> Generator[tuple[int, str], None, None]:
-        """Read the file from its start, and yield the number and the text of each line, including its line ending."""
-        self._file.seek(0)
-        text = io.TextIOWrapper(self._file, self._encoding, _UNDECODABLE, newline="")
+    def lines(self) -> Iterator[Line]:
+        """Yield the lines. Call either this or `pieces`, once."""
+        pieces: list[str] = []
+        current = length = 0
+        for number, piece in self.pieces():
+            if number != current and pieces:
+                line, pieces, length = "".join(pieces), [], 0
+                yield current, line
+            current, length = number, length + len(piece)
+            if length > LINE_LIMIT:
+                raise BadInput(f"the line has more than {LINE_LIMIT:,} characters: split the value", number)
+            pieces.append(piece)
+        if pieces:
+            yield current, "".join(pieces)
+
+    def pieces(self) -> Iterator[Line]:
+        """Yield the lines in pieces of limited length."""
+        errors = "surrogateescape" if self._may_be_1252 else _UNDECODABLE
+        text = io.TextIOWrapper(self._file, self._encoding, errors, newline="")
+        number, end = 0, "\n"
         try:
-            for number, line in enumerate(iter(lambda: text.readline(LINE_LIMIT + 1), ""), 1):
-                if len(line) > LINE_LIMIT:
-                    raise BadInput(f"the line has more than {LINE_LIMIT:,} characters: split the value", number)
+            while piece := text.readline(_PIECE_CHARACTERS):
+                number += end == "\n" or (end == "\r" and piece != "\n")
+                end = piece[-1]
                 if number <= self._skip_lines:
                     continue
-                if "\0" in line:
+                if "\0" in piece:
                     raise BadInput("the line has a NUL character: remove it, or pass --encoding for UTF-16", number)
-                if "\udcff" in line:
-                    advice = "save the file as UTF-8, or name its encoding with --encoding"
-                    raise BadInput(
-                        f"the line is not valid {self._encoding.removesuffix('-sig')} text: {advice}", number
-                    )
-                yield number, line.removeprefix("\ufeff") if number == 1 or self.format == "jsonl" else line
+                yield number, piece if piece.isascii() else self._decoded(piece, number)
         except UnicodeError as error:  # UTF-16 without a byte order mark
             raise BadInput(f"the file is not {self._encoding} text ({error}): check --encoding") from None
-        finally:
-            if not self._file.closed:
-                text.detach()
 
-    def _is_windows_1252(self) -> bool:
-        """Return whether the file has bytes that are invalid in UTF-8, and looks like Western European text.
-
-        Valid UTF-8 sequences indicate a damaged or mixed file. Runs of non-ASCII bytes indicate another script, and the
-        listed bytes are accented letters in the encodings of DOS and the classic Mac OS.
-        """
-        self._file.seek(0)
-        decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-        found = False
-        while True:
-            chunk = self._file.read(_CHUNK_BYTES)
-            text = decoder.decode(chunk, final=not chunk)
-            if not text.isascii():
-                if re.search(
-                    "[^\0-\x7f\udc80-\udcff]|[\udcc0-\udcff]{4}|[\udc81\udc87-\udc8b\udc8d-\udc90\udc9f]", text
-                ):
-                    return False
-                found = True
-            if not chunk:
-                return found
+    def _decoded(self, piece: str, number: int) -> str:
+        """Check a piece that is not ASCII. The first one decides between UTF-8 and Windows-1252."""
+        if self._may_be_1252 and not _NOT_WINDOWS_1252.search(piece):
+            if not self._first_1252_line:
+                self._first_1252_line = number
+                self._notes.append(
+                    "the file is not UTF-8 and was read as Windows-1252; --encoding selects another encoding"
+                )
+            return piece.encode("utf-8", "surrogateescape").decode("cp1252")
+        self._may_be_1252 = False
+        if self._first_1252_line or _INVALID.search(piece):
+            advice = "save the file as UTF-8, or name its encoding with --encoding"
+            cause = f"the line is not valid {self._encoding.removesuffix('-sig')} text: {advice}"
+            raise BadInput(cause, self._first_1252_line or number)
+        return piece

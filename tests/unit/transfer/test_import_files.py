@@ -13,7 +13,7 @@ from zkv.cli.client import main
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import CODE_COLLECTION
-from zkv.transfer import csv_layout, text_input
+from zkv.transfer import csv_parsing, text_input
 from zkv.transfer.jsonl import format_line, read_jsonl
 from zkv.transfer.records import BadInput, ReadOptions, Record
 from zkv.values import TYPED
@@ -90,7 +90,7 @@ REFUSED = {
     "header or data": ("name,Ada\ncity,Paris\n", 1),
     "title or empty value": ("a,\nb:1,2\nb:2,3\n", 1),
     "rows above header": ("Made,today\nsku,name\na,b\n", 2),
-    "two delimiters": ("a;1,5\nb;2,5\n", 1),
+    "two delimiters": ("a;x,y\nb;x,z\n", 1),
     "one column": ("a\nb\n", 1),
     "long row": ("sku,name\na,b,c\n", 2),
     "short row": ('sku,name\na,"b\nc"\nTotal\n', 4),
@@ -105,7 +105,7 @@ REFUSED = {
     "quoted ttl": ('{"key": "b", "value": 1, "ttl": "5"}', 1),
     "workbook": (b"PK\x03\x04", 0),
     "truncated": (GOOD + '{"key": "b", "val', 2),
-    "array": ('[{"key": "a", "value": 1}]', 1),
+    "array in a line": (GOOD + '[{"key": "a", "value": 1}]', 2),
     "no value": (GOOD + '{"key": "b"}', 2),
     "unknown field": ('{"key": "b", "value": 1, "tll": 5}', 1),
     "field twice": ('{"key": "b", "value": 1, "value": 2}', 1),
@@ -130,7 +130,7 @@ def test_invalid_or_ambiguous_input_is_refused_with_its_line(name):
 
 @pytest.mark.parametrize("row", ["a," + "x" * 50, 'a,"' + "x\n" * 50 + '"'])
 def test_row_beyond_the_limit_is_refused(row, monkeypatch):
-    for module in (text_input, csv_layout):
+    for module in (text_input, csv_parsing):
         monkeypatch.setattr(module, "LINE_LIMIT", 40)
     assert json.loads(dry_run(f"key,value\n{row}\n", "--json").stdout)["line"] == 2
 

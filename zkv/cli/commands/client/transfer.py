@@ -16,7 +16,7 @@ from zkv.cli.common.client_context import ClientContext, decode_argument, operat
 from zkv.cli.common.options import UserPath
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
-from zkv.errors import Unavailable, UsageError
+from zkv.errors import Unavailable, UsageError, ZkvError
 from zkv.text.render import as_json, counted
 
 TYPE_CHECKING = False
@@ -120,6 +120,12 @@ and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUT
 @click.option(
     "--delimiter", metavar="CHAR", callback=_delimiter, help="CSV: a character or `tab`.  [default: detected]"
 )
+@click.option(
+    "--quoting",
+    type=click.Choice(["csv", "none", "backslash"]),
+    help="CSV: cells may be in quotes, are plain text, or have the escapes of PostgreSQL and MySQL.  "
+    "[default: csv; detected if the delimiter is a tab]",
+)
 @click.option("--header/--no-header", default=None, help="CSV: whether there is a header.  [default: detected]")
 @click.option("--skip-lines", type=click.IntRange(min=0), default=0, metavar="N", help="Ignore the first N lines.")
 @click.option("--key-column", metavar="COLUMN", help="The key's column (name, or number from 1) or JSON field.")
@@ -130,9 +136,9 @@ and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUT
 @click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
 @click.option("--binary", is_flag=True, help="Redis: store all keys and values as bytes, even if they are UTF-8.")
 def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, **options: Any) -> None:
-    """Store the keys of a JSON Lines or CSV file, or of Redis.
+    """Store the keys of a JSON or CSV file, or of Redis.
 
-    SOURCE is a file, - for standard input, or a redis:// URL.
+    SOURCE is a file, - for standard input, or a redis:// URL. A file may be compressed with gzip, bzip2 or xz.
     """
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.loading import ClusterTime, write_batches
@@ -150,7 +156,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     fields: dict[str, Any] = {"dry_run": dry_run}
     report = partial(describe_tally, tally, "key", "imported", "repeat the command to import the rest")
     with report_on_failure(report, json=context.json, about=[fields]), ExitStack() as stack:
-        stack.enter_context(_recording_line(fields))
+        stack.enter_context(_reporting_input(fields))
         if is_url:
             from zkv.transfer.redis_source import RedisSource
 
@@ -198,8 +204,8 @@ import_.name = "import"
 
 
 @contextmanager
-def _recording_line(fields: dict[str, Any]) -> Iterator[None]:
-    """If the block refuses the input, add the number of the line to the fields of the JSON error."""
+def _reporting_input(fields: dict[str, Any]) -> Iterator[None]:
+    """Add the line of refused input to the fields of the JSON error, and explain a lack of memory."""
     from zkv.transfer.records import BadInput
 
     try:
@@ -207,6 +213,8 @@ def _recording_line(fields: dict[str, Any]) -> Iterator[None]:
     except BadInput as error:
         fields["line"] = error.line
         raise
+    except MemoryError:
+        raise ZkvError("an entry of the source needs more memory than is available: split it") from None
 
 
 def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) -> None:
@@ -233,11 +241,8 @@ def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
 
 
 def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
-    import shutil
-    import tempfile
-
     from zkv.transfer.csv_rows import read_csv
-    from zkv.transfer.jsonl import read_jsonl
+    from zkv.transfer.jsonl import read_json
     from zkv.transfer.text_input import TextInput
 
     if name == STDIO and sys.stdin is None:
@@ -246,12 +251,8 @@ def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[st
         file = sys.stdin.buffer if name == STDIO else stack.enter_context(open(name, "rb"))  # noqa: SIM115
     except OSError as error:
         raise UsageError(f"{name} cannot be read: {error.strerror}") from None
-    if name == STDIO or not file.seekable():  # detecting the encoding and the layout takes several passes
-        pipe, file = file, stack.enter_context(tempfile.TemporaryFile(prefix="zkv-import-"))  # noqa: SIM115
-        shutil.copyfileobj(pipe, file)
-        file.seek(0)
     text = TextInput(file, name, options, notes)
-    return read_csv(text, options, notes) if text.format == "csv" else read_jsonl(text.lines(), options)
+    return read_csv(text, options, notes) if text.format == "csv" else read_json(text, options)
 
 
 def _adjuster(namespace: str | None, options: dict[str, Any]) -> Callable[[Record], Record]:

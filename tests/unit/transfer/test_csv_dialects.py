@@ -1,0 +1,193 @@
+"""The delimiter and the quoting of a CSV file are found by parsing it, and no row is lost or joined unnoticed."""
+
+import csv
+import io
+import random
+from collections import Counter
+from itertools import product
+
+import pytest
+
+from tests.support.wording import check_wording
+from zkv.transfer import csv_parsing
+from zkv.transfer.csv_rows import read_csv
+from zkv.transfer.records import BadInput, ReadOptions
+from zkv.transfer.text_input import TextInput
+from zkv.values import TYPED
+
+
+def read(text, name="-", **options):
+    """Return the (key, value) pairs of a file, and the notes of the summary."""
+    notes, options = [], ReadOptions(**options)
+    records = read_csv(TextInput(io.BytesIO(text.encode()), name, options, notes), options, notes)
+    return [(record.key, TYPED.decode(record.value)) for record in records], "\n".join(notes)
+
+
+def written(rows, **dialect):
+    file = io.StringIO(newline="")
+    csv.writer(file, **dialect).writerows(rows)
+    return file.getvalue()
+
+
+PARTS = [("A-1", "Bolt, steel\nM8, 40 mm"), ("A-2", "Nut, brass\nM10, flat")]
+STYLES = [("link", "a {\n color: red;\n margin: 0;\n padding: 0;\n}"), ("empty", "none")]
+PRICES = [("a:1", "1,5"), ("a:2", "1.200,50 €")]
+DELIMITED = {
+    "commas in quoted lines": (written(PARTS, delimiter=";"), {}, PARTS),
+    "semicolons in quoted lines": (written([("key", "value"), *STYLES]), {}, STYLES),
+    "decimal commas": (written(PRICES, delimiter=";"), {}, PRICES),
+    "decimal commas, title": ("Preise, März\nArtikel;Preis\na:1;1,5\na:2;1.200,50 €\n", {"header": True}, PRICES),
+    "title with a comma": ("Stock, March\nArtikel;Farbe\nHut;rot\n", {"header": True}, [("Hut", "rot")]),
+    "prose": ("Artikel;Text\nA;Bolt, steel\n", {"header": True}, [("A", "Bolt, steel")]),
+    "commas in every line": ("Stock, March\nsku;name;size, mm\nA;Bolt;4, 5\n", {}, [("A", "Bolt")]),
+    "uneven rows": ("key;value\na;x,y;\nb;x,z\nc;x,w;;\n", {}, [("a", "x,y"), ("b", "x,z"), ("c", "x,w")]),
+    "number after a semicolon": ("key,value\nx;1,5\n", {}, [("x;1", "5")]),
+    "JSON between tabs": ('a:1\t{"x":1,"y":2}\na:2\t[1,2]\n', {}, [("a:1", '{"x":1,"y":2}'), ("a:2", "[1,2]")]),
+    "extension": ("a:1\tx,y\na:2\tx,z\n", {"name": "DATA.TSV.gz"}, [("a:1", "x,y"), ("a:2", "x,z")]),
+    "wrong extension": ("key,value\na,x\ty\nb,2\n", {"name": "data.tsv"}, [("a", "x\ty"), ("b", "2")]),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", DELIMITED)
+def test_delimiter_is_the_one_that_explains_the_file(name):
+    text, options, expected = DELIMITED[name]
+    assert read(text, **options)[0] == expected
+
+
+@pytest.mark.parametrize(
+    "text", ["a:1\tx,y\na:2\tx,z\n", "1,2;3\n4,5;6\n", "Teile, März\nA;Bolt, steel\nB;Nut, brass\n"]
+)
+def test_two_plausible_delimiters_are_refused(text):
+    with pytest.raises(BadInput, match="pass --delimiter"):
+        read(text, "data.csv", header=False)
+
+
+def test_short_row_is_reported_and_does_not_change_the_delimiter():
+    with pytest.raises(BadInput, match=r"line 4: the row \['Total'\] has 1 cell"):
+        read("Artikel;Preis\na;1,5\nb;2,5\nTotal\n", header=True)
+
+
+def test_quoted_cell_that_is_longer_than_the_sample_does_not_change_the_delimiter():
+    rows = [("a:1", "x"), ("a:2", "one, two\n" * 2 * csv_parsing.SAMPLE_LINES)]
+    assert read(written(rows, delimiter=";"))[0] == rows
+
+
+FILLER = [(f"f:{number}", "x") for number in range(2 * csv_parsing.SAMPLE_LINES)]
+OF_DATABASES = {
+    "marks in distant rows": [("q:1", '"Never again, he said'), ("q:2", "plain"), ("q:3", 'pipe 3/4"'), ("q:4", "end")],
+    "mark that is never closed": [("q:1", '"Never again'), ("q:2", "plain")],
+    "text after the closing mark": [("q:1", '"Never" he said')],
+    "quoted word": [("q:1", '"Never"')],
+    "marks within another cell": [("q:1", 'pipe 3/4"'), ("q:2", '"Well, no"')],
+}
+
+
+@pytest.mark.parametrize("above", [[], FILLER], ids=["first", "late"])
+@pytest.mark.parametrize("name", OF_DATABASES)
+def test_quotation_marks_in_a_file_of_a_database_are_text(name, above):
+    rows = above + OF_DATABASES[name]
+    found, notes = read("".join(f"{key}\t{value}\n" for key, value in [("key", "value"), *rows]))
+    assert found == rows
+    assert "kept as text; --quoting csv" in notes
+
+
+@pytest.mark.parametrize("above", [[], [("a", '"1, 2"'), *FILLER]], ids=["first", "late"])
+def test_lines_that_may_be_one_row_or_two_are_refused_until_the_quoting_is_given(above):
+    text = "".join(f"{key}\t{value}\n" for key, value in [("key", "value"), *above, ("q:1", '"a'), ("q:2", 'b"')])
+    with pytest.raises(BadInput) as refusal:
+        read(text)
+    check_wording(str(refusal.value))
+    assert read(text, quoting="none")[0][-2:] == [("q:1", '"a'), ("q:2", 'b"')]
+    assert read(text, quoting="csv")[0][-1] == ("q:1", "a\nq:2\tb")
+
+
+def test_summary_reports_cells_that_span_lines_and_escapes_that_were_kept():
+    check_wording(read('key\tvalue\na\tC:\\new\nb\t"1\n2\n3"\nc\t"4\n5"\n')[1])
+
+
+def test_escapes_of_postgresql_and_mysql_are_read_on_request():
+    text = 'a:1\t"x\\ty\\\\\na:2\t\\N\na:3\t\\\\N\na:4\tone\\\ntwo\\\t\\0\r\na:5\t\\n'
+    expected = [("a:1", '"x\ty\\'), ("a:2", None), ("a:3", "\\N"), ("a:4", "one\ntwo\t\0"), ("a:5", "\n")]
+    assert read(text, quoting="backslash")[0] == expected
+    with pytest.raises(BadInput, match=r"line 2: .* ends with a backslash"):
+        read("a:1\tx\na:2\ty\\", quoting="backslash")
+
+
+@pytest.mark.parametrize("delimiter", ",\t")
+def test_byte_order_mark_of_a_joined_file_is_removed_unless_it_is_within_a_cell(delimiter):
+    rows = [("a:1", "x\n\ufeffy"), ("a\n:2", "z")]
+    assert read("".join("\ufeff" + written([row], delimiter=delimiter) for row in rows), header=False)[0] == rows
+    with pytest.raises(BadInput, match="line 3: the row repeats the header"):
+        read(2 * f"\ufeffkey{delimiter}value\na{delimiter}1\n")
+
+
+@pytest.mark.parametrize("cell", ["", '"\n"'])
+def test_row_with_too_many_cells_is_refused(cell, monkeypatch):
+    monkeypatch.setattr(csv_parsing, "CELLS_LIMIT", 100)
+    assert read('key,value\na,"' + ",\n" * 500 + '"\n')[0] == [("a", ",\n" * 500)]
+    with pytest.raises(BadInput, match="more than 100 cells"):
+        read("key,value\na,b" + f",{cell}" * 500)
+
+
+# --- random tables ----------------------------------------------------------------------------------------------------
+
+DIALECTS = [
+    {"delimiter": delimiter, "quoting": quoting, "lineterminator": ending}
+    for delimiter, quoting, ending in product(
+        ",;\t|", (csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC), ("\r\n", "\n")
+    )
+]
+WORDS = ["bolt", "Nut", "é", "4", "1,5", "x", " ", ", ", ",", ";", "\t", "|", '"', '""', "'", "\\", "\n", "\r\n"]
+HEADERS = {
+    "usual": (["key", "value", "price", "note"], {}),
+    "announced": (["Artikel", "Text, lang", "Preis; EUR", "a|b"], {"header": True}),
+    "none": ([], {"header": False}),
+}
+
+
+def random_table(rng):
+    words = rng.sample(WORDS, rng.randint(2, len(WORDS)))
+    width, has_plain_keys = rng.randint(2, 4), rng.random() < 0.7
+
+    def cell():
+        return rng.randrange(100) if rng.random() < 0.1 else "".join(rng.choices(words, k=rng.randint(0, 6)))
+
+    keys = [
+        f"k:{number}" if has_plain_keys else f"{cell()}k{number}{cell()}" for number in range(rng.choice((1, 2, 3, 20)))
+    ]
+    return [[key, *(cell() for _ in range(width - 1))] for key in keys]
+
+
+def outcomes(header, seeds):
+    """Return how many random tables were imported and refused. Fail if one is misread."""
+    counts = Counter()
+    for seed in seeds:
+        rng = random.Random(seed)
+        rows, dialect, (names, options) = random_table(rng), rng.choice(DIALECTS), HEADERS[header]
+        text = written([names[: len(rows[0])]] * bool(names) + rows, **dialect)
+        name = rng.choice(("-", "data.txt", "data.tsv" if dialect["delimiter"] == "\t" else "data.csv"))
+        try:
+            found = read(text, name, **options)[0]
+        except BadInput as error:
+            counts["refused" if "--delimiter" in str(error) or "--quoting" in str(error) else f"{seed}: {error}"] += 1
+        else:
+            assert found == [(row[0], str(row[1])) for row in rows], (seed, text)
+            counts["imported"] += 1
+    return counts
+
+
+@pytest.mark.parametrize("tables", [1000, pytest.param(50_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("header", HEADERS)
+def test_random_table_is_imported_exactly_or_refused_with_the_cause(header, tables):
+    counts = outcomes(header, range(tables))
+    assert counts.keys() <= {"imported", "refused"}
+    assert counts["refused"] < (0.2 if header == "none" else 0.02) * tables
+
+
+@pytest.mark.parametrize("delimiter", ",\t")
+def test_random_table_with_backslashes_is_imported_exactly(delimiter):
+    for seed in range(200):
+        rows = random_table(random.Random(seed))
+        text = written(rows, delimiter=delimiter, quoting=csv.QUOTE_NONE, escapechar="\\")
+        found = read(text, delimiter=delimiter, quoting="backslash", header=False)[0]
+        assert found == [(row[0], str(row[1])) for row in rows], seed
