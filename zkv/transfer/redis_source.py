@@ -1,153 +1,235 @@
-"""Reads the keys of a Redis server or a Redis Cluster, with their TTLs. It sends only read commands.
+"""Reads the keys of Redis with their TTLs, and records what it cannot copy. It sends only read commands.
 
-A hash stays a hash, a list becomes a deque, and a set becomes a sorted set whose scores are 0.
+A hash stays a hash, a list becomes a deque, and a set becomes a sorted set whose scores are 0. Strings and small
+collections are read in batches, each with one command, and so as they were at one moment. A large collection is read
+in pages. It is then read again, because only a comparison shows a read-only user that it has changed.
 """
 
 from __future__ import annotations
 
-import os
-import re
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
-from typing import Any, Final
-from urllib.parse import urlsplit
+from typing import Any, Final, NamedTuple
 
+from zkv.client.arguments import TTL_LIMIT_S
 from zkv.client.collections.base import packed_element, parts_of
 from zkv.client.collections.stored_items import Item
+from zkv.core.key_names import KeyName
 from zkv.core.protocol.collections import DEQUE, HASH, SORTED_SET
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.load_batches import BATCH_BYTES
-from zkv.errors import TooLarge, UsageError, ZkvError
+from zkv.text.render import counted
 from zkv.transfer.records import Record, in_parts
-from zkv.values.codes import short
+from zkv.transfer.redis_server import Command, RedisServer, connect, without_credentials
 
-_SCAN_KEYS: Final = 1000
-_SCAN_ITEMS: Final = 256
-"""The number of items of a collection that are requested at a time."""
-_KINDS: Final = {b"hash": HASH, b"list": DEQUE, b"set": SORTED_SET, b"zset": SORTED_SET}
+SCAN_KEYS: Final = 1000
+PAGE_ITEMS: Final = 256
+"""The number of items of a large collection that are requested at a time."""
+WHOLE_ITEMS: Final = 65_536
+"""A collection is small if it has at most this many items, and at most `BATCH_BYTES`."""
+_ASSUMED_ITEM_BYTES: Final = 16 * 1024
+"""The size of an item if the server does not tell the size of its collection."""
+_LONGEST_TTL_MS: Final = 1000 * TTL_LIMIT_S
+_NAMES_SHOWN: Final = 5
+
+RawItem = tuple[bytes, Any]
+"""(field, value), (member, score), or (b"", value) in a list."""
+
+
+class _Type(NamedTuple):
+    """A type of Redis: the kind of its copy, and the methods of redis-py that read it."""
+
+    kind: int
+    length: str
+    whole: Command
+    page: str = ""
+
+
+_TYPES: Final = {
+    b"string": _Type(0, "strlen", ("get",)),
+    b"hash": _Type(HASH, "hlen", ("hgetall",), "hscan"),
+    b"list": _Type(DEQUE, "llen", ("lrange", 0, -1), "lrange"),
+    b"set": _Type(SORTED_SET, "scard", ("smembers",), "sscan"),
+    b"zset": _Type(SORTED_SET, "zcard", ("zrange", 0, -1, False, True), "zscan"),
+}
+_REMARKS: Final = {
+    "changed": "changed while they were read, so items may be missing or repeated",
+    "field TTLs": "have fields with TTLs of their own, which were copied without them and will not expire",
+    "long TTL": "have a TTL of over 100 years, which was shortened to that",
+}
+
+
+class _Key(NamedTuple):
+    name: bytes
+    type: _Type
+    size: int = 0
+    """An estimate in bytes."""
+    length: int = 0
 
 
 class RedisSource:
     """The keys at a Redis URL that match a pattern. Raises UsageError for an invalid URL, without quoting it."""
 
+    _server: RedisServer
+    _now_ms: Callable[[], int]
+    """These exist while `records` runs."""
+
     def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float) -> None:
-        self.name = _without_credentials(url)
+        self.name = without_credentials(url)
         self.skipped: Counter[str] = Counter()
-        """The number of keys that were not read, by Redis type; "vanished" ones expired or changed meanwhile."""
+        """The number of keys that were not copied, by Redis type or by cause. "vanished" means removed since."""
         self._url = url
         self._match = match
         self._binary = binary
         self._timeout_s = timeout_s
         self._not_text = 0
+        self._remarks: Counter[str] = Counter()
+        self._examples: defaultdict[str, list[str]] = defaultdict(list)
 
     def records(self, now_ms: Callable[[], int], notes: list[str]) -> Iterator[Record]:
         """Yield the records, possibly with duplicates. `now_ms` returns zkv's cluster time. Raises ZkvError."""
-        try:
-            import redis
-        except ImportError:
-            raise UsageError("importing from Redis needs redis-py: pip install 'zkv[redis]'") from None
-        options = {
-            "socket_timeout": self._timeout_s,
-            "socket_connect_timeout": self._timeout_s,
-            "password": os.environ.get("REDISCLI_AUTH"),  # the URL's password takes precedence
-            "protocol": 2,  # supported by all versions of Redis
-        }
-        try:
-            with ExitStack() as stack:
-                try:
-                    server = stack.enter_context(redis.Redis.from_url(self._url, **options))
-                    is_cluster = server.info("cluster").get("cluster_enabled")
-                except (TypeError, ValueError):
-                    raise UsageError(f"the URL of {self.name} has an invalid option: see redis.from_url") from None
-                if server.get_encoder().decode_responses:
-                    raise UsageError("decode_responses in the URL would prevent copying binary data: remove it")
-                if is_cluster:
-                    server = stack.enter_context(redis.RedisCluster.from_url(self._url, **options))
-                keys = server.scan_iter(match=self._match, count=_SCAN_KEYS)
-                while page := list(islice(keys, _SCAN_KEYS)):
-                    types = list(_ask_twice(server, page, "type", "strlen"))
-                    for group in self._string_groups([row for row in types if row[1] not in _KINDS]):
-                        yield from self._fetch(server, group, now_ms)
-                    for key, kind, _ in types:
-                        if kind in _KINDS:
-                            yield from self._fetch_collection(server, key, kind, now_ms)
-        except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
-            advice = "check the address, and the password in the URL or in REDISCLI_AUTH"
-            raise ZkvError(f"cannot read from {self.name} ({str(error).rstrip('.')}): {advice}") from None
-        if self._not_text:
-            notes.append(f"keys and values that are not UTF-8 and were kept as bytes: {self._not_text}")
-        if self.skipped:
-            notes.append("skipped in Redis: " + ", ".join(f"{n} {kind}" for kind, n in sorted(self.skipped.items())))
+        self._now_ms = now_ms
+        with connect(self._url, self._timeout_s) as self._server:
+            names = self._server.keys(self._match, SCAN_KEYS)
+            while page := list(islice(names, SCAN_KEYS)):
+                small, large = self._sort_by_size(self._typed(page))
+                for batch in _batches(small):
+                    yield from self._read_whole(batch)
+                for key in large:
+                    yield from self._read_pages(key)
+        notes += self._notes(self._server)
 
-    def _string_groups(self, types: list[tuple[bytes, Any, Any]]) -> Iterator[list[bytes]]:
-        """Yield the string keys in groups whose values are small enough to fetch together, and count other keys."""
-        group: list[bytes] = []
-        size = 0
-        for key, kind, length in types:
-            if kind != b"string" or length is None:
-                self.skipped["vanished" if kind in (b"none", b"string") else kind.decode()] += 1
-                continue
-            if length > MAX_VALUE_BYTES:
-                raise TooLarge(f"the value of {short(key)} has {length:,} bytes: select other keys with --match")
-            if group and size + length > BATCH_BYTES:
-                yield group
-                group, size = [], 0
-            group.append(key)
-            size += length
-        yield group
+    def skip(self, cause: object) -> None:
+        """Record that a key is left out because zkv cannot store it."""
+        self.skipped["unstorable"] += 1
+        self._add_example("unstorable", str(cause))
 
-    def _fetch(self, server: Any, keys: list[bytes], now_ms: Callable[[], int]) -> Iterator[Record]:
-        asked_ms = now_ms()
-        for key, value, ttl_ms in _ask_twice(server, keys, "get", "pttl"):
-            if value is None or ttl_ms == -2:
-                self.skipped["vanished"] += 1
+    # --- choosing -----------------------------------------------------------------------------------------------------
+
+    def _typed(self, names: Sequence[bytes]) -> list[_Key]:
+        keys = []
+        for name, type_name in zip(names, self._server.ask([("type", name) for name in names]), strict=True):
+            if isinstance(type_name, PermissionError):
+                self.skipped["not permitted"] += 1
+            elif type_name in _TYPES:
+                keys.append(_Key(name, _TYPES[type_name]))
             else:
-                yield Record(self._decode(key), self._decode(value), expires_ms=0 if ttl_ms < 0 else asked_ms + ttl_ms)
+                self.skipped["vanished" if type_name == b"none" else type_name.decode(errors="replace")] += 1
+        return keys
 
-    def _fetch_collection(self, server: Any, key: bytes, kind: bytes, now_ms: Callable[[], int]) -> Iterator[Record]:
-        asked_ms, ttl_ms = now_ms(), server.pttl(key)
-        record = Record(self._decode(key), b"", expires_ms=0 if ttl_ms < 0 else asked_ms + ttl_ms)
-        pages = (list(part) for page in self._pages(server, key, kind) for part in parts_of(page))
-        is_empty = True
-        for part in in_parts(record, _KINDS[kind], () if ttl_ms == -2 else pages):
-            is_empty = False
-            yield part
-        if is_empty:
-            self.skipped["vanished"] += 1
+    def _sort_by_size(self, keys: Sequence[_Key]) -> tuple[list[_Key], list[_Key]]:
+        """Return the keys that can be read with one command, and the large collections."""
+        commands: list[Command] = [(key.type.length, key.name) for key in keys]
+        replies = self._server.ask(commands + [("memory_usage", key.name) for key in keys if key.type.kind])
+        sizes = iter(replies[len(keys) :])
+        small: list[_Key] = []
+        large: list[_Key] = []
+        for key, reply in zip(keys, replies, strict=False):
+            length = reply if isinstance(reply, int) else 0  # reading it will show what has happened
+            size = (next(sizes) or length * _ASSUMED_ITEM_BYTES) if key.type.kind else length
+            if not key.type.kind and size > MAX_VALUE_BYTES:
+                self.skip(
+                    f"the value of {self._describe(key)} has {size:,} bytes, and the limit is {MAX_VALUE_BYTES:,}"
+                )
+            else:
+                is_large = key.type.kind and (length > WHOLE_ITEMS or size > BATCH_BYTES)
+                (large if is_large else small).append(key._replace(size=size, length=length))
+        return small, large
 
-    def _pages(self, server: Any, key: bytes, kind: bytes) -> Iterator[list[Item]]:
-        """Yield the items of a collection, and stop early if its key gets another type."""
-        from redis import ResponseError
+    # --- reading ------------------------------------------------------------------------------------------------------
 
-        cursor = 0
-        try:
-            while True:
-                cursor, items = self._page(server, key, kind, cursor)
+    def _read_whole(self, keys: Sequence[_Key]) -> Iterator[Record]:
+        asked_ms = self._now_ms()
+        commands = [((key.type.whole[0], key.name, *key.type.whole[1:]), ("pttl", key.name)) for key in keys]
+        replies = self._server.ask([command for pair in commands for command in pair])
+        rows = list(zip(keys, replies[::2], replies[1::2], strict=True))
+        self._find_field_ttls([(key, list(content)) for key, content, _ in rows if isinstance(content, dict)])
+        for key, content, ttl_ms in rows:
+            if isinstance(content, PermissionError):
+                self.skipped["not permitted"] += 1
+            elif ttl_ms == -2 or content is None or (key.type.kind and not content):
+                self.skipped["vanished"] += 1
+            elif key.type.kind:
+                yield from self._parts(self._record(key, asked_ms, ttl_ms), key, [_raw_items(key, content)])
+            else:
+                yield self._record(key, asked_ms, ttl_ms)._replace(value=self._decode(content))
+
+    def _read_pages(self, key: _Key) -> Iterator[Record]:
+        asked_ms, (ttl_ms,) = self._now_ms(), self._server.ask([("pttl", key.name)])
+        copied, has_field_ttls = 0, False
+
+        def pages() -> Iterator[list[RawItem]]:
+            nonlocal copied, has_field_ttls
+            for checksum, items in self._pages(key):
+                copied += checksum
+                if key.type.kind == HASH and not has_field_ttls:
+                    has_field_ttls = self._find_field_ttls([(key, [field for field, _ in items])])
                 yield items
-                if not cursor:
-                    return
-        except ResponseError as error:
-            if "WRONGTYPE" not in str(error):
-                raise
 
-    def _page(self, server: Any, key: bytes, kind: bytes, cursor: int) -> tuple[int, list[Item]]:
-        """Return the next cursor, which is 0 at the end, and the items at `cursor`."""
-        if kind == b"list":
-            values = server.lrange(key, cursor, cursor + _SCAN_ITEMS - 1)
-            return (cursor + len(values)) * (len(values) == _SCAN_ITEMS), [
-                (b"", self._decode(value)) for value in values
-            ]
-        if kind == b"hash":
-            cursor, fields = server.hscan(key, cursor, count=_SCAN_ITEMS)
-            pairs: list[Item] = [(field, self._decode(value)) for field, value in fields.items()]
-        elif kind == b"set":
-            cursor, members = server.sscan(key, cursor, count=_SCAN_ITEMS)
-            pairs = [(member, 0) for member in members]
-        else:
-            cursor, pairs = server.zscan(key, cursor, count=_SCAN_ITEMS)
-        return cursor, [(packed_element(self._decode(name), "name"), value) for name, value in pairs]
+        parts = self._parts(self._record(key, asked_ms, ttl_ms), key, () if ttl_ms == -2 else pages())
+        if (first := next(parts, None)) is None:
+            self.skipped["vanished"] += 1
+            return
+        yield first
+        yield from parts
+        if copied != sum(checksum for checksum, _ in self._pages(key)):
+            self._remark("changed", key)
+
+    def _pages(self, key: _Key) -> Iterator[tuple[int, list[RawItem]]]:
+        """Yield the checksum and the items of each page. Stop early if the key gets another type.
+
+        The sum of the checksums does not depend on the pages, and only for a list on the order of the items.
+        """
+        cursor, count = 0, max(1, min(PAGE_ITEMS, BATCH_BYTES * key.length // max(key.size, 1)))
+        is_list = key.type.kind == DEQUE
+        (length,) = self._server.ask([(key.type.length, key.name)])
+        if not isinstance(length, int):
+            return
+        yield length, []
+        while True:
+            arguments = (cursor, cursor + count - 1) if is_list else (cursor, None, count)
+            (reply,) = self._server.ask([(key.type.page, key.name, *arguments)])
+            if reply is None or isinstance(reply, PermissionError):
+                return
+            items = _raw_items(key, reply if is_list else reply[1])
+            yield sum(map(hash, enumerate(items, cursor) if is_list else items)), items
+            # A list that grows as fast as it is read must not keep the import from ending.
+            cursor = (cursor + count) * (len(items) == count and cursor + count < length) if is_list else reply[0]
+            if not cursor:
+                return
+
+    def _find_field_ttls(self, hashes: Sequence[tuple[_Key, Sequence[bytes]]]) -> bool:
+        """Record the hashes in which one of the given fields expires, and return whether there is one."""
+        hashes = [(key, fields) for key, fields in hashes if fields and self._server.has_field_ttls]
+        replies = self._server.ask([("hpttl", key.name, *fields) for key, fields in hashes])
+        found = [
+            key
+            for (key, _), ttls in zip(hashes, replies, strict=True)
+            if isinstance(ttls, list) and max(ttls, default=-1) >= 0
+        ]
+        for key in found:
+            self._remark("field TTLs", key)
+        return bool(found)
+
+    # --- converting ---------------------------------------------------------------------------------------------------
+
+    def _record(self, key: _Key, asked_ms: int, ttl_ms: int) -> Record:
+        if ttl_ms > _LONGEST_TTL_MS:
+            self._remark("long TTL", key)
+        expires_ms = 0 if ttl_ms < 0 else asked_ms + min(ttl_ms, _LONGEST_TTL_MS)
+        return Record(self._decode(key.name), b"", expires_ms=expires_ms)
+
+    def _parts(self, record: Record, key: _Key, pages: Iterable[list[RawItem]]) -> Iterator[Record]:
+        kind = key.type.kind
+
+        def converted(name: bytes, value: Any) -> Item:
+            packed = b"" if kind == DEQUE else packed_element(self._decode(name), "name")
+            return packed, value if kind == SORTED_SET else self._decode(value)
+
+        parts = (list(part) for page in pages for part in parts_of([converted(*item) for item in page]))
+        return in_parts(record, kind, parts)
 
     def _decode(self, data: bytes) -> str | bytes:
         if not self._binary:
@@ -156,32 +238,56 @@ class RedisSource:
             self._not_text += 1
         return data
 
+    # --- reporting ----------------------------------------------------------------------------------------------------
 
-def _ask_twice(server: Any, keys: list[bytes], *commands: str) -> Iterator[tuple[bytes, Any, Any]]:
-    """Send two commands for each key in one pipeline. A reply is None if the key has the wrong type for it."""
-    pipeline = server.pipeline(transaction=False)
+    def _describe(self, key: _Key) -> str:
+        with suppress(UnicodeDecodeError):
+            return KeyName(None, key.name.decode()).describe()
+        return KeyName(None, key.name).describe()
+
+    def _remark(self, kind: str, key: _Key) -> None:
+        self._remarks[kind] += 1
+        self._add_example(kind, self._describe(key))
+
+    def _add_example(self, kind: str, text: str) -> None:
+        if len(self._examples[kind]) < _NAMES_SHOWN:
+            self._examples[kind].append(text)
+
+    def _notes(self, server: RedisServer) -> Iterator[str]:
+        if self._not_text:
+            yield f"keys and values that are not UTF-8 and were kept as bytes: {self._not_text}"
+        if self.skipped:
+            yield "skipped in Redis: " + ", ".join(f"{n} {kind}" for kind, n in sorted(self.skipped.items()))
+        yield from (f"not copied: {cause}" for cause in self._examples["unstorable"])
+        for kind, count in self._remarks.items():
+            names = ", ".join(self._examples[kind]) + ", …" * (count > _NAMES_SHOWN)
+            yield f"keys that {_REMARKS[kind]}: {count} ({names})"
+        if server.has_field_ttls is None:
+            yield "the user may not run HPTTL, so fields of hashes may have lost TTLs of their own"
+        if server.other_databases is None:
+            yield "the user may not run INFO or SELECT, so other databases may have keys that were not copied"
+        elif server.other_databases:
+            sizes = ", ".join(f"{counted(size, 'key')} in /{db}" for db, size in server.other_databases.items())
+            yield f"other databases were not copied: {sizes}; end the URL with a number to copy one"
+
+
+def _batches(keys: Iterable[_Key]) -> Iterator[list[_Key]]:
+    """Yield the keys in groups that are small enough to fetch together."""
+    batch: list[_Key] = []
+    size = 0
     for key in keys:
-        for command in commands:
-            getattr(pipeline, command)(key)
-    replies = pipeline.execute(raise_on_error=False)
-    for index, reply in enumerate(replies):
-        if isinstance(reply, Exception):
-            if "WRONGTYPE" not in str(reply):
-                raise reply
-            replies[index] = None
-    return zip(keys, replies[::2], replies[1::2], strict=True)
+        if batch and size + key.size > BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(key)
+        size += key.size
+    yield batch
 
 
-def _without_credentials(url: str) -> str:
-    """Validate a URL, and return it without user, password and options."""
-    with suppress(ValueError):
-        parts = urlsplit(url)
-        is_tcp = parts.scheme in ("redis", "rediss") and parts.hostname and parts.port != 0
-        # An @ after the host means that a password contains a character that ends the host part.
-        is_valid = re.fullmatch(r"(/[0-9]*)?", parts.path) if is_tcp else parts.scheme == "unix"
-        if is_valid and "@" not in parts.path + parts.query + parts.fragment:
-            return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
-    raise UsageError(
-        "the URL is invalid: use redis://[USER:PASSWORD@]HOST[:PORT][/DB], rediss://… or unix://PATH, and "
-        "percent-encode special characters in the password"
-    )
+def _raw_items(key: _Key, reply: Any) -> list[RawItem]:
+    """Return the items in what redis-py has made of a reply."""
+    if key.type.kind == HASH:
+        return list(reply.items())
+    if key.type.kind == DEQUE:
+        return [(b"", value) for value in reply]
+    return [(item, 0) if isinstance(item, bytes) else (item[0], item[1]) for item in reply]

@@ -21,7 +21,7 @@ from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_siz
 from zkv.dump.rebuilding import Copy
 from zkv.dump.selection import has_coordination_name
 from zkv.errors import UsageError
-from zkv.transfer.records import BadInput, CollectionPart, Record
+from zkv.transfer.records import BadInput, CollectionPart, Record, starts_key
 
 
 class ImportStaging:
@@ -46,6 +46,8 @@ class ImportStaging:
         """The latest record, if it is a part that another must follow."""
         self._keeps_parts = False
         """Whether the collection that is being added is kept, rather than skipped as a duplicate."""
+        self._is_skipping = False
+        """Whether `add_or_skip` has left out the latest key."""
         db.execute("CREATE TABLE records (key BLOB UNIQUE, value BLOB, expires_ms INT, ttl_ms INT, kind INT, line INT)")
         db.execute("CREATE TABLE parts (key BLOB, number INT, has_more INT, items BLOB, UNIQUE (key, number))")
 
@@ -64,6 +66,22 @@ class ImportStaging:
         if self._keeps_parts:
             part = packed, value.number, value.has_more, wire.pack(value.items)
             self._db.execute("INSERT INTO parts VALUES (?, ?, ?, ?)", part)
+
+    def add_or_skip(self, record: Record) -> BadInput | None:
+        """Like `add`, but leave out a key that cannot be stored, with all its parts. Return the reason, once."""
+        if self._is_skipping and not starts_key(record):
+            return None
+        self._is_skipping = False
+        try:
+            self.add(record)
+        except BadInput as error:
+            self._is_skipping, self._unfinished = True, None
+            if not starts_key(record):
+                packed = (wire.pack(_stored_key(record)),)
+                self.keys -= self._db.execute("DELETE FROM records WHERE key = ?", packed).rowcount
+                self._db.execute("DELETE FROM parts WHERE key = ?", packed)
+            return error
+        return None
 
     def finish(self) -> None:
         """Raise BadInput if the source has ended within a collection."""

@@ -175,8 +175,10 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             for number, record in enumerate(records, 1):
                 if has_coordination_name((adjusted := adjust(record)).key) and not options["with_locks"]:
                     locks += 1
-                else:
+                elif not is_url:
                     staging.add(adjusted)
+                elif cause := staging.add_or_skip(adjusted):  # unlike a file, the user cannot correct the source
+                    redis.skip(cause)
                 show(number)
         staging.finish()
         notes += ["the source has no entries"] * (not staging.keys and not locks)
