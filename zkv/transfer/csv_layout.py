@@ -91,6 +91,6 @@ def _is_data(first: CsvRow, others: list[CsvRow]) -> bool:
     rows = [first, *others[:1]]
     if _is_column_name(first.cells[0]) or any(len(row.cells) != len(first.cells) for row in rows):
         return False
-    return all(re.fullmatch(r"\S*[\d@:]\S*", row.cells[0]) for row in rows) or all(
+    return all(re.fullmatch(r"[^\s\d@:]*[\d@:]\S*", row.cells[0]) for row in rows) or all(
         re.fullmatch(r"[-+]?\d[\d.,]*", row.cells[1].strip()) for row in rows
     )

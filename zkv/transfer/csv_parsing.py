@@ -1,10 +1,11 @@
 """Splits lines into rows and cells, under one of three conventions for quoting.
 
-    csv         RFC 4180: a cell in quotation marks may contain delimiters and line breaks, and doubles its own marks
-    none        every line is a row, and quotation marks are text
-    backslash   the same, with the escapes of PostgreSQL's COPY and MySQL's INTO OUTFILE
+csv         RFC 4180: a cell in quotation marks may contain delimiters and line breaks, and doubles its own marks
+none        every line is a row, and quotation marks are text
+backslash   the same, with the escapes of PostgreSQL's COPY and MySQL's INTO OUTFILE
 
-Spreadsheets quote the cells of tab-separated files, and databases do not. `choose_quoting` tells them apart.
+Spreadsheets quote the cells of tab-separated files, and databases do not. A file that both could have written is
+refused, unless its marks follow a writer's rule and join no lines that could be rows.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ CELLS_LIMIT: Final = 2**20
 SAMPLE_LINES: Final = 1000
 SAMPLE_CHARACTERS: Final = 2**20
 _OPENING_MARK: Final = re.compile('(?:^\ufeff*|\t)"')
+_NEEDS_QUOTES: Final = re.compile('[\t\r\n"]')
+_PLAIN_VALUE: Final = re.compile(r"[-+\d.,:eE ]*|NA|nan|-?inf|true|false", re.IGNORECASE)
+"""What a writer that quotes all text leaves without quotes."""
 _ESCAPES: Final = dict(zip("0bfnrtvZ", "\0\b\f\n\r\t\v\x1a", strict=True))
 
 
@@ -89,12 +93,12 @@ class Sample(NamedTuple):
         closing = [(end, '"')] * (not self.is_complete and dialect.quoting == "csv")  # for a cell that is cut off
         while lines:
             try:
-                yield from (row for row in parse_rows(lines + closing, dialect) if row.filled)
+                yield from (row for row in parse_rows(chain(lines, closing), dialect) if row.filled)
                 return
             except BadInput as error:
                 if error.line < end:
                     yield None
-                lines = [line for line in lines if line[0] > error.line]
+                del lines[: error.line + 1 - lines[0][0]]
 
 
 def parse_rows(lines: Iterable[Line], dialect: Dialect) -> Iterator[CsvRow]:
@@ -162,7 +166,8 @@ class _RowTexts:
 def _unescaped_rows(texts: Iterator[str], dialect: Dialect) -> Iterator[list[str]]:
     """Yield the cells of each row. A backslash also makes a delimiter or a line break part of a cell."""
     delimiter = re.escape(dialect.delimiter)
-    cell = re.compile(rf"{' *' * dialect.skips_spaces}((?:[^\\\r\n{delimiter}]++|\\.)*+)({delimiter})?", re.DOTALL)
+    character = rf"[^\\\r\n{delimiter}]++|\r(?=\\\n)"  # of CR LF, MySQL escapes only the LF
+    cell = re.compile(rf"{' *' * dialect.skips_spaces}((?:{character}|\\.)*+)({delimiter})?", re.DOTALL)
     for text in texts:
         parts = [text]
         while _continues(parts[-1]) and (text := next(texts, "")):
@@ -174,13 +179,13 @@ def _unescaped_rows(texts: Iterator[str], dialect: Dialect) -> Iterator[list[str
             if not found[2]:
                 break
         if row[at:].strip("\r\n"):
-            raise csv.Error("it ends with a backslash")
+            raise csv.Error("it ends with a backslash" if row[at] == "\\" else "it has a bare carriage return")
         yield cells
 
 
 def _continues(text: str) -> bool:
-    """Return whether the last character of a line is escaped."""
-    return (len(text) - 1 - len(text[:-1].rstrip("\\"))) % 2 == 1
+    """Return whether a line ends with a carriage return or an escaped character."""
+    return text.endswith("\r") or (len(text) - 1 - len(text[:-1].rstrip("\\"))) % 2 == 1
 
 
 def _unescaped(escape: re.Match[str]) -> str:
@@ -195,88 +200,117 @@ def parse_tab_rows(lines: Iterator[Line], dialect: Dialect, notes: list[str]) ->
 
     Both readings agree up to the first cell that starts with a quotation mark, so the lines from there on decide.
     """
-    width, has_bare_marks = 0, False
+    above, has_bare_marks = "", False
     for row in parse_rows(lines, dialect._replace(quoting="none")):
         if _OPENING_MARK.search(row.text):
             break
-        width, has_bare_marks = len(row.cells) if row.filled else width, has_bare_marks or '"' in row.text
+        above, has_bare_marks = row.text if row.filled else above, has_bare_marks or '"' in row.text
         yield row
     else:
         return
     sample = Sample.take(chain([(row.line, row.text)], lines))
-    quoting = choose_quoting(sample, width, has_bare_marks=has_bare_marks)
+    quoting, is_certain = _choose(sample, above, has_bare_marks=has_bare_marks)
     notes.append(
         f"quotation marks, as in line {row.line}, were read as those of CSV; --quoting none keeps them as text"
         if quoting == "csv"
         else f"quotation marks, as in line {row.line}, were kept as text; --quoting csv reads them as those of CSV"
     )
     for row in parse_rows(chain(sample.lines, lines), dialect._replace(quoting=quoting)):
-        if row.line > sample.lines[-1][0] and _swallowed_rows(row):
-            raise _ambiguous_quotes(row)
+        if not is_certain and _could_be_rows(row):
+            raise _ambiguous(row)
         yield row
 
 
 def quoting_of_start(sample: Sample) -> str:
-    """Return the quoting that `parse_tab_rows` would choose for a file that starts with `sample`. Raises BadInput."""
-    above = list(takewhile(lambda line: not _OPENING_MARK.search(line[1]), sample.lines))
-    width = next((text.count("\t") + 1 for _, text in reversed(above) if text.strip()), 0)
+    """Return the quoting under which to look for the header of a file that starts with `sample`. Raises BadInput."""
+    above = [text for _, text in takewhile(lambda line: not _OPENING_MARK.search(line[1]), sample.lines)]
     rest = sample._replace(lines=sample.lines[len(above) :])
-    return choose_quoting(rest, width, has_bare_marks=any('"' in text for _, text in above))
+    if not rest.lines or len(above) > SAMPLE_LINES // 2:  # too little is left to choose, and the header is above
+        return "none"
+    last = next(filter(str.strip, reversed(above)), "")
+    return _choose(rest, last, has_bare_marks=any('"' in text for text in above))[0]
 
 
-def choose_quoting(sample: Sample, width: int, *, has_bare_marks: bool) -> str:
-    """Return the quoting of tab-separated lines, of which the first has a cell that starts with a quotation mark.
+def _choose(sample: Sample, above: str, *, has_bare_marks: bool) -> tuple[str, bool]:
+    """Return the quoting of lines of which the first has an opening mark, and whether later rows need no check.
 
-    `width` is that of the row above them, or 0. `has_bare_marks` says whether an earlier cell has a mark within it.
+    `above` is the row above them, or "". `has_bare_marks` says whether an earlier cell has a mark within it.
     """
-    quoted = list(sample.rows(Dialect("\t")))
-    rows = [row for row in quoted if row is not None]
-    if len(rows) < len(quoted):
-        return "none"
-    widths = {text.count("\t") + 1 for _, text in sample.lines if text.strip()}
-    if len(widths) > 1 or (width > 1 and widths != {width} and {len(row.cells) for row in rows} == {width}):
-        return "csv"  # only quotes can explain lines of different widths
-    if has_bare_marks or not all(map(_is_quoted_as_writers_do, rows)):
-        return "none"
-    joined = [row for row in rows if row.last_line > row.line]
-    if not joined or len({len(row.cells) for row in rows} | widths) > 1:
-        return "csv"
-    if all(_swallowed_rows(row) > 1 for row in joined) and not any('""' in row.text for row in rows):
-        return "none"
-    raise _ambiguous_quotes(joined[0])
+    parsed = list(sample.rows(Dialect("\t")))
+    rows = [row for row in parsed if row is not None]
+    if parsed and (first := parsed[0]) and not above and _is_quoted_throughout(first):
+        return "csv", True  # a damaged row further down is then reported
+    if len(rows) < len(parsed):
+        return "none", True
+    doubtful = list(filter(_could_be_rows, rows))
+    is_certain = any(_NEEDS_QUOTES.search("".join(row.cells)) for row in rows if not _could_be_rows(row))
+    if not _is_table([text for _, text in sample.lines] + [above] * ("\t" in above)):
+        return "csv", is_certain  # only quotes can explain lines of different widths
+    if has_bare_marks or any('"' in cell for _, cell in _cells(rows, quoted=False)):
+        return "none", True
+    if is_certain:
+        return "csv", True
+    if doubtful and all(map(_has_alike_keys, doubtful)):
+        return "none", True
+    if doubtful or not _follows_a_rule(rows, is_after_plain_row=bool(above)):
+        raise _ambiguous((doubtful or rows)[0])
+    return "csv", False
 
 
-def _is_quoted_as_writers_do(row: CsvRow) -> bool:
-    """Return whether a row quotes all its text, or else just the cells that need it. Excel also quotes commas."""
-    cells = list(row.written_cells())
-    if any('"' in cell and not is_quoted for cell, is_quoted in cells):
-        return False
-    needless = any(is_quoted and cell and not re.search('[\t\r\n",;]', cell) for cell, is_quoted in cells)
-    return not needless or all(is_quoted or _is_plain_value(cell) for cell, is_quoted in cells)
+def _cells(rows: Iterable[CsvRow], *, quoted: bool) -> list[tuple[int, str]]:
+    """Return the column and the text of the cells that are, or are not, in quotation marks."""
+    written = (enumerate(row.written_cells()) for row in rows)
+    return [(column, cell) for cells in written for column, (cell, is_quoted) in cells if is_quoted == quoted]
 
 
-def _is_plain_value(cell: str) -> bool:
-    """Return whether a writer that quotes all text would leave a cell without quotes."""
-    return bool(re.fullmatch(r"[-+\d.,:eE ]*|NA|nan|-?inf|true|false", cell, re.IGNORECASE))
+def _is_quoted_throughout(row: CsvRow) -> bool:
+    return len(row.cells) > 1 and not _cells([row], quoted=False)
 
 
-def _swallowed_rows(row: CsvRow) -> int:
-    """Return the number of further lines of a row if all of them look like rows of their own, and otherwise 0."""
+def _follows_a_rule(rows: Sequence[CsvRow], *, is_after_plain_row: bool) -> bool:
+    """Return whether the quoted cells are those with a comma or semicolon, as in Excel, or all text of a column."""
+    bare = _cells(rows, quoted=False)
+    reasons = [mark for mark in ",;" if not any(mark in cell for _, cell in bare)]
+    columns = {column for column, cell in _cells(rows, quoted=True) if cell and not any(map(cell.count, reasons))}
+    exceptions = [cell for column, cell in bare if cell and column in columns]
+    if columns and is_after_plain_row:  # a writer that quotes all text would have quoted a header too
+        return len(rows) > 1 and not exceptions
+    return all(map(_PLAIN_VALUE.fullmatch, exceptions))
+
+
+def _is_table(texts: Iterable[str]) -> bool:
+    """Return whether lines have the same number of cells, apart from empty ones at the end, and more than one."""
+    filled = list(filter(str.strip, texts))
+    tabs = min((text.count("\t") for text in filled), default=0)
+    return tabs > 0 and all(text.rstrip().count("\t") <= tabs for text in filled)
+
+
+def _lines(row: CsvRow) -> list[str]:
+    """Return the lines of a row, without a mark that stands alone, such as the one that closes a sample."""
+    lines = [text for text in re.split("[\r\n]+", row.text) if text.strip()]
+    return lines[:-1] if len(lines) > 2 and lines[-1] == '"' else lines
+
+
+def _could_be_rows(row: CsvRow) -> bool:
+    """Return whether a row has several lines, of which the first and the last could be rows of one table."""
     if row.last_line == row.line:
-        return 0
-    lines = [text.split("\t") for text in re.split(r"\r\n|\r|\n", row.text) if text]
-    is_alike = len({(len(cells), _shape(cells)) for cells in lines}) == 1 and len(lines[0]) == len(row.cells) > 1
-    return (len(lines) - 1) * is_alike
+        return False
+    lines = _lines(row)
+    return len(lines) > 1 and _is_table([lines[0], lines[-1]])
 
 
-def _shape(cells: Sequence[str]) -> str:
-    """Return the pattern of a row's key, such as "a:0" for "user:42"."""
-    return re.sub(r"\d+", "0", re.sub(r"[^\W\d]+", "a", cells[0]))
+def _has_alike_keys(row: CsvRow) -> bool:
+    """Return whether a row has over two lines, whose keys have one pattern, such as "a:0" for "user:42"."""
+    keys = [text.partition("\t")[0] for text in _lines(row)]
+    patterns = {re.sub(r"\d+", "0", re.sub(r"[^\W\d]+", "a", key)) for key in keys}
+    return len(keys) > 2 and len(patterns) == 1 and '""' not in row.text
 
 
-def _ambiguous_quotes(row: CsvRow) -> BadInput:
-    return BadInput(
+def _ambiguous(row: CsvRow) -> BadInput:
+    cause = (
         f"lines {row.line} to {row.last_line} could be one row with a quoted cell, or several rows with quotation "
-        "marks in their text: pass --quoting csv or --quoting none",
-        row.line,
+        "marks in their text"
+        if row.last_line > row.line
+        else "the quotation marks could enclose a cell, or be part of its text"
     )
+    return BadInput(f"{cause}: pass --quoting csv or --quoting none", row.line)

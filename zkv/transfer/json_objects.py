@@ -7,7 +7,7 @@ import math
 import re
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from zkv.errors import UsageError
 from zkv.transfer.records import BadInput
@@ -96,7 +96,6 @@ class _Text:
         while True:
             _check_start(self._buffer, self._at, names)
             try:
-                fields: dict[str, Any]
                 fields, end = _DECODER.raw_decode(self._buffer, self._at)
             except json.JSONDecodeError as error:
                 is_cut = error.pos > len(self._buffer) - _TOKEN_CHARACTERS or error.msg.startswith("Unterminated")
@@ -106,7 +105,7 @@ class _Text:
                     raise UsageError(f"invalid JSON ({error.msg}): {_ADVICE}") from None
             else:
                 self._advance(end)
-                return fields
+                return cast("dict[str, Any]", fields)
 
     def _advance(self, to: int) -> None:
         self.line += self._buffer.count("\n", self._at, to)

@@ -68,7 +68,7 @@ class TextInput:
         except (LookupError, UnicodeError):
             raise BadInput(f"--encoding {self._encoding!r} is unknown: use a name such as utf-8 or cp1251") from None
         text = "".join(io.StringIO(text, newline="").readlines()[options.skip_lines :])
-        is_json = re.match(r"[\s\ufeff]*(\{|\[\s*\{)", text)
+        is_json = re.match(r"[\s\ufeff]*(\{|\[\s*(\{|\]\s*\Z))", text)
         self.format = options.format or _FORMATS.get(self.suffix, "jsonl" if is_json else "csv")
         self.starts_with_array = bool(re.match(r"[\s\ufeff]*\[", text))
         self._skip_lines, self._notes = options.skip_lines, notes

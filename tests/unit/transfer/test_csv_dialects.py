@@ -77,7 +77,7 @@ OF_DATABASES = {
     "marks in distant rows": [("q:1", '"Never again, he said'), ("q:2", "plain"), ("q:3", 'pipe 3/4"'), ("q:4", "end")],
     "mark that is never closed": [("q:1", '"Never again'), ("q:2", "plain")],
     "text after the closing mark": [("q:1", '"Never" he said')],
-    "quoted word": [("q:1", '"Never"')],
+    "mark that is not closed within the sample": [("q:1", '"Never'), *FILLER],
     "marks within another cell": [("q:1", 'pipe 3/4"'), ("q:2", '"Well, no"')],
 }
 
@@ -99,6 +99,75 @@ def test_lines_that_may_be_one_row_or_two_are_refused_until_the_quoting_is_given
     check_wording(str(refusal.value))
     assert read(text, quoting="none")[0][-2:] == [("q:1", '"a'), ("q:2", 'b"')]
     assert read(text, quoting="csv")[0][-1] == ("q:1", "a\nq:2\tb")
+
+
+WIDE = "".join(f"f:{number}\tx\ty\n" for number in range(2 * csv_parsing.SAMPLE_LINES))
+SWALLOWING = {
+    "closed after the sample": f'key\tvalue\tnote\nq:1\t"a\ty\n{WIDE}q:2\t3/4"\ty\n',
+    "late, with unlike keys": f'key\tvalue\tnote\nq:1\t"a, b"\ty\n{WIDE}9f\t"a\ty\nc3\t3/4"\ty\n',
+    "tab at the end of a row": 'key\tvalue\nq:1\t"a\nq:2\tb\t\nq:3\t3/4"\n',
+    "closed in an earlier column": 'key\tvalue\tnote\nq:1\tx\t"a\nq:2\t3/4"\t\n',
+    "title in marks": '"Stock"\n\nkey\tvalue\nq:1\t"a\nq:2\tb\nq:3\t3/4"\n',
+}
+
+
+@pytest.mark.parametrize("name", SWALLOWING)
+def test_rows_of_a_database_are_never_joined(name):
+    text = SWALLOWING[name]
+    try:
+        found = read(text)[0]
+    except BadInput as error:
+        found = str(error)
+    assert found == read(text, quoting="none")[0] or "pass --quoting csv or --quoting none" in found
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        'a\t"Never"\n',
+        'a\t"two words"\nb\tword\n',
+        '1\t"Never"\n2\tword\n',
+        '1\t"Never"\n2\t7\n',
+        'a\t"1, 2"\nb\t3, 4\n',
+    ],
+)
+def test_marks_that_follow_no_rule_are_neither_kept_nor_removed(rows):
+    with pytest.raises(BadInput, match=r"line 2: .* pass --quoting csv or --quoting none"):
+        read("key\tvalue\n" + rows)
+
+
+@pytest.mark.parametrize(
+    ("rows", "values"),
+    [
+        ('a\t"x"\nb\t"y"\nc\t\n', ["x", "y", ""]),  # FORCE_QUOTE of PostgreSQL
+        ('a\t"two words"\nb\t"3/4"""\nc\tword\n', ["two words", '3/4"', "word"]),  # SQLite
+    ],
+)
+def test_quotes_that_a_cell_does_not_need_are_removed_if_the_file_shows_them_to_be_quotes(rows, values):
+    assert [value for _, value in read("key\tvalue\n" + rows)[0]] == values
+
+
+def test_damaged_row_does_not_turn_the_quotes_of_all_others_into_text():
+    with pytest.raises(BadInput, match="line 3: the row is not valid CSV"):
+        read('"a:1"\t"x"\n"a:2"\t"y"\n"a:3"\t"z')
+
+
+@pytest.mark.parametrize("above", range(csv_parsing.SAMPLE_LINES - 2, csv_parsing.SAMPLE_LINES + 1))
+def test_first_quoted_cell_may_cross_the_end_of_the_sample(above):
+    rows = [*FILLER[:above], ("a", "one\ntwo")]
+    assert read(written(rows, delimiter="\t"))[0] == rows
+
+
+def test_carriage_return_that_mysql_does_not_escape_is_text():
+    text = "a:1\tone\r\\\ntwo\na:2\tx\r\n"
+    assert read(text, quoting="backslash")[0] == [("a:1", "one\r\ntwo"), ("a:2", "x")]
+    with pytest.raises(BadInput, match="bare carriage return"):
+        read("a:1\tx\ra:2\ty\n", quoting="backslash", header=False)
+
+
+def test_long_first_cell_does_not_stall_the_search_for_a_header():
+    with pytest.raises(BadInput, match="could be a header or data"):
+        read("1" * 500_000 + " x,a\n2 x,b\n")
 
 
 def test_summary_reports_cells_that_span_lines_and_escapes_that_were_kept():

@@ -52,6 +52,10 @@ def test_lines_are_numbered_wherever_their_pieces_end(size, monkeypatch):
     assert list(text.lines()) == list(enumerate(lines, 1))
 
 
+def test_empty_array_from_a_pipe_has_no_entries():
+    assert list(records([b"[]\n"])) == []
+
+
 FIRST = '[{"key": "a", "value": 1}'
 INVALID_ARRAYS = {
     "cut in an item": (FIRST + ',\n{"key": "b", "val', 2),
