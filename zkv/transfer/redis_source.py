@@ -122,7 +122,9 @@ class RedisSource:
     def _sort_by_size(self, keys: Sequence[_Key]) -> tuple[list[_Key], list[_Key]]:
         """Return the keys that can be read with one command, and the large collections."""
         commands: list[Command] = [(key.type.length, key.name) for key in keys]
-        replies = self._server.ask(commands + [("memory_usage", key.name) for key in keys if key.type.kind])
+        # By default, Redis estimates a size from the first five items.
+        commands += [("memory_usage", key.name, WHOLE_ITEMS) for key in keys if key.type.kind]
+        replies = self._server.ask(commands)
         sizes = iter(replies[len(keys) :])
         small: list[_Key] = []
         large: list[_Key] = []

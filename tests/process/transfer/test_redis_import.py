@@ -74,6 +74,12 @@ def test_large_collections_are_the_same_in_pages_and_are_not_reported(source, mo
     assert summary.count("\n") == 1
 
 
+def test_collection_whose_first_items_are_small_is_not_fetched_at_once(source, monkeypatch):
+    source.rpush("list", *["x" * 4000] * 20, *["y" * 200_000] * 40)
+    monkeypatch.setattr(redis_source.RedisSource, "_read_whole", lambda _, keys: pytest.fail(str(keys)) if keys else ())
+    assert len(dry_run(url_of(source))[0]["list"]) == 60
+
+
 CHANGES = {
     "consumed": ("list", lambda source: source.lpop("list")),
     "consumed and refilled": ("list", lambda source: source.lmove("list", "list", "LEFT", "RIGHT")),
