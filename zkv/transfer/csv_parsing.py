@@ -168,11 +168,17 @@ def _unescaped_rows(texts: Iterator[str], dialect: Dialect) -> Iterator[list[str
     delimiter = re.escape(dialect.delimiter)
     character = rf"[^\\\r\n{delimiter}]++|\r(?=\\\n)"  # of CR LF, MySQL escapes only the LF
     cell = re.compile(rf"{' *' * dialect.skips_spaces}((?:{character}|\\.)*+)({delimiter})?", re.DOTALL)
+    endings: set[bool] = set()
     for text in texts:
         parts = [text]
         while _continues(parts[-1]) and (text := next(texts, "")):
             parts.append(text)
         row, cells, at = "".join(parts), [], 0
+        if row.rstrip("\r\n") == r"\.":  # the end of the data in the output of pg_dump
+            yield []
+            continue
+        if row.endswith("\n") and len(endings := endings | {row.endswith("\r\n")}) > 1:
+            raise csv.Error("some rows end with CR LF and others with LF, so a CR may belong to a value")
         while found := cell.match(row, at):
             cells.append(Null() if found[1] == r"\N" else re.sub(r"(?s)\\(.)", _unescaped, found[1]))
             at = found.end()

@@ -20,6 +20,13 @@ from zkv.values import TYPED
 from zkv.values.codes import short
 
 _ESCAPE: Final = re.compile(r"\\[\\ntrN]")
+_REMARKS: Final = {
+    "joined": "cells span several lines in {}",
+    "escaped": "backslashes were kept as text in {}; --quoting backslash reads the escapes of databases",
+    "unquoted": "quotation marks around cells were removed in {}; --quoting none keeps them",
+    "enclosed": "quotation marks around the key were kept in {}; export the file without ENCLOSED BY",
+    "named": "the key is the name of its column in {}; that may be the header of a joined file",
+}
 
 
 def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
@@ -36,6 +43,7 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
         dialect = dialect._replace(skips_spaces=True)
         notes.append("spaces after delimiters were removed, because the header has them too")
     columns = _Columns(header, options, notes) if header else None
+    remarks.key_name = columns.key_name if columns else None
     lines = chain(sample.lines, lines)
     for row in parse_tab_rows(lines, dialect, notes) if infers_quoting else parse_rows(lines, dialect):
         if not row.filled:
@@ -50,7 +58,7 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
                 record = columns.record(row)
             except UsageError as error:
                 raise BadInput(str(error), row.line) from None
-            remarks.examine(row, record, looks_for_escapes=infers_quoting)
+            remarks.examine(row, record, options.quoting, delimiter)
             yield record
     notes += remarks.notes()
 
@@ -88,16 +96,25 @@ class _Remarks:
 
     def __init__(self) -> None:
         self.empty_rows = 0
+        self.key_name: str | None = None
+        """The name of the key's column in the header."""
         self._counts: Counter[str] = Counter()
         self._first: dict[str, CsvRow] = {}
 
-    def examine(self, row: CsvRow, record: Record, *, looks_for_escapes: bool) -> None:
+    def examine(self, row: CsvRow, record: Record, quoting: str | None, delimiter: str) -> None:
+        """Examine a row that was read with the given --quoting, if any."""
         if isinstance(record.key, str) and record.key != record.key.strip():
             self._add("padded", row)
         if row.last_line > row.line:
             self._add("joined", row)
-        if looks_for_escapes and _ESCAPE.search(row.text):
+        if not quoting and (_ESCAPE.search(row.text) if delimiter == "\t" else r"\N" in row.cells):
             self._add("escaped", row)
+        if not quoting and delimiter == "|" and '|"' in f"|{row.text}":  # sqlite3 and psql do not quote
+            self._add("unquoted", row)
+        if quoting == "backslash" and isinstance(record.key, str) and re.fullmatch('".*"', record.key):
+            self._add("enclosed", row)
+        if isinstance(record.key, str) and record.key.casefold() == self.key_name:
+            self._add("named", row)
 
     def _add(self, kind: str, row: CsvRow) -> None:
         self._counts[kind] += 1
@@ -109,12 +126,10 @@ class _Remarks:
             yield f"{counted(self.empty_rows, 'empty row')} skipped"
         if counts["padded"]:
             yield f"spaces at the start or the end were kept in {counted(counts['padded'], 'key')}"
-        if row := self._first.get("joined"):
-            where = f"the first in lines {row.line} to {row.last_line}"
-            yield f"cells span several lines in {counted(counts['joined'], 'row')}, {where}"
-        if row := self._first.get("escaped"):
-            where = f"{counted(counts['escaped'], 'row')}, the first in line {row.line}"
-            yield f"backslashes were kept as text in {where}; --quoting backslash reads the escapes of databases"
+        for kind, remark in _REMARKS.items():
+            if row := self._first.get(kind):
+                lines = f"lines {row.line} to {row.last_line}" if row.last_line > row.line else f"line {row.line}"
+                yield remark.format(f"{counted(counts[kind], 'row')}, the first in {lines}")
 
 
 class _Columns:
@@ -127,6 +142,7 @@ class _Columns:
             self._names.pop()
         self._normalized = list(map(normalized, self._names))
         self._key = self._find(options.key_column, "key", 0)
+        self.key_name = self._normalized[self._key]
         self._value = None if options.as_dict else self._find(options.value_column, "value", int(self._key == 0))
         self._ttl = self._find(options.ttl_column, "ttl", 0) if options.ttl_column else None
         if self._value is None and ("" in self._names or len(set(self._names)) < len(self._names)):
@@ -149,12 +165,16 @@ class _Columns:
         key = cells[self._key]
         if not key.strip():
             raise UsageError(f"the row {short(cells)} has no key: fill it in, or pass --key-column")
-        if normalized(key) == self._normalized[self._key] and list(map(normalized, cells[:width])) == self._normalized:
-            raise UsageError(f"the row repeats the header in line {self._line}: remove it, or pass --no-header")
+        if normalized(key) in self._normalized and sorted(map(normalized, cells[:width])) == sorted(self._normalized):
+            raise UsageError(
+                f"the row repeats the header in line {self._line}: import joined files one by one, or pass --no-header "
+                "if both rows are data"
+            )
         values = [None if type(cell) is Null else cell for cell in cells]
         value = dict(zip(self._names, values, strict=False)) if self._value is None else values[self._value]
         ttl = "" if self._ttl is None else cells[self._ttl].strip()
         # Only whole seconds: 1.500 and 1,500 mean different numbers in different countries.
+        ttl = re.sub(r"(?<=\d)\.0$", "", ttl)  # as pandas writes a column with gaps
         if ttl and not re.fullmatch(r"[0-9]{1,12}", ttl):
             raise UsageError(f"the TTL {short(ttl)} is not a whole number of seconds: correct it, or leave it empty")
         ttl_ms = ttl_to_ms(int(ttl)) if ttl else 0

@@ -159,7 +159,7 @@ def test_first_quoted_cell_may_cross_the_end_of_the_sample(above):
 
 
 def test_carriage_return_that_mysql_does_not_escape_is_text():
-    text = "a:1\tone\r\\\ntwo\na:2\tx\r\n"
+    text = "a:1\tone\r\\\ntwo\na:2\tx\n"
     assert read(text, quoting="backslash")[0] == [("a:1", "one\r\ntwo"), ("a:2", "x")]
     with pytest.raises(BadInput, match="bare carriage return"):
         read("a:1\tx\ra:2\ty\n", quoting="backslash", header=False)
@@ -175,11 +175,35 @@ def test_summary_reports_cells_that_span_lines_and_escapes_that_were_kept():
 
 
 def test_escapes_of_postgresql_and_mysql_are_read_on_request():
-    text = 'a:1\t"x\\ty\\\\\na:2\t\\N\na:3\t\\\\N\na:4\tone\\\ntwo\\\t\\0\r\na:5\t\\n'
+    text = 'a:1\t"x\\ty\\\\\na:2\t\\N\na:3\t\\\\N\na:4\tone\\\ntwo\\\t\\0\na:5\t\\n'
     expected = [("a:1", '"x\ty\\'), ("a:2", None), ("a:3", "\\N"), ("a:4", "one\ntwo\t\0"), ("a:5", "\n")]
     assert read(text, quoting="backslash")[0] == expected
     with pytest.raises(BadInput, match=r"line 2: .* ends with a backslash"):
         read("a:1\tx\na:2\ty\\", quoting="backslash")
+
+
+def test_end_marker_of_pg_dump_is_no_row_and_mixed_line_endings_are_refused():
+    assert read("a:1\tx\r\n\\.\n", quoting="backslash")[0] == [("a:1", "x")]
+    with pytest.raises(BadInput, match="a CR may belong to a value"):
+        read("a:1\tx\r\na:2\ty\n", quoting="backslash")
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "remark"),
+    [
+        ('id|name\na|"quoted"\n', {}, "--quoting none keeps them"),
+        ('"1","x"\n"2",\\N\n', {"header": False}, "--quoting backslash"),
+        ('"1","x"\n', {"header": False, "quoting": "backslash"}, "ENCLOSED BY"),
+        ("id,name\n1,a\nid,email\n2,b\n", {}, "header of a joined file"),
+    ],
+)
+def test_summary_points_to_a_reading_that_may_be_unintended(text, options, remark):
+    assert remark in read(text, **options)[1]
+
+
+def test_second_header_in_another_order_is_refused():
+    with pytest.raises(BadInput, match="line 3: the row repeats the header"):
+        read("id,name\n1,a\nname,id\nb,2\n")
 
 
 @pytest.mark.parametrize("delimiter", ",\t")

@@ -77,7 +77,7 @@ def test_options_select_the_entries(data, options, expected):
 
 
 def test_ttl_option_applies_only_to_rows_without_a_ttl():
-    result = dry_run("key,value,ttl\na,1,5\nb,2,\n", "--ttl-column", "ttl", "--ttl", "9")
+    result = dry_run("key,value,ttl\na,1,5.0\nb,2,\n", "--ttl-column", "ttl", "--ttl", "9")
     assert [json.loads(line)["ttl"] for line in result.stdout.splitlines()] == [5, 9]
 
 
