@@ -64,7 +64,8 @@ def test_old_cluster_is_dumped_and_loaded_and_its_positions_are_checked_after_an
             kv.put("key", "kept")
             assert run("admin", "dump", file, "--namespace", "shop", "--manager", manager).returncode
             succeed("admin", "dump", file, "--manager", manager)
-            succeed("admin", "load", file, "--into", "shop", "--manager", manager)
+            loaded = run("admin", "load", file, "--into", "shop", "--manager", manager)
+            assert (loaded.returncode, "fencing tokens may be lower" in loaded.stderr) == (0, True)
             shutil.copytree(tmp_path / "run/data", tmp_path / "copy")
             with kv.watch("key") as events:
                 kv.put("key", "undone")
