@@ -30,6 +30,7 @@ Script = tuple[str, int]
 
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "compare": [("speed/compare.py --secret", 300)],
+    "deployed": [("speed/deployed.py", 600)],
     "transactions": [("speed/transactions.py", 300)],
     "collections": [("speed/collection_costs.py", 600)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],

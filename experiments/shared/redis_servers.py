@@ -1,7 +1,8 @@
-"""Run in-memory Redis servers on loopback, for comparison with zkv.
+"""Run Redis servers on loopback, for comparison with zkv.
 
-Snapshots and the append-only file are off. All other settings are Redis's defaults, except for some that only speed up
-the start. Replication is asynchronous: a write is acknowledged when the master has it.
+Snapshots are off, and so is the append-only file unless it is asked for. All other settings are Redis's defaults,
+except for some that only speed up the start. Replication is asynchronous: a write is acknowledged when the master has
+it.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ minute."""
 SERVING: Final = {"cluster-node-timeout": 15_000, "repl-ping-replica-period": 10}
 """Settings after that: the defaults of Redis."""
 LOOK_S: Final = 0.02
+CERTIFICATE: Final = "redis.crt"
 
 
 def missing() -> str:
@@ -48,21 +50,43 @@ def versions() -> dict[str, str]:
     return {"redis-server": found["v"], "redis-py": version("redis"), "hiredis": version("hiredis")}
 
 
-def start_redis(children: Children, replicas: int = 0) -> int:
-    """Start one Redis server with this many replicas. Return its port once the replicas are connected."""
+def start_redis(children: Children, replicas: int = 0, *, tls: bool = False, append_only: bool = False) -> int:
+    """Start one Redis server with this many replicas. Return its port once the replicas are connected.
+
+    `tls` encrypts all connections. `append_only` logs each write before its reply, and syncs the log every second.
+    """
     import redis
 
     ports = free_ports(1 + replicas)
+    shared = ["--bind", HOST, "--save", "", "--repl-diskless-sync-delay", "0"]
+    shared += ["--appendonly", "yes" if append_only else "no", *(_tls_options(children) if tls else ())]
     for port in ports:
-        options = ["--bind", HOST, "--port", str(port), "--save", "", "--appendonly", "no"]
-        options += ["--dbfilename", f"{port}.rdb", "--repl-diskless-sync-delay", "0"]
+        directory = children.directory / f"redis{port}"
+        directory.mkdir()
+        options = [*shared, "--tls-port" if tls else "--port", str(port), "--dir", str(directory)]
         if port != ports[0]:
             options += ["--replicaof", HOST, str(ports[0])]
         children.start_listening(f"redis{port}", ["redis-server", *options], port)
-    with redis.Redis(HOST, ports[0], socket_timeout=2 * FORM_S) as link:
+    with redis.Redis(**client_options(children, ports[0], tls=tls), socket_timeout=2 * FORM_S) as link:
         link.set("ready", 1)
         _until("a replica does not connect", lambda: link.wait(replicas, 100) == replicas)
     return ports[0]
+
+
+def client_options(children: Children, port: int, *, tls: bool) -> dict[str, Any]:
+    """Return the arguments with which redis-py connects to a server of `start_redis`."""
+    encryption = {"ssl": True, "ssl_ca_certs": str(children.directory / CERTIFICATE)} if tls else {}
+    return {"host": HOST, "port": port, **encryption}
+
+
+def _tls_options(children: Children) -> list[str]:
+    """Create a self-signed certificate, and return the options of a server that accepts only TLS."""
+    certificate, key = (str(children.directory / name) for name in (CERTIFICATE, "redis.key"))
+    command = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=redis"]
+    command += ["-addext", f"subjectAltName=IP:{HOST}", "-out", certificate, "-keyout", key]
+    subprocess.run(command, capture_output=True, check=True)
+    files = ["--tls-cert-file", certificate, "--tls-key-file", key, "--tls-ca-cert-file", certificate]
+    return ["--port", "0", *files, "--tls-auth-clients", "no", "--tls-replication", "yes"]
 
 
 class RedisServers(Closing):

@@ -151,17 +151,18 @@ def redis_turns(stack: ExitStack, *, pooled: bool = False) -> dict[str, Turn]:
     }
 
 
+def replicate(pipeline: Any) -> None:
+    """Execute a pipeline of redis-py, and wait in the same round trip until two replicas have its writes."""
+    if pipeline.wait(2, 1000 * TIMEOUT_S).execute()[-1] != 2:
+        raise RuntimeError("a Redis replica did not acknowledge a write")
+
+
 def redis_wait_turns(stack: ExitStack) -> dict[str, Turn]:
     """Start one Redis server with two replicas and return its turns by call. Writes wait for both replicas."""
     import redis
 
     client = stack.enter_context(redis.Redis(HOST, redis_servers.start_redis(stack.enter_context(Children()), 2)))
     pipeline: Any = client.pipeline(transaction=False)
-
-    def replicate(queued: Any) -> None:
-        if queued.wait(2, 1000 * TIMEOUT_S).execute()[-1] != 2:
-            raise RuntimeError("a Redis replica did not acknowledge a write")
-
     turns = batch_turns(lambda items: replicate(pipeline.mset(items)), client.mget)
     return turns | {"put": timed(lambda key: replicate(pipeline.set(key, VALUE)))}
 

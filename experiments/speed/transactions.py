@@ -34,6 +34,7 @@ from zkv.core.shardmap import shard_of
 
 ACCOUNTS: Final = [f"account:{number}" for number in range(100)]
 PARTS: Final = ("cost", "calls", "audit", "range")
+SHARDS: Final = ClusterSettings().shards
 TELLERS: Final = 8
 AUDITS: Final = 20
 CALLS: Final = (400, 2000)
@@ -46,6 +47,11 @@ def transfer(tx: Transaction, source: Any, target: Any) -> None:
     tx.put(target, tx.get(target, 0) + 1)
 
 
+def in_other_shard(key: str) -> str:
+    """Return an account that is not in the shard of this key."""
+    return next(account for account in ACCOUNTS if shard_of(account, SHARDS) != shard_of(key, SHARDS))
+
+
 def median_us(turns: dict[str, Turn], rounds: int) -> dict[str, int]:
     """Return the median time of a call of each side, in microseconds."""
     return {side: round(1e6 / statistics.median(rates)) for side, rates in interleave(turns, rounds).items()}
@@ -56,11 +62,6 @@ def cost(durability: str, rounds: int) -> None:
         home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zkv-transactions-"))
         options: dict[str, Any] = {} if durability == "memory" else {"data_dir": home, "durability": durability}
         kv = stack.enter_context(stack.enter_context(LocalCluster(3, 3, **options)).client(timeout_s=TIMEOUT_S))
-        shards = ClusterSettings().shards
-
-        def in_other_shard(key: str) -> str:
-            return next(account for account in ACCOUNTS if shard_of(account, shards) != shard_of(key, shards))
-
         turns = {
             "get": timed(kv.get),
             "put": timed(lambda key: kv.put(key, 1)),
