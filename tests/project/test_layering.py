@@ -1,6 +1,7 @@
 """The structure of the package: imports point one way, folders stay small, and runtimes do not reach into cores."""
 
 import ast
+import re
 import importlib
 import subprocess
 import sys
@@ -64,6 +65,12 @@ def test_every_folder_is_described_and_has_at_most_16_modules():
     sizes = Counter(path.parent for path in FILES.values())
     assert {folder: size for folder, size in sizes.items() if size > 16} == {}
     assert [folder for folder in sizes if not ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes()))] == []
+
+
+def test_routes_are_not_compared_by_exact_type():
+    """The route of a direct connection is a subclass of its role's, so such a test would miss the role (SAFETY 38)."""
+    exact = re.compile(r"type\(.*\) (is|is not|==|!=|in|not in) \(?(Client|Reader|Direct)Route")
+    assert [path.name for path in FILES.values() if exact.search(path.read_text(encoding="utf-8"))] == []
 
 
 def test_node_runtime_neither_reads_the_state_of_its_core_nor_assigns_to_the_core():

@@ -168,7 +168,7 @@ class FastPath:
             or (type(value) is ExtType and is_header(value))
             or (value is None and op in operations.TAKES_VALUE)
             or ttl_ms > TTL_LIMIT_MS
-            or type(source) is ReaderRoute
+            or isinstance(source, ReaderRoute)
             or session is None
             or (client, batch) in storage.sessions.refused_attempts
             or batch in session.records

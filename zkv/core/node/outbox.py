@@ -53,7 +53,7 @@ class Outbox:
             return  # executed before the WAL failed; the client retries or reports an unknown outcome (SAFETY 34)
         if (
             reply.entries
-            and type(reply.route) is DirectRoute
+            and isinstance(reply.route, DirectRoute)
             and size_of_all_stored(reply.entries) > _DIRECT_ENTRY_BYTES
         ):
             self._refuse_direct(reply)  # without building the body
@@ -62,7 +62,7 @@ class Outbox:
             reply.withhold()
         reply.truncate()
         body = reply.body(self._context.now_ms)
-        if type(reply.route) is DirectRoute and HEADER.size + len(body) > DIRECT_BYTES:
+        if isinstance(reply.route, DirectRoute) and HEADER.size + len(body) > DIRECT_BYTES:
             self._refuse_direct(reply)
             return
         if len(body) > wire.SMALL_BYTES:

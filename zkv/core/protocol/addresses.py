@@ -14,7 +14,8 @@ PUBLISH: Final = 1
 class ClientRoute(bytes):
     """The route of a connection authenticated with a client's CURVE key, which only gives access to data (`access`).
 
-    A plain `bytes` route belongs to a member, or to any peer if the cluster has no secret.
+    Any other route belongs to a member, or to any peer if the cluster has no secret. Test for a role with `isinstance`,
+    because the routes of direct connections are subclasses.
     """
 
     __slots__ = ()
@@ -33,6 +34,30 @@ class DirectPeer(int):
 
 
 class DirectRoute(bytes):
-    """The route of an incoming direct connection. It exists only in a cluster without a secret."""
+    """The route of an incoming direct connection."""
 
     __slots__ = ()
+
+
+class DirectClientRoute(DirectRoute, ClientRoute):
+    """The route of a client's direct connection, in a cluster with a secret."""
+
+    __slots__ = ()
+
+
+class DirectReaderRoute(DirectRoute, ReaderRoute):
+    """The route of a read-only client's direct connection."""
+
+    __slots__ = ()
+
+
+_DIRECT_ROUTES: Final[dict[type[bytes], type[DirectRoute]]] = {
+    bytes: DirectRoute,
+    ClientRoute: DirectClientRoute,
+    ReaderRoute: DirectReaderRoute,
+}
+
+
+def direct_route(name: bytes, origin: bytes) -> DirectRoute:
+    """Return the route `name` of a direct connection that has the identity of the ROUTER route `origin` (SAFETY 38)."""
+    return _DIRECT_ROUTES[type(origin)](name)

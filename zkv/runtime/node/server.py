@@ -278,7 +278,7 @@ class NodeServer:
             if wal is not None:
                 out = self._write_wal(wal, out)
             for to, frame in out:
-                if type(to) is DirectRoute:
+                if isinstance(to, DirectRoute):
                     listener.send(to, frame)
                 elif not (type(to) is DirectPeer and links.send(to, frame)):
                     self._send(((to, frame),))
@@ -313,7 +313,7 @@ class NodeServer:
         if self._partition is not None and self._partition.active:
             out = self._partition.filter_outgoing(out)
         for address, frame in out:
-            if type(address) is DirectRoute:
+            if isinstance(address, DirectRoute):
                 self._direct.send(address, frame)
             elif isinstance(address, bytes):
                 self._reply(address, frame)

@@ -70,7 +70,7 @@ class Deduplicator:
         The session stays, so that its watermark refuses delayed duplicates. Return whether the release is new.
         """
         session = self.state.storage.sessions.find(client)
-        if session is None or watermark <= session.forwarded or type(source) is ReaderRoute:
+        if session is None or watermark <= session.forwarded or isinstance(source, ReaderRoute):
             return False
         session.forwarded = watermark
         part = NoOpResultsPart(client, 0, watermark, (), (), b"", (), ())

@@ -109,7 +109,7 @@ class Dispatcher:
     def _is_refused(self, request: ClientRequest, reply: PendingReply, busy_ms: int) -> bool:
         """Refuse a request if no handler may serve it. Return whether it was refused."""
         state, admission = self.state, self.admission
-        if reply.writes and type(reply.route) is ReaderRoute:
+        if reply.writes and isinstance(reply.route, ReaderRoute):
             state.stats.rejections.counts["read-only"] += 1  # a usage error, so the connection stays open
             state.outbox.send(reply.route, messages.Refused(reply.request, wire.FORBIDDEN, ONLY_READS))
         elif state.now_ms > reply.deadline_ms:
