@@ -77,7 +77,7 @@ lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and .ci/constrain
 	    --custom-compile-command 'make lock' --output-file .ci/constraints-lowest.txt setup.py \
 	    --constraint <(echo 'pyparsing < 3.3  # warns about calls in matplotlib 3.8')
 
-audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org)
+audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org; misses the libzmq and libsodium in pyzmq's wheel)
 	@$(INSTALL) pip-audit
 	@$(PY) -m pip_audit --strict --no-deps --disable-pip --requirement constraints.txt
 

@@ -56,13 +56,11 @@ _LIMITS: Final = {
     "core.node.serving.validation": "OPS_LIMIT PAGES_LIMIT",
     "core.node.serving.scan": "PAGE_KEYS PAGE_BYTES REPLY_BYTES MAX_SCANS",
     "core.node.serving.watch": "WAIT_MS REPLY_EVENTS POLLS_LIMIT",
-    "core.node.serving.sessions": "RECORDS_LIMIT OPERATIONS_LIMIT SESSIONS_LIMIT",
-    "core.node.serving.fair_queue": "SENDER_BYTES WAITING_BYTES",
-    "core.node.replication.primary": "REPLIES_LIMIT",
-    "core.node.replication.streams": "WINDOW_BATCHES WINDOW_BYTES",
+    "core.node.serving.sessions": "RECORDS_LIMIT OPERATIONS_LIMIT",
+    "core.node.serving.fair_queue": "SENDER_BYTES",
     "values": "DEPTH_LIMIT",
 }
-"""Module below `zkv` -> its constants that the page lists."""
+"""Module below `zkv` -> its constants that the page lists, which are those that the author of a client needs."""
 
 
 def _matching(module: ModuleType, pattern: str) -> list[Row]:

@@ -57,9 +57,8 @@ accept a number or a `timedelta`.
 """
 
 ASYNC: Final = """\
-`AsyncClient` has the same constructor and methods as [`Client`](#client), with the same arguments, results and errors.
-Tasks may share it, and it is bound to the loop in which it is first used. Its methods return coroutines, except for
-these, which return immediately:
+`AsyncClient` has the same constructor, methods and errors as [`Client`](#client). Tasks may share it, and it is bound
+to the loop in which it is first used. Its methods return coroutines, except for these, which return immediately:
 
 - `pipeline()`: use the `AsyncPipeline` with `async with`, or call `await p.execute()`.
 - `scan()`: iterate with `async for`.
@@ -72,8 +71,7 @@ these, which return immediately:
 - `stats()`.
 
 The function of `transact` receives an `AsyncTransaction`, which has the methods of `Transaction` as coroutines. `Map`
-has no asynchronous version. The guide describes the effects of a
-[cancellation](../guide/client.md#interrupts-and-cancellation).
+has no asynchronous version.
 """
 
 PIPELINE: Final = """\
@@ -168,8 +166,7 @@ def to_markdown() -> str:
             *_methods(LocalCluster, _public(LocalCluster)),
         ],
     }
-    contents = "**Contents**: " + " · ".join(f"[{name}](#{name.lower()})" for name in sections)
-    parts = [HEAD, contents, *(part for section in sections.values() for part in section)]
+    parts = [HEAD, *(part for section in sections.values() for part in section)]
     return "\n\n".join(part.strip("\n") for part in parts if part.strip()) + "\n"
 
 

@@ -1,7 +1,19 @@
 """Finds the blocks of code in pages of the documentation, runs those in Python, and compares what pages show as output.
 
-CONTRIBUTING.md has the rules for writers. As a program, `python pages.py PAGE [LINE]` runs the `pycon` blocks of a page
-as one session, or the `python` block at that line; tracebacks name the page and its lines.
+A block is run according to its tag:
+
+- `console`: the commands after `$ ` run in one shell for each page, and their output is compared. `…` matches anything;
+  versions, pids, ports, times and sizes may differ.
+- `python`: each block is a program. A comment after an expression gives its value, optionally followed by `; ` and
+  words.
+- `pycon`: all blocks of a page form one session.
+- `json` and `ini` blocks are parsed, and `text` blocks are not run.
+
+A block that begins with `# NAME.py` or another file name is saved for the commands below it. Mark a block that cannot
+run with `<!-- not run: reason -->`.
+
+As a program, `python pages.py PAGE [LINE]` runs the `pycon` blocks of a page as one session, or the `python` block at
+that line; tracebacks name the page and its lines.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Every block of code in the documentation runs as it is written, and prints what the page says. None may hang.
 
-CONTRIBUTING.md says what each kind of block is, and how a page says that one is not run. All blocks of a page run in
+`pages.py` says what each kind of block is, and how a page says that one is not run. All blocks of a page run in
 one shell, where possible in a network namespace of its own: so a page can use the default port, as its reader does.
 """
 

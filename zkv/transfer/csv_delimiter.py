@@ -3,6 +3,8 @@
 A reading *explains* the lines of the rows that it splits without leaving another delimiter's quotes in a cell. The real
 delimiter explains every line of a well-formed file, so a reading is dropped only for one that explains more. The widths
 of rows play no part, because a damaged row must be reported and not explained away.
+
+The extensions `.tsv`, `.tab` and `.psv` settle a doubt.
 """
 
 from __future__ import annotations

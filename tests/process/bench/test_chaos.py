@@ -18,7 +18,7 @@ import pytest
 
 from tests.process.support import WAIT_S, command, environment, eventually
 from tests.support.wording import check_wording
-from zkv.bench.chaos import check
+from zkv.bench.chaos import check, history_export
 from zkv.bench.chaos import recorder as records
 from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
@@ -31,7 +31,6 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux to inspect processes"),
 ]
 
-FORMATS = Path(__file__).resolve().parents[3] / "docs/internals/formats.md"
 SHARDS = 4
 PLAIN, TTL, COUNT = "plain-0001-7", "ttl-0001-7", "count-0001-7"
 
@@ -90,8 +89,8 @@ def test_ctrl_c_does_not_end_a_worker_that_is_starting(local_cluster: Any, tmp_p
 
 def check_history(lines: list[dict[str, Any]]) -> None:
     """Check that the lines have the documented fields, and that those suffice to check the order of versions."""
-    described = FORMATS.read_text().partition("## The history of a ")[2]
-    fields = re.findall(r"^\| `(\w+)` \|", described, re.MULTILINE)
+    described = history_export.__doc__
+    fields = re.findall(r"^- `(\w+)`:", described, re.MULTILINE)
     assert lines
     assert all(list(line) == fields for line in lines)
     by_key = defaultdict(list)

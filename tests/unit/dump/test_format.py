@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -138,8 +139,8 @@ def test_bytes_match_documented_example() -> None:
     writer.entries(Entries(0, 1, ["a"], wire.pack_u64([5]), [1], wire.pack_u64([0])))
     writer.end(0, 1, 5)
     writer.foot()
-    shown = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text().partition("<!-- the example -->")[2]
-    lines = [line.partition("  ")[0] for line in shown.split("```")[1].splitlines()[1:]]
+    vectors = tomllib.loads((Path(__file__).parents[2] / "docs/protocol-vectors.toml").read_text(encoding="utf-8"))
+    lines = [line.partition("#")[0] for line in vectors["dump"]["one-key"].splitlines()]
     assert bytes.fromhex("".join(lines)) == sink.getvalue()
 
 

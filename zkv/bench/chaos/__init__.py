@@ -11,4 +11,20 @@
 - `check`: finds violations in those files.
 - `outages`: measures how long each kind of fault made clients wait.
 - `history_export`: writes the history for external checkers.
+
+The bank and the warehouse add 30% and 45% to the calls of `--per-s`. These fields of the JSON report count violations
+of the following conditions; their other fields count what was checked.
+
+- `bank.wrong_totals`: every audit and every dump has the opening total, and no negative balance.
+- `bank.cycles`: one serial order of the list transactions explains all reads and respects real time.
+- `bank.locks_left`: within 20 seconds of the last client's death, no transaction is open, and every account can be
+  written.
+- `warehouse.item_violations`: one serial order of all calls explains every result and respects real time. No item is
+  lost, doubled, taken twice or out of order, and no read shows a part of a transaction.
+- `warehouse.job_violations`: every job is completed exactly once, together with the other write of its transaction.
+  First attempts are delivered in order, no two workers hold a job at once, and attempts are counted correctly.
+
+A call that was interrupted has an unknown outcome, so it may take effect at any later time, or never. If that leaves
+too many orders to try for a group of keys, the group counts as `undecided`, and is checked only for invented, lost and
+doubled items.
 """

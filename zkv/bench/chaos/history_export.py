@@ -1,7 +1,23 @@
 """Export the history of a chaos test as JSON lines, one per operation, for checkers that are independent of zkv.
 
-The operations on each key are consecutive, in the order in which they started. docs/internals/formats.md describes
-the fields.
+The operations on each key are consecutive, in the order in which they started. All times are milliseconds on one
+clock. The fields are:
+
+- `client`: the calling process.
+- `kind`: `put`, `get`, `get stale`, `exists`, `delete`, `touch`, `incr` (by `value`) or `append` (of a space and
+  `value`).
+- `key`: `ttl-` keys may expire. `count-` and `log-` keys are only incremented and appended to; their final deletion is
+  omitted.
+- `value`: a unique name for the value written or read; null if the key was missing.
+- `begin_ms`: the start of the call.
+- `end_ms`: its end; null if there was no reply, so that it may take effect at any later time, or never.
+- `outcome`: `ok`, `unmet` (nothing changed), `not done` or `unknown`, which includes writes with `ack="primary"`.
+- `version`: the version written or found; 0 or null if unknown.
+- `result`: the result of `incr` or `append`.
+- `ttl_ms`: the TTL that was set, or null.
+
+Reads by scans and dumps appear as a `get` that lasts for the whole scan. Apart from `get stale` and expiring keys, the
+history of each key must be linearizable.
 """
 
 from __future__ import annotations

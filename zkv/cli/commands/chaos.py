@@ -38,7 +38,7 @@ The test starts three clusters with ten nodes in total on this machine. It needs
 or SIGTERM stops it early, and the history so far is still checked and reported. A second signal aborts it.
 
 --history writes one line of JSON per operation on the main cluster, for external checkers. The fields (client,
-kind, key, value, begin_ms, end_ms, outcome, version and others) are described in docs/internals/formats.md.
+kind, key, value, begin_ms, end_ms, outcome and others) are described by `pydoc zkv.bench.chaos.history_export`.
 
 Exit status: 0 no guarantee was violated; 1 a guarantee was violated, and the report says which one and where the
 records and logs are; 2 usage error; 3 the history could not be written; 130 aborted by Ctrl-C, 143 by SIGTERM.

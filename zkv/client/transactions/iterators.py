@@ -3,6 +3,8 @@
 An iterator does not tell how far it has advanced, so the function gets a proxy that counts. Skipping items is harmless
 for a source of ids, and loses data for a source of rows. A run that reaches the end has wanted all items, so that is an
 error; a run that takes only some gets a warning.
+
+There is no warning for `itertools.count` and `cycle`.
 """
 
 from __future__ import annotations

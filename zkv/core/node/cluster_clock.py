@@ -12,6 +12,8 @@ and a clock that is slightly behind never expires a key early.
 A reply does not identify its request, so a late reply to an earlier request can make an exchange look faster than it
 was. The lower bound holds regardless, and no reply is older than the node's very first request. For `SETTLING_MS`, the
 offset therefore rises at once to any lower bound that is consistent with that first request.
+
+Cluster time starts from the manager's wall clock when the cluster is created, and then advances with monotonic clocks.
 """
 
 from __future__ import annotations

@@ -22,7 +22,8 @@ from zkv.core.transport.rtt import RoundTrip
 
 WINDOW_BATCHES: Final = 4096
 WINDOW_BYTES: Final = 64 * 1024 * 1024
-"""Limits on unacknowledged batches. Beyond either, the sender refuses writes that would go to this peer."""
+"""Limits on unacknowledged batches. Beyond either, the sender refuses writes that would go to this peer. An append
+counts as its whole value."""
 RESEND_MS: Final = 100.0
 """Retransmission timeout, in addition to one round trip. It doubles, up to `RESEND_MAX_MS`, until an acknowledgement
 arrives.
