@@ -19,16 +19,16 @@ from zkv.core import operations
 from zkv.core.client.batches import picker
 from zkv.core.client.calls import Batch, BatchAttempt, BatchKind
 from zkv.core.client.failure_outcome import state_of
-from zkv.core.client.links import Link
+from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.liveness import HELLO_MS, Liveness
 from zkv.core.client.retry_policy import RetryBudget, backoff_ms
 from zkv.core.client.routing import Router
 from zkv.core.client.state import ClientState
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.addresses import MANAGER, DirectPeer
 from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
-from zkv.core.transport.direct import DIRECT_WAIT_MS
+from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_REPEAT_MS, DIRECT_WAIT_MS
 from zkv.core.transport.fragments import Fragments
 
 WINDOW: Final = 8
@@ -56,6 +56,11 @@ The timeout of a large attempt keeps doubling, because retries slow down a busy 
 """
 MIB_MS: Final = 100.0
 """Additional timeout for each MiB of a request."""
+DIRECT_OPS: Final = operations.PACKED - {operations.LOCK}
+"""Operations for which the general path may use the direct connection, such as a step that goes to several shards.
+
+Their replies are usually short and prompt, whereas a LOCK waits for other transactions.
+"""
 
 
 class Sender:
@@ -83,11 +88,17 @@ class Sender:
         self._budget = RetryBudget()
         self._turns: dict[int, None] = {}
         """The nodes with queued attempts that their windows allow, in the order in which they are served."""
+        self._is_alone = False
+        """Whether the client has a single call. With more, some would have to wait for a direct request's reply."""
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def send(self) -> bool:
-        """Send to each node what its window allows. Return whether `STEP_OPS` left some of it for the next step."""
+    def send(self, calls: int) -> bool:
+        """Send to each node what its window allows. Return whether `STEP_OPS` left some of it for the next step.
+
+        `calls` is the number of the client's unfinished calls.
+        """
+        self._is_alone = calls == 1
         for boot, link in self.state.links.items():
             if link.direct_request is not None:
                 if self.state.now_ms < self._repeat_ms(boot, link):
@@ -117,6 +128,8 @@ class Sender:
 
     def _may_send_queued(self, link: Link) -> bool:
         """Return whether the link has a queued attempt that its window allows."""
+        if link.direct_request is not None:
+            return False
         return bool(link.queue) and (link.queue[0].op in operations.LONG_POLLS or self._occupied(link) < WINDOW)
 
     def _repeat_ms(self, boot: int, link: Link) -> float:
@@ -203,7 +216,7 @@ class Sender:
             if not attempt.indices:
                 return
         deadline_ms = batch.deadline_ms()
-        request = self.new_number()
+        request, direct = self.new_number(), self._direct_peer(boot, link, attempt)
         self.register(link, request, attempt, state.now_ms)
         assert link.offset_ms is not None
         op: int | bytes = attempt.op
@@ -237,7 +250,26 @@ class Sender:
         if is_idle_watch or attempt.op == operations.AWAIT:
             attempt.timeout_ms += min(wire.IDLE_POLL_MS, deadline_ms - state.now_ms)
         attempt.timeout_ms += len(body) // 2**20 * MIB_MS
-        state.send_packed(boot, wire.REQUEST, body)
+        if direct is None or len(body) + wire.HEADER.size > DIRECT_BYTES:
+            state.send_packed(boot, wire.REQUEST, body)
+            return
+        state.send_packed(direct, wire.REQUEST, body)
+        repeat_ms = min(state.now_ms + DIRECT_REPEAT_MS, (state.now_ms + deadline_ms) / 2)
+        link.direct_request = DirectRequest(state.out[-1][1], state.now_ms, repeat_ms)
+        state.due_ms = min(state.due_ms, repeat_ms)
+
+    def _direct_peer(self, boot: int, link: Link, attempt: BatchAttempt) -> DirectPeer | None:
+        """Return the address of the direct connection if an attempt may take it (SAFETY 24), and otherwise None."""
+        if (
+            not self._is_alone
+            or attempt.op not in DIRECT_OPS
+            or not link.is_answered
+            or link.in_flight
+            or link.waiting
+            or self.state.now_ms < link.direct_after_ms
+        ):
+            return None
+        return self.state.direct.get(boot)
 
     # --- periodic tasks --------------------------------------------------------------------------------------------
 

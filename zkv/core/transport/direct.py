@@ -2,8 +2,8 @@
 
 ZeroMQ passes every frame through an I/O thread at each end, which costs more than a single operation does. A runtime
 may therefore also keep a plain TCP connection to a node, which the calling thread reads and writes itself. It carries
-single requests, small batches, and their replies. It is only an optimisation: it may be absent, break or stall at any
-moment, and everything that it loses is sent again on the DEALER.
+single requests, the steps of transactions, small batches, and their replies. It is only an optimisation: it may be
+absent, break or stall at any moment, and everything that it loses is sent again on the DEALER.
 
 The runtime tells its core whether the connection is up, and the core chooses it by addressing a frame to a
 `DirectPeer`. The two connections can overtake each other, so the cores keep these invariants:
