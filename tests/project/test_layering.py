@@ -1,8 +1,8 @@
 """The structure of the package: imports point one way, folders stay small, and runtimes do not reach into cores."""
 
 import ast
-import re
 import importlib
+import re
 import subprocess
 import sys
 from collections import Counter
