@@ -1,7 +1,7 @@
 """Compare immediate retries with zkv's backoff and retry budget in an overloaded cluster.
 
 This is a queueing model in simulated time. On one machine, real nodes and the clients that overload them would compete
-for the CPU and distort the result. The retry policy (zkv/core/client/retry_policy.py) and the timeouts are zkv's own.
+for the CPU and distort the result. The timeouts and the policy (zkv/core/transport/retry_policy.py) are zkv's own.
 
 Three nodes can each serve 500 requests per second and receive 80 % of that. After 10 s, one of them stalls for 3 s. A
 request that times out is sent to the next node, while the previous node still works on it. Clients retry immediately,
@@ -31,8 +31,8 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from tests.support.measuring import percentile
-from zkv.core.client.retry_policy import RetryBudget, backoff_ms
 from zkv.core.client.sending import ATTEMPT_MAX_MS, ATTEMPT_MS
+from zkv.core.transport.retry_policy import RetryBudget, backoff_ms
 
 NODES: Final = 3
 PER_S: Final = 500.0

@@ -46,6 +46,7 @@ from zkv.client.transactions.function import check_call, run_function
 from zkv.client.transactions.interface import AsyncTransaction
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import AsyncWatch
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -383,20 +384,31 @@ class AsyncClient(
         if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
         if kind is One or kind is Many or kind is FetchMap:
-            timeout_ms = self._timeout_ms(plan.timeout_s)
+            timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
-                connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
+                connection = self._connection
+                # A connection that is gathering operations has been checked in this turn of the loop.
+                if connection is None or not connection.gathering or connection.failed or self._user.closed:
+                    connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
-                call = call_of(sent, start_ms, timeout_ms)
                 try:
-                    await connection.perform(call, self._user)
+                    if kind is One and (connection.gathering or connection.expects_more):
+                        done = await connection.perform_in_turn(sent, self._user, start_ms, start_ms + timeout_ms)
+                        if type(done) is OpResult and self._on_call is None:
+                            return sent.finish(done, connection.core.state.map)
+                        call = done if isinstance(done, Call) else call_of(sent, start_ms, timeout_ms)
+                        if isinstance(done, OpResult):
+                            call.results[0], call.pending = done, 0
+                    else:
+                        call = call_of(sent, start_ms, timeout_ms)
+                        await connection.perform(call, self._user)
                     if self._on_call is not None:
                         with self._reporting(call):
                             return outcome_of(sent, call, connection.map, self.manager)
                     return outcome_of(sent, call, connection.map, self.manager)
                 except ConnectionRetired:
-                    if now_ms() >= call.deadline_ms:
+                    if now_ms() >= start_ms + timeout_ms:
                         raise
         if kind is Invoke:
             result = plan.function()

@@ -407,6 +407,23 @@ class RecordingAsyncConnection(AsyncConnection):
             raise
         self.recorder.record_call(call, start_ms)
 
+    async def perform_in_turn(
+        self, single: SingleOp, user: ConnectionUser, started_ms: float, deadline_ms: float
+    ) -> OpResult | Call:
+        """Run one operation together with those of other coroutines, and record it."""
+        start_ms, call = self.recorder.now_ms(), single_call(single, started_ms, deadline_ms)
+        try:
+            done = await super().perform_in_turn(single, user, started_ms, deadline_ms)
+        except ConnectionRetired:
+            raise  # the call had no effect, and the client repeats it
+        except BaseException:
+            self.recorder.record_abandoned(call, start_ms)
+            raise
+        if isinstance(done, OpResult):
+            call.results[0], call.pending = done, 0
+        self.recorder.record_call(done if isinstance(done, Call) else call, start_ms)
+        return done
+
 
 class RecordingAsyncClient(AsyncClient):
     """An asynchronous client whose calls are all recorded."""

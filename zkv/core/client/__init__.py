@@ -7,9 +7,9 @@ batches             queues small operations and splits large calls, to form batc
 routing             assigns operations to nodes and batches, and releases the results of finished batches
 replica_selection   chooses the replica for a read, and budgets hedged reads
 sending             sends attempts, times them out and retries them
-retry_policy        backoff and the retry budget
 links               the state of the link to one node
 fast_path           sends a single operation when nothing else is in flight
+turns               runs the single operations of many coroutines as one call
 feature_gate        holds back operations until their feature is enabled
 liveness            pings the manager and silent nodes
 pending_peers       tracks the peers that owe a reply, and the probes of their ports

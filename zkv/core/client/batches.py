@@ -45,6 +45,19 @@ class OpQueue:
             self.operands.append(call.operands[position])
         self.ttls.append(0 if call.ttls is None else call.ttls[position])
 
+    def extend(self, call: Call, positions: Sequence[int], shards: Sequence[int]) -> None:
+        """Add several operations of a call. `shards` has the shard of each of the call's keys."""
+        pick = picker(positions)
+        self.calls += [call] * len(positions)
+        self.positions += positions
+        self.shards += pick(shards)
+        self.keys += pick(call.keys)
+        if call.values is not None:
+            self.values += pick(call.values)
+        if call.operands is not None:
+            self.operands += pick(call.operands)
+        self.ttls += [0] * len(positions) if call.ttls is None else pick(call.ttls)
+
     def take(self, max_ops: int, max_bytes: int) -> OpQueue:
         """Remove and return the first operations that fit into one batch."""
         first = OpQueue()

@@ -310,11 +310,12 @@ class Batch:
 
     def open_indices_of(self, call: Call) -> Sequence[int]:
         """Return the indices of the unfinished operations of `call`."""
-        return (
-            self.open_indices()
-            if self.call is call
-            else [index for index in self.open_indices() if self.owner(index) is call]
-        )
+        if self.call is call:
+            return self.open_indices()
+        if call.count == 1 and not self.done:  # thousands of single operations may be cancelled at once
+            index = self.calls.index(call)
+            return (index,) if self.remaining is None or index in self.remaining else ()
+        return [index for index in self.open_indices() if self.owner(index) is call]
 
     def deadline_ms(self) -> float:
         """Return the earliest deadline of the unfinished calls.

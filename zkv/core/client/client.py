@@ -33,10 +33,10 @@ from zkv.core.client.fast_path import FastPath
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.liveness import CONTACT_MAX_MS, PULL_MS, REPORT_AFTER_MS, Liveness
 from zkv.core.client.pending_peers import Denial, PendingPeers
-from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.routing import Releases, Router
 from zkv.core.client.sending import Sender
 from zkv.core.client.state import ClientState
+from zkv.core.client.turns import Turns
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
@@ -46,6 +46,7 @@ from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import UP, ShardMap, shard_of
 from zkv.core.transport.direct import DIRECT_PAUSE_MS
 from zkv.core.transport.fragments import Fragments
+from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 
 RESULT_LOST: Final = {
     wire.EXPIRED: "the session expired on the server",
@@ -58,7 +59,8 @@ class ClientCore:
     """The client's side of the protocol.
 
     `submit` starts a call. `send_fast` is a shortcut that can be used if nothing else is in flight (see `fast_path`).
-    The runtime calls `step` until the call is done, or reads `finished` after each step.
+    `turns` starts the single operations of many coroutines as one call. The runtime calls `step` until the call is
+    done, or reads `finished` after each step.
 
     Two options affect reads that any replica may serve: `hedging` sends a slow read to a second replica, and `sticky`
     always prefers the same replica of a shard.
@@ -80,6 +82,7 @@ class ClientCore:
         """The unfinished calls, as an ordered set."""
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
         self.send_fast, self.receive_fast = self.fast_path.send_call, self.fast_path.receive_call
+        self.turns = Turns(self.state, self.router, self.calls, self._admit, self.submit)
         self._next_wake_ms = 0.0
         self.gone = False
         """Whether the whole cluster is gone. A core is tied to one cluster, so the runtime then needs a new one."""
@@ -142,11 +145,7 @@ class ClientCore:
 
     def submit(self, call: Call) -> Call:
         """Start a call. Its requests are sent by the next `step`."""
-        if self.fast_path.in_flight is not None:
-            self._leave_fast_path()
-        self.calls[call] = None
-        if call.deadline_ms < self._deadline_ms:
-            self._deadline_ms = call.deadline_ms
+        self._admit(call)
         primaries, op, gate = self.router.primaries, call.op, self.state.gate
         plain = type(op) is int and op not in operations.REPLICA_READS and op not in gate.closed_ops
         if (
@@ -161,6 +160,14 @@ class ClientCore:
         else:
             self._unrouted.append(call)
         return call
+
+    def _admit(self, call: Call) -> None:
+        """Add a call to the unfinished calls."""
+        if self.fast_path.in_flight is not None:
+            self._leave_fast_path()
+        self.calls[call] = None
+        if call.deadline_ms < self._deadline_ms:
+            self._deadline_ms = call.deadline_ms
 
     def _leave_fast_path(self) -> None:
         """Move the call that is on the fast path to the general path."""
@@ -219,6 +226,7 @@ class ClientCore:
         """Fail all calls, because no reply can be expected."""
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
+        self.turns.split_expiring(float("inf"))
         for call in [call for call in self.calls if not call.done]:
             self._fail(call, lambda shard, _, unknown: Failure(kind, reason, unknown, shard))
             self.calls.pop(call, None)
@@ -239,6 +247,7 @@ class ClientCore:
 
     def _expire_calls(self) -> None:
         self._deadline_ms = float("inf")
+        self.turns.split_expiring(self.state.now_ms)
         for call in list(self.calls):
             if self.state.now_ms >= call.deadline_ms:
                 self._fail(call, partial(self._expiry_failure, call))
@@ -291,6 +300,8 @@ class ClientCore:
         has_more = self.sender.send(len(self.calls))
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
+        if self.turns.running:
+            self.turns.settle()
         for call in state.finished:
             self.calls.pop(call, None)
         out, state.out = state.out, []

@@ -80,9 +80,7 @@ class Router:
             op = self._read_op_for(boot, shard, op)
         else:
             boot = self.primaries[shard]
-        timeout_class = int(call.deadline_ms - call.started_ms).bit_length()
-        columns = call.values is not None, call.operands is not None
-        kind = wire.new_tuple(BatchKind, (op, call.ack, any_replica, timeout_class, columns))
+        kind = self.kind_of(call, op, any_replica=any_replica)
         link = self.state.links.get(boot)
         if link is None:
             link = self.state.links[boot] = Link()
@@ -90,6 +88,13 @@ class Router:
         if queued is None:
             queued = link.small_ops[kind] = OpQueue()
         queued.add(call, position, shard)
+
+    @staticmethod
+    def kind_of(call: Call, op: int, *, any_replica: bool) -> BatchKind:
+        """Return the kind of the shared batches that can carry the operations of `call` as `op`."""
+        timeout_class = int(call.deadline_ms - call.started_ms).bit_length()
+        columns = call.values is not None, call.operands is not None
+        return wire.new_tuple(BatchKind, (op, call.ack, any_replica, timeout_class, columns))
 
     def _route_own_batches(self, call: Call) -> None:
         """Split a call into batches of its own, by node."""

@@ -21,7 +21,6 @@ from zkv.core.client.calls import Batch, BatchAttempt, BatchKind
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.liveness import HELLO_MS, Liveness
-from zkv.core.client.retry_policy import RetryBudget, backoff_ms
 from zkv.core.client.routing import Router
 from zkv.core.client.state import ClientState
 from zkv.core.protocol import wire
@@ -30,6 +29,7 @@ from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
 from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_REPEAT_MS, DIRECT_WAIT_MS
 from zkv.core.transport.fragments import Fragments
+from zkv.core.transport.retry_policy import RetryBudget, backoff_ms
 
 WINDOW: Final = 8
 """Maximum number of attempts in flight to one node. Further batches are queued."""

@@ -1,7 +1,7 @@
 """The runtime of asynchronous clients: it runs the client core in one event loop, either asyncio's or uvloop.
 
 One step serves all coroutines: the operations that they start in one iteration of the loop are sent together at its
-end.
+end, and single operations of one kind as one call (`zkv.core.client.turns`).
 
 ZeroMQ's file descriptors are edge-triggered: they report that something has changed, not that a frame is waiting. After
 each wakeup, all sockets are therefore polled until none has a frame left. `zmq.asyncio` is not used because it does
@@ -16,11 +16,19 @@ from typing import Any, Final
 
 import zmq
 
-from zkv.core.client.calls import Call
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.fast_path import SingleOp
+from zkv.core.client.turns import USER, WAITER, Turn
 from zkv.core.protocol.addresses import Address, DirectPeer
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
 from zkv.runtime import timers
-from zkv.runtime.client.shared_connections import RELEASE_WAIT_MS, BaseConnection, ConnectionRetired, ConnectionUser
+from zkv.runtime.client.shared_connections import (
+    MANY_CALLS,
+    RELEASE_WAIT_MS,
+    BaseConnection,
+    ConnectionRetired,
+    ConnectionUser,
+)
 from zkv.runtime.client.sync_connection import CALLS_LIMIT, TOO_MANY_CALLS
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport.direct_links import DirectLink
@@ -56,6 +64,8 @@ class AsyncConnection(BaseConnection):
         self._watched: dict[Any, int] = {}
         """The descriptor registered with the loop for each socket, direct connection and wakeup pipe."""
         self._scheduled = False
+        self.gathering = self.core.turns.gathering
+        """The turns that the next step will submit."""
         self._timer: timers.Timer | None = None
         self._timer_is_thread = False
         """Whether the timer was set while time was frozen, and therefore runs in a thread."""
@@ -79,6 +89,40 @@ class AsyncConnection(BaseConnection):
             raise
         self.check_retired(call)
 
+    @property
+    def expects_more(self) -> bool:
+        """Whether a new operation probably has company in this turn of the loop, and should use `perform_in_turn`."""
+        return self._scheduled or self.is_batching
+
+    async def perform_in_turn(
+        self, single: SingleOp, user: ConnectionUser, started_ms: float, deadline_ms: float
+    ) -> OpResult | Call:
+        """Run an operation together with the others of this turn of the loop. Raises the same errors as `perform`.
+
+        Return its result, or its finished call if it has left the turn.
+        """
+        loop, core = asyncio.get_running_loop(), self.core
+        if self._loop is not loop:
+            self._check_loop()
+        if len(core.calls) - len(core.turns.running) + core.turns.count >= CALLS_LIMIT:
+            raise UsageError(TOO_MANY_CALLS)
+        if not self._scheduled:
+            self._schedule()
+        waiter: asyncio.Future[OpResult | None] = asyncio.Future(loop=loop)
+        turn = core.turns.add(single, started_ms, deadline_ms, waiter, user)
+        position = len(turn.rows) - 1
+        try:
+            result = await waiter
+        except asyncio.CancelledError:
+            if (cancelled := core.turns.call_of(turn, position)) is not None:
+                self._abandon(cancelled)
+            raise
+        if result is not None:
+            return result
+        call = turn.parts[position]
+        self.check_retired(call)
+        return call
+
     def begin(self, call: Call, user: ConnectionUser) -> AsyncPendingCall:
         """Start a call without waiting for it. The event loop completes it."""
         self._start(call, user)
@@ -95,7 +139,7 @@ class AsyncConnection(BaseConnection):
         if self._loop is not loop:
             self._check_loop()
         core = self.core
-        if len(core.calls) >= CALLS_LIMIT:
+        if len(core.calls) - len(core.turns.running) + core.turns.count >= CALLS_LIMIT:
             raise UsageError(TOO_MANY_CALLS)
         call.user = user
         call.waiter = loop.create_future()  # before `submit`, so an interrupt leaves no call without a waiter
@@ -158,6 +202,8 @@ class AsyncConnection(BaseConnection):
 
     def _check_loop(self) -> None:
         """Reject a call from another loop: raise UsageError, or ConnectionRetired if the original loop is closed."""
+        if self.notice_fork():
+            raise ConnectionRetired("the connection belongs to the parent process")
         if not self._loop.is_closed():
             raise UsageError("this client belongs to another event loop: create a separate client for each loop")
         self.failed = True
@@ -198,14 +244,27 @@ class AsyncConnection(BaseConnection):
             raise
 
     def _fail_calls(self, text: str, cause: BaseException | None = None) -> None:
-        for call in (*self.core.calls, *self.core.finished):
-            if not call.waiter.done():
-                failure = Unavailable(text, outcome_unknown=True)
-                failure.__cause__ = cause
-                call.waiter.set_exception(failure)
+        self._wake_answered()
+        for call in (*self.core.calls, *self.core.finished, *self.gathering.values()):
+            for waiter in [row[WAITER] for row in call.rows] if type(call) is Turn else [call.waiter]:
+                if not waiter.done():
+                    failure = Unavailable(text, outcome_unknown=True)
+                    failure.__cause__ = cause
+                    waiter.set_exception(failure)
+
+    def _wake_answered(self) -> None:
+        """Pass the results of turns to the coroutines that wait for them."""
+        answered = self.core.turns.answered
+        self.is_batching |= len(answered) >= MANY_CALLS
+        for waiter, result in answered:
+            if not waiter.done():
+                waiter.set_result(result)
+        answered.clear()
 
     def _run_steps(self, frames: list[tuple[Address, bytes]]) -> None:
         poll, drain, core = self.links.poller.poll, self.links.drain, self.core
+        if self.gathering:
+            core.turns.submit_gathered()
         first = True
         for _ in range(MAX_STEPS):
             events = poll(0)
@@ -219,6 +278,8 @@ class AsyncConnection(BaseConnection):
                 self.step(frames)
                 finished = core.finished
             frames = []
+            if core.turns.answered:
+                self._wake_answered()
             for call in finished:
                 if not call.waiter.done():
                     call.waiter.set_result(None)
@@ -273,6 +334,10 @@ class AsyncConnection(BaseConnection):
     def remove_user(self, user: ConnectionUser) -> None:
         """Remove a user, and fail its calls in flight with ClosedError. The calls of other users continue."""
         if not self._loop.is_closed():
+            turns = self.core.turns
+            for turn in (*self.gathering.values(), *turns.running):
+                if any(row[USER] is user for row in turn.rows):
+                    turns.split(turn)
             for call in [call for call in self.core.calls if call.user is user]:
                 self._abandon(call)
                 if not call.waiter.done():

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from zkv.client.transactions import collection_writes
 from zkv.core import shardmap
-from zkv.core.client import replica_selection, retry_policy, routing, sending
+from zkv.core.client import replica_selection, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.limits import DRAFTS
 from zkv.core.manager import idle_mode
@@ -22,7 +22,7 @@ from zkv.core.node.serving import fair_queue, scan, sessions, watch
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import expiration, memory_limit
 from zkv.core.placement import rearrange
-from zkv.core.transport import fragments
+from zkv.core.transport import fragments, retry_policy
 from zkv.sim import processes
 
 VERSIONS_LEFT: Final = 100

@@ -9,7 +9,7 @@ import pytest
 from tests.support.wording import check_wording
 from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, T, columns, failure_of, map_of
 from zkv.core import operations
-from zkv.core.client import calls, retry_policy, routing
+from zkv.core.client import calls, routing
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.liveness import HELLO_MS
@@ -18,6 +18,7 @@ from zkv.core.client.sending import ATTEMPT_MS, HOLD_MS, REPLICA_ATTEMPT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, shard_of
+from zkv.core.transport import retry_policy
 
 
 def submit(harness: ClientHarness, op: int | bytes, keys: list[str], timeout_ms: float = 5000.0, ack: int = 0) -> Call:

@@ -25,13 +25,13 @@ from tests.unit.core.client.harness import (
 from zkv.core import operations
 from zkv.core.client.calls import REFUSED, Batch, BatchAttempt, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
-from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.routing import BATCH_OPS, SMALL_OPS
 from zkv.core.client.sending import ATTEMPT_MS, HOLD_MS, WINDOW
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, DOWN, Delta, Shard
 from zkv.core.transport.fragments import Fragments
+from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 
 # --- routing and merging ---------------------------------------------------------------------------------------------
 

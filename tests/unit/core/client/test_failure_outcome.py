@@ -10,11 +10,11 @@ from zkv.core import operations
 from zkv.core.client import calls, routing
 from zkv.core.client.calls import Call
 from zkv.core.client.liveness import HELLO_MS, PULL_MS
-from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.sending import ATTEMPT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, DOWN, ShardMap
+from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 
 
 @pytest.mark.parametrize("status", sorted(wire.DEFINITE - {wire.FAR}))

@@ -7,11 +7,12 @@ from collections import Counter
 
 import pytest
 
-from zkv.core.client import replica_selection, retry_policy
+from zkv.core.client import replica_selection
 from zkv.core.client.calls import Batch, BatchAttempt
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import PROBE_EVERY, ReplicaSelector
-from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, backoff_ms
+from zkv.core.transport import retry_policy
+from zkv.core.transport.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, backoff_ms
 
 A, B, C = 1, 2, 3
 

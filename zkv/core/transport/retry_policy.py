@@ -1,4 +1,4 @@
-"""Limit retries with jittered exponential backoff and a retry budget. `sending` decides what is retried.
+"""Limit retries with jittered exponential backoff and a retry budget. The client decides what is retried.
 
 The budget keeps retries from crowding out first attempts when a cluster is overloaded: each first attempt earns a
 fraction of a retry, a few retries are granted each second, and some can be saved up (the retry budget of Finagle;
