@@ -7,7 +7,7 @@ whose clients are killed and interrupted.
 \b
     python experiments/soak/campaign.py                 ten minutes
     python experiments/soak/campaign.py --quick         half a minute
-    python experiments/soak/campaign.py --minutes 60
+    python experiments/soak/campaign.py --minutes 60 --secure
 
 Exit status 1 if a guarantee was violated.
 """
@@ -35,10 +35,11 @@ QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut of
 @click.option("--quick", is_flag=True, help="Half a minute.")
 @click.option("--seed", type=int, help="Seed for the faults and the load; random by default.")
 @click.option("--per-s", default=100.0, show_default=True, help="Calls per second; more saturate two cores.")
-def main(minutes: float, quick: bool, seed: int | None, per_s: float) -> None:
-    figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s)
+@click.option("--secure", is_flag=True, help="Give the clusters a secret.")
+def main(minutes: float, quick: bool, seed: int | None, per_s: float, secure: bool) -> None:
+    figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s, secure=secure)
     click.echo(format_report(figures))
-    record("campaign", quick=quick, **figures)
+    record("campaign", quick=quick, secure=secure, **figures)
     sys.exit(1 if figures["violations"] else 0)
 
 

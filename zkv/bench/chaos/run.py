@@ -19,10 +19,11 @@ Every operation is recorded with its start and end times, and the history is che
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -43,9 +44,11 @@ from zkv.bench.chaos.recorder import Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
 from zkv.bench.chaos.watch import WatchWorker
 from zkv.checkers.violations import Violation
+from zkv.core.settings import SECRET_ENV
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.transport.secret import Secret, write_secrets
 
 GENERATION_S: Final = (3.5, 10.0)
 """Lower and upper bound of `WorkerJob.generation_s`."""
@@ -67,8 +70,9 @@ REPORTED_WAITS: Final = 5
 class ChaosTest:
     """One chaos test. Call `run`, then `figures`, and optionally `write_history` and `write_fault_log`."""
 
-    def __init__(self, directory: Path, seconds: float, seed: int, per_s: float) -> None:
+    def __init__(self, directory: Path, seconds: float, seed: int, per_s: float, *, secure: bool = False) -> None:
         self.directory = directory
+        self.secure = secure
         self.seconds = seconds
         self.seed = seed
         self.per_s = per_s
@@ -151,9 +155,13 @@ class ChaosTest:
                     self._merge_report(report)
 
     def _clusters(self, stack: ExitStack) -> list[LocalCluster]:
+        access = {"secret": stack.enter_context(_shared_secret(self.directory))} if self.secure else {}
+
         def started(name: str, nodes: int, replicas: int, **settings: Any) -> LocalCluster:
             run_dir = self.directory / f"{name}-cluster"
-            return stack.enter_context(LocalCluster(nodes, replicas, run_dir=run_dir, respawn=True, **settings))
+            return stack.enter_context(
+                LocalCluster(nodes, replicas, run_dir=run_dir, respawn=True, **access | settings)
+            )
 
         return [
             started("main", 5, 3, shards=SHARDS),
@@ -315,6 +323,20 @@ class ChaosTest:
         began_s = self.began_ns / 1e9
         lines = [f"{at_s - began_s:9.3f} {text}\n" for at_s, text in sorted(self.fault_log)]
         (self.directory / "torment.txt").write_text("".join(lines))
+
+
+@contextmanager
+def _shared_secret(directory: Path) -> Iterator[str]:
+    """Create a secret and yield its path. Meanwhile, the environment names it to all clients, workers and commands."""
+    path, former = str(directory / "cluster.secret"), os.environ.get(SECRET_ENV)
+    write_secrets(path, [Secret.new()], replace=False)
+    os.environ[SECRET_ENV] = path
+    try:
+        yield path
+    finally:
+        del os.environ[SECRET_ENV]
+        if former is not None:
+            os.environ[SECRET_ENV] = former
 
 
 def _id_of(cluster: LocalCluster) -> int:

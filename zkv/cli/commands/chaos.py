@@ -61,16 +61,19 @@ records and logs are; 2 usage error; 3 the history could not be written; 130 abo
 @click.option(
     "--history", type=UserPath(dir_okay=False, writable=True, path_type=Path), help="Write all operations to a file."
 )
+@click.option("--secure", is_flag=True, help="Give the clusters a secret, which encrypts all connections.")
 @click.option("--keep", is_flag=True, help="Keep the records and logs even if the test passes.")
 @click.option("--json", "json_", is_flag=True, help="Print the report as JSON.")
-def campaign(minutes: float, seed: int | None, per_s: float, history: Path | None, keep: bool, json_: bool) -> None:
+def campaign(
+    minutes: float, seed: int | None, per_s: float, history: Path | None, secure: bool, keep: bool, json_: bool
+) -> None:
     """Run a chaos test: kill, pause and partition processes under load, and check all guarantees.
 
     The report counts operations, faults, acknowledged writes that were lost or applied twice, and stale reads. It also
     shows how long clients had to wait, and the results of transactions, ranges, collections and a work queue
     whose clients are killed and interrupted.
     """
-    figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
+    figures = run_chaos_test(minutes, seed, per_s, history=history, secure=secure, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))
     if not figures["violations"] and "history_error" in figures:
         raise CommandFailure(f"{history} could not be written: {figures['history_error']}", EXIT_UNAVAILABLE)
@@ -83,6 +86,7 @@ def run_chaos_test(
     per_s: float = DEFAULT_PER_S,
     *,
     history: Path | None = None,
+    secure: bool = False,
     keep: bool = False,
     quiet: bool = False,
 ) -> dict[str, Any]:
@@ -103,7 +107,9 @@ def run_chaos_test(
             nullcontext() if history is None else AtomicFile(history) as file,  # fail before the run
             stop_on_signal(lambda: f"the records are in {directory}" if kept else "") as should_stop,
         ):
-            run = ChaosTest(directory, 60 * minutes, secrets.randbelow(2**31) if seed is None else seed, per_s)
+            run = ChaosTest(
+                directory, 60 * minutes, secrets.randbelow(2**31) if seed is None else seed, per_s, secure=secure
+            )
             with bar(f"injecting faults (seed {run.seed})", "s") as show:
                 run.run(show, should_stop)
             figures = run.figures(bar)
