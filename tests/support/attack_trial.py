@@ -26,7 +26,9 @@ def rejected(cluster: LocalCluster) -> Counter[str]:
     return sum((Counter(process["rejected"]) for process in (health, *health["nodes"])), Counter())
 
 
-def run_attack(cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "") -> dict[str, Any]:
+def run_attack(
+    cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "", is_direct: bool = False
+) -> dict[str, Any]:
     """Run one attack and return its effect. With `until`, extend it up to 30-fold until that kind of rejection is
     counted.
     """
@@ -39,7 +41,7 @@ def run_attack(cluster: LocalCluster, name: str, seconds: float, *, calm_s: floa
         node, peer, *_ = health["nodes"]
         large, small = ((key, shard_of(key, health["shards"])) for key in held)
         ids = int(health["cluster"], 16), health["map_version"], int(node["boot"], 16), int(peer["boot"], 16)
-        target = Target(cluster.manager, node["endpoint"], cluster.secret, *ids, large, small)
+        target = Target(cluster.manager, node["endpoint"], cluster.secret, *ids, large, small, is_direct)
 
         def call() -> None:
             sizes.append(sum(map(rss_bytes, pids)))

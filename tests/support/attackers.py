@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import socket
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count, cycle
 from typing import Any, Final, NamedTuple
 
 import zmq
 
+from tests.support import direct
 from zkv import Client
 from zkv.core import operations
 from zkv.core.protocol import messages, wire
@@ -28,10 +30,14 @@ from zkv.runtime.descriptors import raise_limit
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.links import Socket
 from zkv.runtime.transport.secret import CLIENT, READER, CurveKeys, Secret, read_secrets
+from zkv.runtime.transport.tls import BANNER
+from zkv.runtime.transport.zmtp import Stream
 
 LET_IN: Final = "let in"
 SENDER_ID: Final = 2**40
 CURVE_HANDSHAKE: Final = (b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE").ljust(64, b"\0")
+TLS_RECORD: Final = b"\x16\x03\x01\x40\x00"
+"""The header of a handshake record of 16 KiB."""
 
 
 class Target(NamedTuple):
@@ -48,6 +54,11 @@ class Target(NamedTuple):
     large: tuple[str, int]
     small: tuple[str, int]
     """Two keys on the node with their shards; `large` has a 1 MiB value. No attack may change them."""
+    is_direct: bool = False
+    """Whether to use the node's direct port instead of its ROUTER."""
+
+    def dial_node(self, role: str = CLIENT) -> Any:
+        return DirectDealer(self.node, self.keys(role)) if self.is_direct else dial(self.node, self.keys(role))
 
     def keys(self, role: str = CLIENT) -> CurveKeys:
         return read_secrets(self.secret)[0].connector_keys(role)
@@ -69,6 +80,38 @@ def dial(endpoint: str, keys: CurveKeys | None) -> Socket:
     return dealer
 
 
+class DirectDealer:
+    """An encrypted direct connection with the methods of a DEALER. It reconnects when the node closes it."""
+
+    def __init__(self, endpoint: str, keys: CurveKeys) -> None:
+        self._endpoint, self._keys = endpoint, keys
+        self._stream: Any = None
+        self._arrived: list[bytes] = []
+
+    def poll(self, timeout_ms: int, events: int) -> bool:
+        return True
+
+    def send(self, frame: bytes, flags: int = 0) -> None:
+        with suppress(OSError):
+            self._stream = self._stream or direct.greeted(direct.offer_of(self._endpoint, self._keys))
+            if not self._stream.send(frame):
+                self.close()
+
+    def recv(self, flags: int) -> bytes:
+        if not self._arrived and self._stream is not None and select.select([self._stream.fd], [], [], 0)[0]:
+            if (arrived := self._stream.read()) is None:
+                self.close()
+            self._arrived = arrived or []
+        if not self._arrived:
+            raise zmq.Again
+        return self._arrived.pop(0)
+
+    def close(self) -> None:
+        if self._stream is not None:
+            self._stream.socket.close()
+            self._stream = None
+
+
 def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True) -> None:
     """Send frames as fast as they are accepted. Unless `may_get` is set, any reply but a refusal counts as access."""
     for frame in frames:
@@ -84,6 +127,8 @@ def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True
 
 def wrong_keys(target: Target) -> None:
     """Repeat handshakes without a secret, with a wrong secret, with only the public key, and in ZeroMQ 2 format."""
+    if target.is_direct:
+        _wrong_tokens(target)
     other = Secret.new().connector_keys(CLIENT)
     hello = target.frame(messages.Hello(0))
     for keys in cycle((None, other, other._replace(listener=target.keys().listener))):
@@ -97,12 +142,32 @@ def wrong_keys(target: Target) -> None:
                     print(LET_IN, flush=True)  # noqa: T201
 
 
+def _wrong_tokens(target: Target) -> None:
+    """Repeat handshakes with a random token, with a used one, and without encryption."""
+    while True:
+        used = direct.offer_of(target.node, target.keys())
+        direct.is_admitted(used)
+        offer = direct.offer_of(target.node, target.keys())  # the port is open only while a token is valid
+        if direct.is_admitted(used) or direct.is_admitted(offer._replace(token=os.urandom(len(offer.token)))):
+            print(LET_IN, flush=True)  # noqa: T201
+        with suppress(OSError), direct.connect(offer._replace(token=None)) as plain:
+            stream = Stream(plain)
+            plain.settimeout(1)
+            stream.greet(b"DEALER")
+            stream.send(target.frame(messages.Hello(0)))
+            if wire.MAGIC in (plain.recv(4096) + plain.recv(4096)).removeprefix(BANNER):
+                print(LET_IN, flush=True)  # noqa: T201
+
+
 def _hold(target: Target, words: bytes) -> None:
     """Keep 2,000 connections open that have sent `words`. The node closes each after three seconds, so renew them."""
     held: deque[socket.socket] = deque()
-    while True:
+    host, port = split_endpoint(target.node)
+    for opened in count():
+        if target.is_direct and opened % 500 == 0:  # the port is open only while a token is valid
+            port = direct.offer_of(target.node, target.keys()).port
         with suppress(OSError):
-            held.append(socket.create_connection(split_endpoint(target.node), 1))
+            held.append(socket.create_connection((host, port), 1))
             held[-1].sendall(words)
         if len(held) > 2000:
             held.popleft().close()
@@ -111,12 +176,13 @@ def _hold(target: Target, words: bytes) -> None:
 
 def half_open(target: Target) -> None:
     """Hold 2,000 connections that never finish their handshake."""
-    _hold(target, CURVE_HANDSHAKE)
+    _hold(target, TLS_RECORD if target.is_direct else CURVE_HANDSHAKE)
 
 
 def fat_handshakes(target: Target) -> None:
     """Hold 2,000 unfinished handshakes, each one byte short of a 1 MiB frame."""
-    _hold(target, CURVE_HANDSHAKE + b"\x06" + (2**20).to_bytes(8) + bytes(2**20 - 1))
+    head = TLS_RECORD if target.is_direct else CURVE_HANDSHAKE + b"\x06" + (2**20).to_bytes(8)
+    _hold(target, head + bytes(2**20 - 1))
 
 
 def forged_frames(target: Target) -> None:
@@ -134,20 +200,20 @@ def forged_frames(target: Target) -> None:
         messages.Fragment(1, 0, 2, batch),
     )
     frames = [batch, *(target.frame(message, sender) for message in forged for sender in (SENDER_ID, target.peer))]
-    pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
+    pour([target.dial_node(), dial(target.manager, target.keys())], cycle(frames), may_get=False)
 
 
 def writing_reader(target: Target) -> None:
     """Send every kind of write with a read-only CURVE key."""
     frames = [target.request(op, target.small) for op in operations.WRITES]
-    pour([dial(target.node, target.keys(READER))], cycle(frames), may_get=False)
+    pour([target.dial_node(READER)], cycle(frames), may_get=False)
 
 
 def malformed_frames(target: Target) -> None:
     """Send random bytes and arrays that announce gigabytes, with a client's CURVE key."""
     head = wire.encode_header(wire.REQUEST, target.cluster, SENDER_ID, 0, target.map_version)
     frames = [os.urandom(100), head + os.urandom(100), head + b"\xdd\x00\x01\x00\x00" * 20_000]
-    pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
+    pour([target.dial_node(), dial(target.manager, target.keys())], cycle(frames), may_get=False)
 
 
 def endless_message(target: Target) -> None:
@@ -190,7 +256,7 @@ def flood(target: Target) -> None:
             yield target.request(operations.GET, target.small, sender)
             yield messages.encode(messages.MapPull(), 0, sender, 0, 0)
 
-    pour([dial(target.node, target.keys())], frames())
+    pour([target.dial_node()], frames())
 
 
 def greeting_flood(target: Target) -> None:
@@ -203,7 +269,7 @@ def greeting_flood(target: Target) -> None:
 
 def deaf_reader(target: Target) -> None:
     """Request 1 MiB a thousand times per second and never read, with a client's CURVE key."""
-    with dial(target.node, target.keys()) as dealer:
+    with closing(target.dial_node()) as dealer:
         while True:
             dealer.send(target.request(operations.GET, target.large))
             time.sleep(0.001)

@@ -75,6 +75,10 @@ DIRECT_CONNECTIONS: Final = 128
 """Maximum number of direct connections to one node. Each makes every poll of that node slower."""
 DIRECT_IDLE_MS: Final = 10_000.0
 """A node closes a direct connection that has delivered no frame for between one and two times this long."""
+DIRECT_HANDSHAKE_MS: Final = 5000.0
+"""How long the token for an encrypted direct connection is valid, and how long its handshake may take."""
+DIRECT_TOKENS: Final = 1024
+"""Unused tokens that a node keeps. A further one replaces the oldest."""
 RESERVED_DESCRIPTORS: Final = 256
 """File descriptors that a node or manager reserves for itself. Connections can use the others."""
 TTL_LIMIT_MS: Final = 2**42

@@ -528,11 +528,7 @@ class NodeConfig:
         env="ZKV_NODE_DURABILITY",
     )
     no_direct: bool = _setting(
-        (
-            "Do not offer direct connections, which speed up small calls and need a second port. With a secret they "
-            "are always off."
-        ),
-        False,
+        "Do not offer direct connections, which speed up small calls and need a second port.", False
     )
     secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
     insecure: bool = _setting(_INSECURE, False)

@@ -21,6 +21,19 @@ COUNTED_AS = {
     "malformed_frames": "REQUEST",
     "endless_message": "flood",
 }
+ON_DIRECT_PORT = {
+    "wrong_keys": "handshake",
+    "half_open": "",
+    "fat_handshakes": "handshake",
+    "forged_frames": "BATCH",
+    "writing_reader": "read-only",
+    "malformed_frames": "noise",
+    "flood": "",
+    "deaf_reader": "",
+}
+"""The attacks that apply to the direct port, and what each is counted as. The others need multipart messages, ZeroMQ's
+heartbeats or the manager.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -41,12 +54,21 @@ def test_cluster_keeps_serving_under_attack(cluster, steady_cluster, is_fresh, n
     assert f"`{name}`" in (Path(__file__).parents[3] / "docs/operating/security.md").read_text()
     if is_fresh:  # its memory and its limits on log messages show no trace of earlier attacks
         cluster = steady_cluster(2, 2, shards=16, secure=True)
+    check_attack(cluster, name, COUNTED_AS.get(name, ""))
+
+
+@pytest.mark.parametrize("name", ON_DIRECT_PORT)
+def test_cluster_keeps_serving_under_attack_on_the_direct_port(cluster, name):
+    check_attack(cluster, name, ON_DIRECT_PORT[name], is_direct=True)
+
+
+def check_attack(cluster, name, counted_as, is_direct=False):
     log = cluster.run_dir / "server1.log"
     logged = log.read_text().count("rejected")
-    figures = run_attack(cluster, name, 0.7, calm_s=0.01, until=COUNTED_AS.get(name, ""))
+    figures = run_attack(cluster, name, 0.7, calm_s=0.01, until=counted_as, is_direct=is_direct)
     assert (figures["errors"], figures["let_in"]) == (0, False)
     assert figures["grown_mb"] < 500
-    assert name not in COUNTED_AS or COUNTED_AS[name] in figures["rejected"]
+    assert not counted_as or counted_as in figures["rejected"]
     members = [(node["state"], node["draining"]) for node in cluster.wait_healthy()["nodes"]]
     assert members == [("up", False)] * 2
     assert log.read_text().count("rejected") - logged < 10

@@ -9,20 +9,22 @@ import signal
 import socket
 import threading
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
-import zmq
 
 import zkv
 from tests.process.jobs import no_new_process
-from tests.process.support import STEADY, cluster_of_module, eventually, own_listeners, run, succeed
+from tests.process.support import cluster_of_module, eventually, own_listeners, run, succeed
+from tests.support.direct import ask, exchange, greeted, hello, offer_of, wait_until_closed
 from tests.support.measuring import rss_bytes
 from zkv.core.limits import DIRECT_CONNECTIONS
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import DirectPort, Hello, HelloAck, encode, read
+from zkv.core.protocol.messages import DirectPort, HelloAck, encode, read
 from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_HELLO
-from zkv.runtime.transport.direct_links import WORTHWHILE_FRAMES, DirectLinks
+from zkv.runtime.transport.direct_links import WORTHWHILE_FRAMES, WORTHWHILE_TLS_FRAMES, DirectLinks
+from zkv.runtime.transport.secret import CLIENT, read_secrets
 from zkv.runtime.transport.zmtp import Stream
 
 pytestmark = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
@@ -48,9 +50,10 @@ def nothing_is_left(cluster, monkeypatch):
     yield from no_new_process()
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=4) as cluster:
+@pytest.fixture(scope="module", params=["plain", "encrypted"])
+def cluster(request, tmp_path_factory):
+    secure = request.param == "encrypted"
+    with cluster_of_module(tmp_path_factory, nodes=2, replicas=2, shards=4, secure=secure) as cluster:
         yield cluster
 
 
@@ -70,7 +73,7 @@ class Counter:
             assert self.wait(self.kv.incr(self.key)) == self.count
 
     def add_until(self, holds):
-        eventually(lambda: self.add(WORTHWHILE_FRAMES) or holds(), "the state of the direct connection")
+        eventually(lambda: self.add(WORTHWHILE_TLS_FRAMES) or holds(), "the state of the direct connection")
 
     def go_direct(self):
         """Make calls until a connection is still open after two. A reply that takes `DIRECT_REPEAT_MS` closes it."""
@@ -84,7 +87,7 @@ def counter(request, cluster):
             yield Counter(kv, lambda result: result)
     else:
         with closing(asyncio.new_event_loop()) as loop:
-            kv = zkv.AsyncClient(cluster.manager)
+            kv = zkv.AsyncClient(cluster.manager, secret=cluster.secret)
             yield Counter(kv, loop.run_until_complete)
             loop.run_until_complete(kv.close())
 
@@ -142,7 +145,8 @@ def redirect(monkeypatch, new_port):
     connect = DirectLinks.connect
 
     def redirected(self, peer, host, reply):
-        connect(self, peer, host, encode(DirectPort(new_port(read(DirectPort, reply).port)), 0, peer, 0, 0))
+        offer = read(DirectPort, reply)
+        connect(self, peer, host, encode(offer._replace(port=new_port(offer.port)), 0, peer, 0, 0))
 
     monkeypatch.setattr(DirectLinks, "connect", redirected)
 
@@ -159,21 +163,8 @@ def proxy(monkeypatch):
         thread.join()
 
 
-def ask(endpoint, body):
-    """Send HELLO from a libzmq DEALER, and return the reply."""
-    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
-        dealer.linger, dealer.rcvtimeo = 0, 20_000
-        dealer.connect(endpoint)
-        dealer.send(hello(body))
-        return dealer.recv()
-
-
-def hello(body):
-    return encode(Hello(body), 0, 7, 0, 0)
-
-
-def direct_port(node):
-    return read(DirectPort, ask(node["endpoint"], DIRECT_HELLO)).port
+def keys_of(cluster):
+    return read_secrets(cluster.secret)[0].connector_keys(CLIENT) if cluster.secret else None
 
 
 def descriptors(pid="self"):
@@ -198,15 +189,17 @@ def test_calls_come_to_use_it(counter, monkeypatch):
 
 def test_replication_comes_to_use_it(cluster, monkeypatch):
     monkeypatch.setattr(DirectLinks, "connect", lambda *_: None)  # so only the nodes connect
-    ports = [direct_port(node) for node in cluster.status()["nodes"]]
+    ports = [offer_of(node["endpoint"], keys_of(cluster)).port for node in cluster.status()["nodes"]]
     with cluster.client() as kv:
         eventually(lambda: all([kv.put(f"r{n}", n) for n in range(CALLS)] + [*map(connections_to, ports)]), "streams")
 
 
+@pytest.mark.parametrize("cluster", ["plain"], indirect=True)
 def test_libzmq_dealer_can_talk_to_it(cluster):
-    node = cluster.status()["nodes"][0]
+    reply = ask(cluster.status()["nodes"][0]["endpoint"], DIRECT_HELLO)
+    (port,) = wire.decode_body(reply)
     for body in ("short", "long" * 100):
-        assert read(HelloAck, ask(f"tcp://127.0.0.1:{direct_port(node)}", body)).echo == body
+        assert read(HelloAck, ask(f"tcp://127.0.0.1:{port}", body)).echo == body
 
 
 def test_large_values_and_getset_work_beside_it(counter):
@@ -230,15 +223,8 @@ def test_partition_applies_to_it(cluster, counter):
     counter.add()
 
 
-def test_secret_turns_it_off():
-    with zkv.LocalCluster(nodes=1, shards=4, secure=True, **STEADY) as cluster, cluster.client() as kv:
-        counter = Counter(kv, lambda result: result)
-        counter.add(CALLS)
-        assert not counter.direct.by_fd
-        assert len(own_listeners(cluster.status()["nodes"][0]["pid"])) == 1
-
-
-def test_flag_turns_it_off(tmp_path):
+@pytest.mark.parametrize("cluster", ["plain"], indirect=True)
+def test_flag_turns_it_off(cluster, tmp_path):
     where = "--run-dir", str(tmp_path / "run")
     try:
         succeed(
@@ -303,28 +289,18 @@ def test_each_call_counts_once_despite_a_fault(proxy, counter, fault, is_ready):
 # --- bad input for the listener --------------------------------------------------------------------------------------
 
 
-def greeted(port):
-    stream = Stream(socket.create_connection(("127.0.0.1", port)))
-    stream.greet(b"DEALER")
-    stream.socket.settimeout(20)
-    return stream
-
-
-def wait_until_closed(connection):
-    with suppress(ConnectionError):
-        while connection.recv(65536):
-            pass
-
-
 @pytest.fixture
-def port(cluster):
-    """The direct port of a node, which must keep serving, and have its memory and descriptors back after the test."""
+def new_offer(cluster):
+    """Asks a node for its direct port. The node must keep serving, and have its memory and descriptors back later."""
     node = cluster.status()["nodes"][0]
-    port, before, resident = direct_port(node), descriptors(node["pid"]), rss_bytes(node["pid"])
-    yield port
+    new_offer = partial(offer_of, node["endpoint"], keys_of(cluster))
+    before, resident = descriptors(node["pid"]), rss_bytes(node["pid"])
+    yield new_offer
     eventually(lambda: descriptors(node["pid"]) <= before + 2, "closed descriptors")
     assert rss_bytes(node["pid"]) < resident + 32 * 2**20
-    assert read(HelloAck, ask(f"tcp://127.0.0.1:{port}", 1)).echo == 1
+    stream = greeted(new_offer())
+    with stream.socket:
+        assert read(HelloAck, exchange(stream, hello(1))).echo == 1
     with cluster.client() as kv:
         assert all(kv.put(f"after{n}", n) for n in range(CALLS))
 
@@ -339,27 +315,31 @@ BAD_INPUT = {
 
 
 @pytest.mark.parametrize("name", BAD_INPUT)
-def test_listener_closes_connection_with_bad_input(port, name):
-    with greeted(port).socket as connection:
+def test_listener_closes_connection_with_bad_input(new_offer, name):
+    with greeted(new_offer()).socket as connection:
         connection.settimeout(5)  # sooner than an idle connection is closed
         connection.sendall(BAD_INPUT[name])
         wait_until_closed(connection)
 
 
-def test_listener_closes_connection_with_unread_replies(port):
-    stream, frame = greeted(port), hello("x" * (DIRECT_BYTES // 2))
+def test_listener_closes_connection_with_unread_replies(new_offer):
+    stream, frame = greeted(new_offer()), hello("x" * (DIRECT_BYTES // 2))
     with stream.socket:
         assert not all(stream.send(frame) for _ in range(10_000))
         wait_until_closed(stream.socket)
 
 
-def test_listener_limits_connections_with_partial_frames(cluster, port):
+def test_listener_limits_connections_with_partial_frames(cluster, new_offer):
+    port, refused = new_offer().port, 0
     with ExitStack() as sockets:
         for _ in range(DIRECT_CONNECTIONS + 20):
-            connection = sockets.enter_context(greeted(port).socket)
-            with suppress(ConnectionError):
+            try:
+                connection = sockets.enter_context(greeted(new_offer()).socket)
+            except (ConnectionError, wire.Malformed):  # a full node with a secret makes no offer
+                refused += 1
+            else:
                 connection.sendall(b"\x02" + DIRECT_BYTES.to_bytes(8, "big") + bytes(DIRECT_BYTES - 1))
-        wait_until_closed(connection)
+        assert refused
         eventually(lambda: connections_to(port) <= DIRECT_CONNECTIONS, "the limit")
         with cluster.client() as kv:
             Counter(kv, lambda result: result).add(CALLS)

@@ -228,11 +228,21 @@ class HelloAck(NamedTuple):
     name: Text
 
 
-@_body(wire.DIRECT_PORT, open_ended)
+def _without_nils(record: Record) -> RecordCodec:
+    """Return the codec of `DirectPort`, whose last two fields are absent without a secret."""
+    fields_of, record_of = open_ended(record, appended=2)
+    return RecordCodec(lambda message: [field for field in fields_of(message) if field is not None], record_of)
+
+
+@_body(wire.DIRECT_PORT, _without_nils)
 class DirectPort(NamedTuple):
     """A node's reply to a HELLO that asks for its direct listener, if it has one."""
 
     port: Annotated[int, number_up_to(65535)]
+    certificate: Octets | None = None
+    """The listener's certificate in DER format, if it encrypts."""
+    token: Octets | None = None
+    """What the peer must send first on the encrypted connection (SAFETY 38)."""
 
 
 @_body(wire.WELCOME)

@@ -1,9 +1,10 @@
 """The rules of the *direct connection*, a second connection to a node for small frames.
 
 ZeroMQ passes every frame through an I/O thread at each end, which costs more than a single operation does. A runtime
-may therefore also keep a plain TCP connection to a node, which the calling thread reads and writes itself. It carries
-single requests, the steps of transactions, small batches, and their replies. It is only an optimisation: it may be
-absent, break or stall at any moment, and everything that it loses is sent again on the DEALER.
+may therefore also keep a TCP connection to a node, which the calling thread reads and writes itself. It carries single
+requests, the steps of transactions, small batches, and their replies. With a secret, it is encrypted with TLS. It is
+only an optimisation: it may be absent, break or stall at any moment, and everything that it loses is sent again on the
+DEALER.
 
 The runtime tells its core whether the connection is up, and the core chooses it by addressing a frame to a
 `DirectPeer`. The two connections can overtake each other, so the cores keep these invariants:
@@ -33,3 +34,5 @@ DIRECT_PAUSE_MS: Final = 1000.0
 """How long a client avoids the direct connection to a node after a reply was too long for it."""
 DIRECT_HELLO: Final = "direct"
 """The body of a HELLO that asks for the port of the direct listener. Older nodes only echo it."""
+DIRECT_TLS_HELLO: Final = "direct-tls"
+"""The same in a cluster with a secret. It differs so that a peer that knows no TLS is never given an encrypted port."""

@@ -6,6 +6,8 @@ Modules:
     bind_address      chooses the address to listen on and the one to advertise
     host_and_zone     detects the node's failure domains
     direct_listener   accepts direct connections, which bypass ZeroMQ for small frames
+    direct_handshakes authenticates them, if the node has a secret
+    certificate       creates the key and certificate for that
     link_diagnosis    probes peers to which the node has no connection
     partition_filter  drops frames to simulate network partitions
     load_meter        measures utilization and memory for the heartbeats

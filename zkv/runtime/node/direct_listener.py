@@ -3,21 +3,31 @@
 The listener has no queue of its own, so a connection costs at most one incomplete frame and its kernel buffers. It
 closes a connection that violates the framing, sends a kind of frame that does not belong there, or does not read its
 replies. A correct peer then continues on its DEALER.
+
+With a secret, a connection must first pass `zkv.runtime.node.direct_handshakes`.
 """
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections import Counter
 from itertools import count
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zkv.core.limits import DIRECT_CONNECTIONS, DIRECT_IDLE_MS, STEP_FRAMES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import NOISE, Rejections
-from zkv.core.protocol.addresses import Address, DirectRoute
+from zkv.core.protocol.addresses import Address, DirectRoute, direct_route
+from zkv.core.protocol.messages import DirectPort
+from zkv.core.transport.direct import DIRECT_HELLO, DIRECT_TLS_HELLO
 from zkv.runtime.transport.poller import Poller
-from zkv.runtime.transport.zmtp import Stream
+from zkv.runtime.transport.zmtp import Channel, Stream
+
+if TYPE_CHECKING:
+    from zkv.runtime.node.direct_handshakes import Handshakes
+
+logger = logging.getLogger("zkv.node")
 
 ACCEPTS: Final = 16
 """Maximum number of connections accepted in a step."""
@@ -30,8 +40,8 @@ _PREFIXES: Final = tuple(wire.MAGIC + bytes((wire.PROTOCOL, kind)) for kind in (
 class DirectConnection(Stream):
     """One incoming direct connection."""
 
-    def __init__(self, connection: socket.socket, route: DirectRoute) -> None:
-        super().__init__(connection)
+    def __init__(self, connection: socket.socket, route: DirectRoute, channel: Channel) -> None:
+        super().__init__(connection, channel)
         self.route = route
         self.is_used = True
         """Whether it is new or has delivered a frame since the last check for idle connections."""
@@ -43,6 +53,8 @@ class DirectListener:
     def __init__(self, poller: Poller) -> None:
         self._poller = poller
         self._listener: socket.socket | None = None
+        self._handshakes: Handshakes | None = None
+        """None unless connections are encrypted."""
         self.fd = -1
         self.by_fd: dict[int, DirectConnection] = {}
         self._by_route: dict[bytes, DirectConnection] = {}
@@ -51,11 +63,35 @@ class DirectListener:
         self._idle_check_ms = float("-inf")
         self._resume_ms = float("inf")
 
-    def listen(self, listener: socket.socket) -> None:
+    def open(self, host: str, *, encrypted: bool) -> socket.socket | None:
+        """Listen on a free port, and return the socket for the caller to close. Log why and return None on failure."""
+        try:
+            handshakes = _new_handshakes(self._poller) if encrypted else None
+            listener = open_listener(host)
+        except Exception as error:  # noqa: BLE001 - `cryptography` may be missing, broken, or restricted by a policy
+            logger.warning("cannot listen for direct connections, so small calls are slower: %s", error)
+            return None
+        self.listen(listener, handshakes)
+        return listener
+
+    def listen(self, listener: socket.socket, handshakes: Handshakes | None = None) -> None:
         """Start accepting connections on a listening socket, which the caller must close."""
+        self._handshakes = handshakes
         listener.setblocking(False)
         self._listener, self.fd = listener, listener.fileno()
         self._poller.register(self.fd)
+
+    def offer(self, route: bytes, body: object, now_ms: float) -> DirectPort | None:
+        """Return the reply to a HELLO with this body, if it asks for this listener and may have it."""
+        handshakes = self._handshakes
+        if self._listener is None or body != (DIRECT_HELLO if handshakes is None else DIRECT_TLS_HELLO):
+            return None
+        port = self._listener.getsockname()[1]
+        if handshakes is None:
+            return DirectPort(port)
+        if isinstance(route, DirectRoute) or len(self.by_fd) >= DIRECT_CONNECTIONS:
+            return None
+        return DirectPort(port, handshakes.certificate, handshakes.tokens.issue(route, now_ms))
 
     def accept(self, now_ms: float, *, has_room: bool) -> None:
         """Accept the waiting connections. Close them at once if there are too many or `has_room` is false."""
@@ -69,14 +105,38 @@ class DirectListener:
                 self._poller.unregister(self.fd)
                 self._resume_ms = now_ms + PAUSE_MS
                 return
-            if not (has_room and len(self.by_fd) < DIRECT_CONNECTIONS and self._add(accepted)):
+            if not (has_room and self._admit(accepted, now_ms)):
                 accepted.close()
 
-    def _add(self, accepted: socket.socket) -> bool:
+    def _admit(self, accepted: socket.socket, now_ms: float) -> bool:
+        handshakes = self._handshakes
+        if handshakes is None:
+            return len(self.by_fd) < DIRECT_CONNECTIONS and self._add(accepted, accepted, b"")
+        # Replace the oldest handshake if there is no room, so that silent connections cannot lock out other peers.
+        return (
+            handshakes.tokens.any_valid(now_ms)
+            and (len(self.by_fd) + len(handshakes.by_fd) < DIRECT_CONNECTIONS or handshakes.close_oldest())
+            and handshakes.begin(accepted, now_ms)
+        )
+
+    def is_handshake(self, fd: object) -> bool:
+        """Return whether a descriptor belongs to a connection that is not authenticated yet."""
+        return self._handshakes is not None and fd in self._handshakes.by_fd
+
+    def continue_handshake(self, fd: int, now_ms: float) -> None:
+        """Read from a readable connection that is not authenticated yet."""
+        assert self._handshakes is not None
+        if (finished := self._handshakes.advance(fd, now_ms)) is not None:
+            handshake, origin = finished
+            if not self._add(handshake.socket, handshake.channel, origin):
+                handshake.socket.close()
+
+    def _add(self, accepted: socket.socket, channel: Channel, origin: bytes) -> bool:
+        """Start serving a connection with the identity of the route `origin`. Return False if it is broken."""
         # A peer may choose the route of its ROUTER connection, but ZeroMQ limits that to 255 bytes.
-        route = DirectRoute(b"direct %256d" % next(self._numbers))
+        route = direct_route(b"direct %256d" % next(self._numbers), origin)
         try:
-            connection = DirectConnection(accepted, route)
+            connection = DirectConnection(accepted, route, channel)
         except OSError:
             return False
         if not connection.greet(b"ROUTER"):
@@ -109,6 +169,8 @@ class DirectListener:
 
     def tick(self, rejections: Rejections, now_ms: float) -> None:
         """Close the connections that are idle or have sent too many invalid frames."""
+        if self._handshakes is not None:
+            self._handshakes.tick(rejections.counts, now_ms)
         if rejections.offenders:
             for route in rejections.offenders & self._by_route.keys():
                 self._close(self._by_route[route])
@@ -131,9 +193,19 @@ class DirectListener:
         connection.socket.close()
 
     def close(self) -> None:
-        """Close all connections."""
+        """Close all connections, and invalidate all tokens. The listener keeps accepting new ones."""
+        if self._handshakes is not None:
+            self._handshakes.revoke()
         for connection in list(self.by_fd.values()):
             self._close(connection)
+
+
+def _new_handshakes(poller: Poller) -> Handshakes:
+    # Imported late, because `cryptography` and `ssl` take time and memory that only a node with a secret must spend.
+    from zkv.runtime.node.certificate import new_credentials
+    from zkv.runtime.node.direct_handshakes import Handshakes
+
+    return Handshakes(poller, new_credentials())
 
 
 def open_listener(host: str) -> socket.socket:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import logging
 import os
-import socket
 from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
@@ -38,7 +37,7 @@ from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
 from zkv.runtime.node import gc_tuning
 from zkv.runtime.node.bind_address import NodeAddress, wait_for_address
 from zkv.runtime.node.cgroup import Cgroup
-from zkv.runtime.node.direct_listener import DirectListener, open_listener
+from zkv.runtime.node.direct_listener import DirectListener
 from zkv.runtime.node.host_and_zone import host_of, zone_of
 from zkv.runtime.node.link_diagnosis import LinkMonitor
 from zkv.runtime.node.load_meter import LoadMeter
@@ -82,7 +81,7 @@ class NodeServer:
         """
         self.context = context
         self._termination = termination
-        self._listeners = Listeners(context, config)
+        self._listeners = Listeners(context, config, on_rotation=self._revoke_direct)
         self.router = sockets.node_router(context)
         self._cleanup = ExitStack()
         try:
@@ -100,13 +99,14 @@ class NodeServer:
                 f"cannot listen on {address.bind}: {sockets.explain_bind_error(address.bind, error)}"
             ) from error
         self.endpoint = address.endpoint(bound)
-        direct_listener = self._open_direct_listener(config, address, bound)
         self.wal = None
         if config.data_dir is not None:
             self.wal = WalWriter(
                 config.data_dir, durability=config.durability, options=node_options.encode_options(config)
             )
         self.reader = None if self.wal is None else OverflowReader(self.wal.open_segment)
+        self.links = Links(self.context, config.manager, self._listeners.keyring)
+        self._direct = DirectListener(self.links.poller)
         new_core = partial(
             Node,
             config.name,
@@ -119,9 +119,8 @@ class NodeServer:
             stack=stack_id(),
             memory_limit_bytes=config.memory_limit_bytes,
             disk=self.wal is not None,
-            direct_port=direct_listener.getsockname()[1] if direct_listener else 0,
+            offer_direct=self._direct.offer,
         )
-        self.links = Links(self.context, config.manager, self._listeners.keyring)
         if self.wal is None:
             self.core = new_core()
         else:
@@ -134,9 +133,7 @@ class NodeServer:
                 raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
         self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core.wal)
         self.links.poller.register(self.router)
-        self._direct = DirectListener(self.links.poller)
-        if direct_listener is not None:
-            self._direct.listen(direct_listener)
+        self._open_direct_listener(config, address, bound)
         self._was_direct = False
         """Whether the last step has handled or sent a frame on a direct connection."""
         self._written_bytes = 0
@@ -166,15 +163,16 @@ class NodeServer:
         if self._partition is not None:
             self.links.poller.register(self._partition.fd)
 
-    def _open_direct_listener(self, config: NodeConfig, address: NodeAddress, bound: str) -> socket.socket | None:
-        """Return the socket for direct connections, or None if they are off or a forwarder hides the node's ports."""
-        if config.no_direct or config.secret or not address.is_direct(bound):
-            return None
-        try:
-            return self._cleanup.enter_context(open_listener(split_endpoint(bound)[0]))
-        except OSError as error:
-            logger.warning("cannot listen for direct connections, so small calls are slower: %s", error)
-            return None
+    def _open_direct_listener(self, config: NodeConfig, address: NodeAddress, bound: str) -> None:
+        """Listen for direct connections, unless they are off or a forwarder hides the node's ports."""
+        if not config.no_direct and address.is_direct(bound):
+            listener = self._direct.open(split_endpoint(bound)[0], encrypted=self._listeners.keyring is not None)
+            if listener is not None:
+                self._cleanup.enter_context(listener)
+
+    def _revoke_direct(self) -> None:
+        """Close the direct connections that the former secret has admitted (SAFETY 38)."""
+        self._direct.close()
 
     def step(self, timeout_ms: float) -> None:
         """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames."""
@@ -200,6 +198,8 @@ class NodeServer:
                 self._was_direct = True
             elif source == self._direct.fd:
                 self._direct.accept(woke_ms, has_room=not self._listeners.connections.is_full)
+            elif self._direct.is_handshake(source):
+                self._direct.continue_handshake(source, woke_ms)
             elif source is self._listeners.zap_socket:
                 self._listeners.authenticate()
             elif self.reader is not None and source == self.reader.fd:

@@ -6,6 +6,7 @@ Modules:
     links              a process's outgoing connections, by peer address
     direct_links       its direct connections, which bypass ZeroMQ for small frames
     zmtp               the framing of a direct connection
+    tls                the encryption of a direct connection
     auth               its listening sockets, and the authentication of incoming connections
     receive            reads and validates frames from the listening sockets
     connection_limits  closes incoming connections that use too many descriptors or too much memory

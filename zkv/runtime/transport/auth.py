@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os
 from collections import Counter
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import zmq
@@ -60,9 +61,13 @@ class Listeners:
     """The listening sockets of one process. Raises SettingError if the secret is unusable.
 
     The event loop polls `zap_socket`, calls `authenticate` when that is readable, and calls `tick` in every step.
+    `on_rotation` is called when the connections that the former secret has admitted must be closed.
     """
 
-    def __init__(self, context: Context, config: NodeConfig | ManagerConfig) -> None:
+    def __init__(
+        self, context: Context, config: NodeConfig | ManagerConfig, on_rotation: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_rotation = on_rotation
         self.keyring = Keyring(config.secret, MEMBER, listens=True) if config.secret else None
         self.fingerprint = self.keyring.fingerprint() if self.keyring else 0
         self._secret = self.keyring.secrets[0] if self.keyring else None
@@ -113,7 +118,7 @@ class Listeners:
             roles = (MEMBER, CLIENT, READER) if domain == _EVERYBODY else (MEMBER,)
             role = next((role for role in roles if self._secret.connector_keys(role).own.public == key), "")
             status = 400 if not role else FULL_STATUS if self.connections.is_full and role != MEMBER else 200
-            self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", role.encode(), b""])
+            self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", self.receiver.user_id(role).encode(), b""])
 
     def tick(self, rejections: Rejections, now_ms: float) -> bool:
         """Close misbehaving connections, count and log rejected traffic, and reload the secret file when due.
@@ -156,6 +161,8 @@ class Listeners:
         self.fingerprint = keyring.fingerprint()
         if (first := keyring.secrets[0]) != self._secret:
             self._secret = first
+            self.receiver.revoke()
+            self._on_rotation()
             for socket, domain, endpoint, descriptor, _ in self._listeners:
                 os.set_blocking(descriptor, False)
                 socket.unbind(endpoint)

@@ -4,6 +4,9 @@ No call ever waits for a connection. After several small frames have taken the D
 node for its direct port, and connects without blocking. It stays silent until the listener has sent a ZMTP greeting,
 because a forwarder may lead the port to another program. The connection is *ready* once the expected boot has answered
 a HELLO on it. Any failure closes the connection, and the next attempt follows after a backoff.
+
+With a secret, the node's reply also has a certificate and a token, and all of this happens inside TLS
+(`zkv.runtime.transport.tls`). A process with a secret never opens an unencrypted connection (SAFETY 38).
 """
 
 from __future__ import annotations
@@ -16,14 +19,16 @@ from typing import Final
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import DirectPort, Hello, encode, read
-from zkv.core.transport.direct import DIRECT_HELLO
+from zkv.core.transport.direct import DIRECT_HELLO, DIRECT_TLS_HELLO
 from zkv.runtime.clock import now_ms
 from zkv.runtime.eventlet_poll import new_poll
 from zkv.runtime.transport.poller import Poller
-from zkv.runtime.transport.zmtp import Stream, raise_if_from_handler
+from zkv.runtime.transport.zmtp import Channel, Stream, raise_if_from_handler
 
 WORTHWHILE_FRAMES: Final = 8
 """Small frames to a node after which a connection is attempted. A short-lived command never pays for one."""
+WORTHWHILE_TLS_FRAMES: Final = 32
+"""The same with a secret. The handshake costs several milliseconds, about as much as this many calls then save."""
 BACKOFF_MS: Final = 500.0
 BACKOFF_MAX_MS: Final = 30_000.0
 """The backoff doubles up to this limit. It also limits the time that a handshake may take."""
@@ -34,8 +39,8 @@ LASTING_MS: Final = 5000.0
 class DirectLink(Stream):
     """The direct connection to one node."""
 
-    def __init__(self, connection: socket.socket, peer: int) -> None:
-        super().__init__(connection)
+    def __init__(self, connection: socket.socket, peer: int, channel: Channel) -> None:
+        super().__init__(connection, channel)
         self.peer = peer
         self.ready_ms = float("inf")
         """When the handshake was completed."""
@@ -62,8 +67,10 @@ class _Attempts:
 class DirectLinks:
     """Opens, reads and closes direct connections. Their descriptors are registered with `poller`."""
 
-    def __init__(self, poller: Poller) -> None:
+    def __init__(self, poller: Poller, *, encrypted: bool = False) -> None:
         self._poller = poller
+        self._encrypted = encrypted
+        self._worthwhile_frames: float = WORTHWHILE_TLS_FRAMES if encrypted else WORTHWHILE_FRAMES
         self._sender = 0
         """The boot id or client id of this process."""
         self._attempts: dict[int, _Attempts] = {}
@@ -78,13 +85,13 @@ class DirectLinks:
         """Count a small frame that takes the DEALER. Return a request for the peer's port if an attempt is due."""
         attempts = self._attempts.get(peer) or self._attempts.setdefault(peer, _Attempts())
         attempts.frames += 1
-        if attempts.frames < WORTHWHILE_FRAMES or peer in self.ready or (time_ms := now_ms()) < attempts.due_ms:
+        if attempts.frames < self._worthwhile_frames or peer in self.ready or (time_ms := now_ms()) < attempts.due_ms:
             return None
         self.close(peer)  # a handshake that is still in progress has timed out
         attempts.frames, attempts.due_ms = 0, time_ms + attempts.backoff_ms
         attempts.backoff_ms = min(2 * attempts.backoff_ms, BACKOFF_MAX_MS)
         self._sender = wire.decode_header(frame).sender
-        return encode(Hello(DIRECT_HELLO), 0, self._sender, peer, 0)
+        return encode(Hello(DIRECT_TLS_HELLO if self._encrypted else DIRECT_HELLO), 0, self._sender, peer, 0)
 
     def connect(self, peer: int, host: str, reply: bytes) -> None:
         """Start connecting to the port in a DIRECT_PORT frame. `host` is the IP address of the peer."""
@@ -93,20 +100,32 @@ class DirectLinks:
             return
         connection = None
         try:
-            address = host, read(DirectPort, reply).port
+            offer = read(DirectPort, reply)
             connection = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-            link = DirectLink(connection, peer)
+            link = DirectLink(connection, peer, self._channel_for(connection, offer))
             with suppress(BlockingIOError):
-                connection.connect(address)
+                connection.connect((host, offer.port))
             self._poller.register(link.fd)
             attempts.link = self.by_fd[link.fd] = link
         except wire.UNPARSABLE:
             return
+        except ImportError:  # this Python was built without `ssl`
+            self._worthwhile_frames = float("inf")
         except OSError as error:
             raise_if_from_handler(error)
         finally:
             if connection is not None and attempts.link is None:
                 connection.close()
+
+    def _channel_for(self, connection: socket.socket, offer: DirectPort) -> Channel:
+        """Raises one of `wire.UNPARSABLE` if the offer is unusable."""
+        if not self._encrypted:
+            return connection
+        if not (offer.certificate and offer.token):
+            raise wire.Malformed("the direct port is not encrypted")
+        from zkv.runtime.transport.tls import ConnectingChannel
+
+        return ConnectingChannel(connection, offer.certificate, offer.token)
 
     def send(self, peer: int, frame: bytes) -> bool:
         """Send a frame if the connection is usable, and return whether it was."""

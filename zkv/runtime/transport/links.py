@@ -12,7 +12,7 @@ A link to a host name connects to one IP address, its *target* (`zkv.runtime.tra
 target until the lookup finishes. When the addresses of a name change, a pipe in the poller becomes readable, and
 `drain` reconnects the affected links.
 
-Without a secret, a link to a node may also have a direct connection (`zkv.runtime.transport.direct_links`).
+A link to a node may also have a direct connection (`zkv.runtime.transport.direct_links`).
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class Links:
         self._candidates_until_ms = 0.0
         self._detect_breaks = detect_breaks
         self.poller = Poller()
-        self.direct = DirectLinks(self.poller)
+        self.direct = DirectLinks(self.poller, encrypted=keyring is not None)
         self._links: dict[int, _Link] = {}
         self._addresses: dict[Socket, int] = {}
         self._subscriber: Socket | None = None
@@ -397,12 +397,12 @@ class Links:
     def want_direct(self, address: int, frame: bytes) -> None:
         """Record that a frame for the DEALER was small enough for a direct connection, and start one if that is due."""
         link = self._links.get(address)
-        is_possible = address > PUBLISH and self.keyring is None and link is not None and not link.outbox
+        is_possible = address > PUBLISH and link is not None and not link.outbox
         if is_possible and (request := self.direct.port_request(address, frame)) is not None:
             self.send(address, request)
 
     def _connect_direct(self, address: int, reply: bytes) -> None:
-        if self.keyring is None and (target := self._links[address].target) is not None:
+        if (target := self._links[address].target) is not None:
             self.direct.connect(address, split_endpoint(target)[0], reply)
 
     def send_and_wait(self, address: int, frame: bytes) -> bytes | None:

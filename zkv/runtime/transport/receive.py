@@ -33,7 +33,7 @@ BEHIND_STEPS: Final = 8
 FLOOD_CHECK_FRAMES: Final = 16 * CLIENT_BACKLOG_FRAMES
 """Maximum number of frames that this check reads."""
 _FRAGMENT_KINDS: Final = (bytes((FRAGMENT,)), bytes((FRAGMENT_ACK,)))
-_ROUTES: Final[dict[object, type[bytes]]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
+_ROUTES: Final[dict[str, type[bytes]]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
 _SUBSCRIBES: Final = b"\1"
 _UNSUBSCRIBES: Final = b"\0"
 _DESCRIPTOR: Final = int(zmq.SRCFD)
@@ -61,6 +61,22 @@ class Receiver:
         self._behind = 0
         """Number of consecutive steps that have left frames unread."""
         self.dropped: Counter[str] = Counter()
+        self._rotations = 0
+        self._routes: dict[object, type[bytes]] = {self.user_id(role): kind for role, kind in _ROUTES.items()}
+        """The type of route for each current `user_id`."""
+
+    def user_id(self, role: str) -> str:
+        """Return what ZeroMQ must attach to the frames of a connection that is now admitted in this role."""
+        return f"{role} {self._rotations}"
+
+    def revoke(self) -> None:
+        """Drop all further frames of the connections that have been admitted so far (SAFETY 38).
+
+        ZeroMQ closes connections in the background. Until then, one of them could still obtain a token for a direct
+        connection.
+        """
+        self._rotations += 1
+        self._routes = {self.user_id(role): kind for role, kind in _ROUTES.items()}
 
     def ban(self, routes: Iterable[bytes], *, closed: bool = False) -> None:
         """Drop all further frames on these routes. Unless already `closed`, each connection is closed at its next
@@ -113,7 +129,9 @@ class Receiver:
                     self._drop(socket, frame, route)
                     continue
                 if self._has_roles:
-                    route = _ROUTES[frame.get("User-Id")](route)
+                    if (kind := self._routes.get(frame.get("User-Id"))) is None:
+                        continue
+                    route = kind(route)
                 frames.append((route, frame.bytes))
                 if self._accounts:
                     self._account(route, frame)

@@ -1,4 +1,4 @@
-"""Send and receive short frames on a plain TCP socket, in ZMTP 3.0 framing with the NULL mechanism (ZeroMQ RFC 23).
+"""Send and receive short frames on a TCP socket, in ZMTP 3.0 framing with the NULL mechanism (ZeroMQ RFC 23).
 
 This is the transport of direct connections (`zkv.core.transport.direct`). A stream never blocks and queues nothing: if
 the kernel does not take a whole frame at once, the stream is broken, and its owner closes it.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import Final
+from typing import Final, Protocol
 
 from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_WINDOW_BYTES
 
@@ -21,15 +21,26 @@ _COMMAND: Final = 4
 """The flags in the first byte of a frame. The flag MORE is not allowed, because zkv's messages have one part."""
 _LONG_HEAD: Final = struct.Struct(">BQ")
 _SHORT_HEADS: Final = tuple(bytes((0, size)) for size in range(256))
-_NO_SIGNAL: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
+NO_SIGNAL: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
+
+
+class Channel(Protocol):
+    """What a stream reads and writes: its socket, or the encryption on top of it (`zkv.runtime.transport.tls`)."""
+
+    def send(self, data: bytes, flags: int, /) -> int:
+        """Return the number of bytes that were taken."""
+
+    def recv(self, size: int, /) -> bytes:
+        """Return what has arrived, or b"" at the end. Raises BlockingIOError if there is nothing."""
 
 
 class Stream:
     """One end of a direct connection. It owns the socket."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, channel: Channel | None = None) -> None:
         """Raises OSError."""
         self.socket = connection
+        self._channel = channel or connection
         self.fd = connection.fileno()
         self.is_greeted = False
         """Whether the peer's greeting has arrived."""
@@ -45,7 +56,7 @@ class Stream:
         ready = b"\x05READY\x0bSocket-Type" + len(socket_type).to_bytes(4, "big") + socket_type
         data = _GREETING + bytes((_COMMAND, len(ready))) + ready
         try:
-            return self.socket.send(data, _NO_SIGNAL) == len(data)
+            return self._channel.send(data, NO_SIGNAL) == len(data)
         except OSError as error:
             raise_if_from_handler(error)
             return False
@@ -55,7 +66,7 @@ class Stream:
         size = len(frame)
         data = (_SHORT_HEADS[size] if size < 256 else _LONG_HEAD.pack(_LONG, size)) + frame
         try:
-            return size <= DIRECT_BYTES and self.socket.send(data, _NO_SIGNAL) == len(data)
+            return size <= DIRECT_BYTES and self._channel.send(data, NO_SIGNAL) == len(data)
         except OSError as error:
             raise_if_from_handler(error)
             return False
@@ -63,7 +74,7 @@ class Stream:
     def read(self) -> list[bytes] | None:
         """Return the frames that have arrived, or None if the stream is broken or the peer has violated the framing."""
         try:
-            data = self.socket.recv(DIRECT_WINDOW_BYTES)
+            data = self._channel.recv(DIRECT_WINDOW_BYTES)
         except BlockingIOError:
             return []
         except OSError as error:

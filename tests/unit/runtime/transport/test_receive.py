@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import zmq
 
 from zkv.core.limits import SHORT_BYTES
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import ReaderRoute
 from zkv.runtime.transport import receive, sockets
 from zkv.runtime.transport.connection_limits import ConnectionLimits
 from zkv.runtime.transport.receive import Receiver
+from zkv.runtime.transport.secret import READER
 
 WAIT_MS = 30_000
 
@@ -101,3 +104,19 @@ def test_peer_that_subscribes_to_topic_is_disconnected(make: Make) -> None:
         publisher.send(b"map")
         new_receiver().read_subscriber(ours, arrived, 1)
     assert arrived == [(b"", b"map")]
+
+
+def test_rule_38_frames_of_a_connection_are_dropped_once_its_secret_is_revoked(monkeypatch) -> None:
+    monkeypatch.setattr(receive, "has_frames", lambda socket: False)
+    receiver = Receiver(ConnectionLimits(encrypted=True), has_roles=True)
+
+    def routes_read(user_id: str) -> list[type]:
+        frame = MagicMock(more=False, get={"User-Id": user_id}.get)
+        frames: list[tuple[bytes, bytes]] = []
+        receiver.read_router(Mock(recv=Mock(side_effect=[b"route", frame, zmq.Again])), frames, 2)
+        return [type(route) for route, _ in frames]
+
+    former = receiver.user_id(READER)
+    assert routes_read(former) == [ReaderRoute]
+    receiver.revoke()
+    assert (routes_read(former), routes_read(receiver.user_id(READER))) == ([], [ReaderRoute])
