@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from zkv.core import features, operations, shardmap
-from zkv.core.node.transactions.staging import _FUNCTIONS
+from zkv.core.node.transactions.staging import FUNCTIONS
 from zkv.core.protocol import collections, messages, wire
 from zkv.core.protocol.collections import VERBS
 from zkv.values import codes
@@ -114,7 +114,7 @@ def _verbs() -> Iterator[Row]:
     """Yield each verb with its effect, and with the names that its function gives to the arguments."""
     effects = {code: str(name).lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
     for name, verb in sorted(VERBS.items(), key=lambda item: item[1].kind):
-        _, *arguments = inspect.signature(_FUNCTIONS[name]).parameters
+        _, *arguments = inspect.signature(FUNCTIONS[name]).parameters
         yield effects[verb.effect], name, ", ".join(arguments)
 
 

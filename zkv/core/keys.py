@@ -45,6 +45,7 @@ END: Final = b"\xff"
 _BYTES: Final = 1
 _TEXT: Final = 2
 _NUMBER: Final = 3
+_PACKED_NUMBER: Final = bytes((_NUMBER,))
 _TERMINATOR: Final = b"\0\0"
 _PARTITION_AT: Final = len(TUPLE_PREFIX) + 1
 _DOUBLE: Final = Struct(">d")
@@ -54,6 +55,7 @@ _ALL_BITS: Final = 2**64 - 1
 _NO_DIFFERENCE: Final = 2**15
 _SHARD_BYTES: Final = 2
 _GENERATION_BYTES: Final = 8
+_ANCHOR_BYTES: Final = len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES
 NUMBER_BYTES: Final = 1 + _ORDERED.size
 """Length of a packed number."""
 
@@ -69,12 +71,13 @@ def pack_tuple(key: TupleKey) -> bytes:
 
 def pack_elements(elements: Iterable[Element]) -> bytes:
     """Return the encoding of elements, which may be appended to that of a tuple. Raises ValueError."""
-    return b"".join(map(_pack_element, elements))
+    return b"".join(map(pack_element, elements))
 
 
-def _pack_element(element: object) -> bytes:
+def pack_element(element: object) -> bytes:
+    """Return the encoding of one element. Raises ValueError."""
     if isinstance(element, str):
-        return b"%c%b\0\0" % (_TEXT, _escaped(str.encode(element)))
+        return b"%c%b\0\0" % (_TEXT, str.encode(element).replace(b"\0", b"\0\xff"))
     if isinstance(element, bytes):
         return b"%c%b\0\0" % (_BYTES, _escaped(element))
     if type(element) not in (int, float, bool) and isinstance(element, Integral):
@@ -85,10 +88,15 @@ def _pack_element(element: object) -> bytes:
         raise ValueError("NaN cannot be ordered")
     if isinstance(element, int) and not -_SIGN <= element <= _ALL_BITS:
         raise ValueError("an int must fit into 64 bits")
+    return pack_number(element)
+
+
+def pack_number(element: float) -> bytes:
+    """Return the encoding of an int of up to 64 bits, or of a float other than NaN."""
     nearest = float(element) + 0.0  # the addition turns -0.0 into 0.0
     bits = int.from_bytes(_DOUBLE.pack(nearest))
     difference = element - int(nearest) if isinstance(element, int) else 0
-    return bytes((_NUMBER,)) + _ORDERED.pack(bits ^ (_ALL_BITS if bits & _SIGN else _SIGN), _NO_DIFFERENCE + difference)
+    return _PACKED_NUMBER + _ORDERED.pack(bits ^ (_ALL_BITS if bits & _SIGN else _SIGN), _NO_DIFFERENCE + difference)
 
 
 def _escaped(data: bytes) -> bytes:
@@ -215,9 +223,9 @@ def split_member(key: bytes) -> tuple[int, bytes]:
 
 def is_anchor(key: bytes) -> bool:
     """Return whether the key of a member is that of an anchor."""
-    return len(key) == len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES
+    return len(key) == _ANCHOR_BYTES
 
 
 def anchor_of(member: bytes) -> bytes:
     """Return the key of the anchor of a member's generation."""
-    return member[: len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES]
+    return member[:_ANCHOR_BYTES]

@@ -47,7 +47,7 @@ from zkv.cli.common.options import FiniteRange
 from zkv.cli.common.signals import stop_on_signal
 from zkv.core import operations
 from zkv.runtime.system import die_with
-from zkv.sim.checks.in_step import FAST_PATH_COUNTERS
+from zkv.sim.checks.in_step import FAST_CALL_COUNTERS, FAST_PATH_COUNTERS
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 from zkv.sim.direct import DIRECT_COUNTERS
 from zkv.sim.faults.injector import FAULTS
@@ -167,6 +167,7 @@ STANDBY_COUNTERS: Final = (
 )
 LIMITER_COUNTERS: Final = tuple(map(op_counter, limiter_run.OPS))
 TRANSACTION_COUNTERS: Final = (
+    *FAST_CALL_COUNTERS.values(),
     *(name for rule in (*range(42, 49), *range(50, 54)) for name in RULE_COUNTERS[rule]),
     *map(op_counter, transaction_run.OPS),
     "clients killed in a transaction",

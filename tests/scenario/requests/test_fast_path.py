@@ -7,22 +7,27 @@ same frame on the general path. Both must end in the same state and send the sam
 from __future__ import annotations
 
 import copy
+import random
 from collections import Counter, deque
 from typing import Any
 
 import pytest
 
-from tests.scenario.harness import Bench, S
+from tests.scenario.harness import Bench, S, T
 from tests.scenario.schedules.test_at_random import KEYS, Schedule
 from zkv.core import operations
+from zkv.core.keys import END
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SORTED_SET, VERBS
 from zkv.core.protocol.messages import Request, read
 
-APART = frozenset(("counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "unflushed_bytes"))
+APART = frozenset(
+    ("_handled_bytes", "counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "unflushed_bytes")
+)
 """Attributes in which the paths may differ: counters of rare paths, whether a tick is requested early, data needed only
-to build or time a reply, and the step's byte budget, which small requests never exhaust.
+to build or time a reply, and the byte budgets of a step and a request, which one small request never exhausts.
 """
 
 
@@ -69,7 +74,8 @@ ENOUGH = 5
 OPS = sorted(operations.EVALUATIONS.keys() - {operations.APPEND} - operations.COMPARING)
 
 
-def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None:
+def compare_paths(monkeypatch: pytest.MonkeyPatch, enough: int) -> Counter[str]:
+    """Compare both paths `enough` times for each operation, verb and kind of frame. Return the counts so far."""
     short, stepping = FastPath.try_handle, Node.step
     compared: Counter[str] = Counter()
     turns: list[Node] = []
@@ -84,9 +90,8 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
             return short(self, source, frame)
         what = wire.KIND_NAMES[kind]
         if kind == wire.REQUEST:
-            op = read(Request, frame).op
-            what = operations.TABLE[op].name if isinstance(op, int) else "pipeline"
-        if compared[what] >= ENOUGH or node.backfills.running:  # a running backfill cannot be copied
+            what = label_of(read(Request, frame))
+        if compared[what] >= enough or node.backfills.running:  # a running backfill cannot be copied
             return short(self, source, frame)
         other = copy.deepcopy(node, {id(same): same for same in (node.map, node.state.settings)})
         taken = short(self, source, frame)
@@ -98,11 +103,66 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
 
     monkeypatch.setattr(FastPath, "try_handle", take)
     monkeypatch.setattr(Node, "step", step)
+    return compared
+
+
+def label_of(request: Request) -> str:
+    if request.op in (operations.COLLECTION, operations.EVALUATE):
+        call = wire.unpack(request.values[0])
+        return (call if request.op == operations.COLLECTION else wire.unpack(call[0][1]))[0]
+    return operations.TABLE[request.op].name if isinstance(request.op, int) else "pipeline"
+
+
+def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    compared = compare_paths(monkeypatch, ENOUGH)
     for seed in range(1, 11):
         schedule = Singles(seed)
         schedule.run(150)
         schedule.check()
     assert not {"get", "put", "incr", "delete", "BATCH", "ACK"} - {what for what in compared if compared[what] >= 3}
+
+
+LONG = b"v" * 3000
+ARGUMENTS = [
+    *(None, False, True, 0, 1, 2, -1, 1.5, 1000, b"", b"a", b"b", END, LONG),
+    *([b"a"], [b"a", b"b"], [[b"a", 1]], [[b"a", 2], [b"c", 3]], [[b"a", 1, 0]], [[b"b", 2, 0, 5, 0, False]]),
+]
+"""A call takes each argument from those that its row in `VERBS` accepts, so a new verb is covered too."""
+FILLS = {
+    HASH: ["hash.update", [(b"a", 1), (b"b", LONG), (b"c", LONG)]],
+    DEQUE: ["deque.push", [1, LONG, LONG], False, None],
+    SORTED_SET: ["sorted.update", [(b"a", 1), (b"b", 2.5)]],
+    QUEUE: ["queue.put", [(name, LONG, 0, 0, 0, False) for name in (b"a", b"c")]],
+}
+
+
+def call(bench: Bench, key: str, name: str, *arguments: Any) -> None:
+    op, value = operations.COLLECTION, wire.pack([name, *arguments])
+    if VERBS[name].effect == READS:
+        op, value = operations.EVALUATE, wire.pack([(op, value, 0)])
+    bench.op(op, "P", [key], [value])
+
+
+@pytest.mark.parametrize("condition", ["plain", "missing", "expiring, awaited and limited"])
+def test_every_verb_on_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch, condition: str) -> None:
+    rng, is_special = random.Random(condition), condition not in ("plain", "missing")
+    replicas, settings = ("PB", {"memory_limit_bytes": 2**24, "eviction": "lru"}) if is_special else ("P", {})
+    for name, verb in VERBS.items():
+        bench = Bench(s=replicas, t=replicas, **settings)
+        bench.put("P", T, "opens the session")
+        if is_special and verb.kind in (DEQUE, QUEUE):
+            for _ in range(8):
+                bench.op(operations.AWAIT, "P", [S], None, client="w")
+        if condition != "missing":
+            call(bench, S, *FILLS[verb.kind])
+        if is_special:
+            bench.touch("P", S, 1000)
+        arguments = [rng.choice(list(filter(check, ARGUMENTS))) for check in verb.arguments]
+        with monkeypatch.context() as patch:
+            compared = compare_paths(patch, 1)
+            compared.update(("BATCH", "ACK"))
+            call(bench, S, name, *arguments)
+        assert compared[name] or len(wire.pack(arguments)) > 1.3 * len(LONG)
 
 
 @pytest.mark.parametrize("write", ["put", "mixed", "large"])

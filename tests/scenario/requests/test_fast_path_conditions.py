@@ -5,6 +5,7 @@ fast path accepts, or the node's state. The fast path must decline it, and must 
 """
 
 from operator import attrgetter
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,6 +26,15 @@ from zkv.core.shardmap import shard_of
 
 CLIENT = LOW + ord("x")
 GET = {"op": ops.GET, "batch": 0, "values": None}
+FIELD = wire.pack(["hash.get", b"f"])
+CALL = {"op": ops.COLLECTION, "values": [wire.pack(["hash.incr", b"n", 1])], "before": "hash"}
+BACKLOGGED = {".fast_path.fragments": SimpleNamespace(is_backlogged=lambda source, now_ms: True)}
+
+
+def reading(call=FIELD, op=ops.COLLECTION, ttl_ms=0):
+    return {"op": ops.EVALUATE, "batch": 0, "values": [wire.pack([(op, call, ttl_ms)])], "before": "hash"}
+
+
 BATCH, ACK = {"base": "BATCH"}, {"base": "ACK"}
 CASES = {
     "try_handle": {
@@ -52,7 +62,7 @@ CASES = {
         "shard_of": {"keys": [T]},
         "admits_all": {".primary.covered_until_ms": 0.0},
         "is_behind": {".state.storage.store.expiry.count": 1, ".expiration.is_behind": True},
-        "try_get": {"ack": wire.ACK_PRIMARY},
+        "not is_served": {"ack": wire.ACK_PRIMARY},
     },
     "admits_all": {
         "covered_until_ms": GET | {".primary.covered_until_ms": 0.0},
@@ -65,6 +75,17 @@ CASES = {
         "uses_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
     },
     "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
+    "try_read": {
+        "op != COLLECTION": reading(op=ops.PUT),
+        "ttl_ms": reading(ttl_ms=-1),
+        "READS": reading(wire.pack(["hash.clear"])),
+        "header is None": reading() | {"before": None},
+        "header.kind": reading(wire.pack(["deque.length"])),
+        "committed": reading() | {"before": "uncommitted call"},
+        "MAX_WORK_BYTES": reading() | {"max_work_bytes": 1},
+        "is_backlogged": reading() | {"stored": "x" * wire.SMALL_BYTES} | BACKLOGGED,
+    },
+    "try_call": {"is_backlogged": CALL | BACKLOGGED},
     "try_write": {
         "FAST_WRITES": {"op": ops.APPEND},
         "watermark": {"watermark": 10},
@@ -109,6 +130,13 @@ def prepare(monkeypatch, case):
     bench, base, before = Bench(s="PB", t="PB"), case.get("base"), case.get("before")
     bench.put("P", S, case.get("stored", "old"), batch=5, watermark=3)
     node = bench.node("B" if base == "BATCH" else "P")
+    if before in ("hash", "uncommitted call"):
+        bench.delete("P", S, batch=6, watermark=3)
+        if before == "uncommitted call":
+            bench.hold(kind="BATCH")
+        update = wire.pack(["hash.update", [(b"f", case.get("stored", "old"))]])
+        bench.op(ops.COLLECTION, "P", [S], [update], batch=7, watermark=3)
+    monkeypatch.setattr(fast_path, "MAX_WORK_BYTES", case.get("max_work_bytes", fast_path.MAX_WORK_BYTES))
     if base or before == "uncommitted":
         held = bench.hold(kind=base or "BATCH").held
         bench.put("P", [S], ["new"], batch=6, watermark=3)
@@ -143,10 +171,19 @@ def prepare(monkeypatch, case):
     )
 
 
-@pytest.mark.parametrize("case", [{}, GET, BATCH, ACK], ids=["put", "get", "batch", "ack"])
+@pytest.mark.parametrize(
+    "case", [{}, GET, reading(), CALL, BATCH, ACK], ids=["put", "get", "read", "call", "batch", "ack"]
+)
 def test_fast_path_accepts_unchanged_frame(monkeypatch, case):
     node, source, frame = prepare(monkeypatch, case)
     assert node.fast_path.try_handle(source, frame)
+
+
+@pytest.mark.parametrize("case", [reading(), CALL], ids=["read", "call"])
+@pytest.mark.parametrize("values", [None, [], [1], [b""], [FIELD, FIELD], [wire.pack(["hash.get"])], b"x"])
+def test_fast_path_declines_malformed_call(monkeypatch, case, values):
+    node, source, frame = prepare(monkeypatch, case | {"values": values})
+    assert not node.fast_path.try_handle(source, frame)
 
 
 @pytest.mark.parametrize(

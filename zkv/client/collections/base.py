@@ -13,7 +13,7 @@ from msgpack import ExtType
 from zkv.client.arguments import checked_key
 from zkv.client.plans import Procedure, Step, bind_operations, operation
 from zkv.client.results import Key, StoredKey
-from zkv.core.keys import Element, pack_elements, unpack_elements
+from zkv.core.keys import Element, pack_element, unpack_elements
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
@@ -145,7 +145,7 @@ def _size(item: Any) -> int:
 def packed_element(element: Element, role: str) -> bytes:
     """Return a field, member or score in packed form. Raise UsageError if it is invalid."""
     try:
-        return pack_elements((element,))
+        return pack_element(element)
     except ValueError as error:
         raise UsageError(f"{short(element)} is not a valid {role}: {error}") from None
 
@@ -159,7 +159,7 @@ def checked_number(number: Any, name: str, *, finite: bool) -> float:
     """Return a score or an increment as a plain int or float. Raise UsageError if it is invalid."""
     if isinstance(number, bool):
         pass
-    elif isinstance(number, Integral):
+    elif isinstance(number, (int, Integral)):  # the check for an abstract class is slow
         if -(2**63) <= int(number) < 2**64:
             return int(number)
     elif isinstance(number, Real) and (isfinite(number) if finite else not isnan(number)):

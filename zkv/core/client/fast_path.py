@@ -2,7 +2,7 @@
 
 Many programs issue one `get` or `put` at a time. For these, the general path's queues, batches, attempts and timers
 cost more than the work itself. The fast path encodes and sends the call immediately and records only a `SentOp`. A
-plain successful reply completes it.
+reply with OK completes it. So does one with UNMET, as for a pop that finds nothing, because this is the only attempt.
 
 On any other event (another frame, another call, a timeout), `hand_over` registers the call as the first attempt of a
 batch, which is what it looks like on the wire. The general path handles it from then on.
@@ -31,6 +31,7 @@ CLOCK_MS: Final = 1000.0
 MAX_FAST_VALUE_BYTES: Final = 3072
 """Largest value on the fast path. With its key, it usually makes a request that a node counts as small."""
 _HEADER_BYTES: Final = HEADER.size
+_UNMET: Final = bytes((wire.UNMET,))
 
 
 class SingleOp(Protocol):
@@ -173,7 +174,7 @@ class FastPath:
         return direct or boot, frame
 
     def receive(self, frame: bytes) -> OpResult | None:
-        """Return the result if `frame` is the plain successful reply. If not, return None and leave it to `step`."""
+        """Return the result if `frame` is its reply, with OK or UNMET. If not, return None and leave it to `step`."""
         sent, shard_map = self.in_flight, self.state.map
         if sent is None or (sent.batch and len(frame) >= LARGE_RESULTS_BYTES):  # `step` releases a large result
             return None
@@ -187,7 +188,7 @@ class FastPath:
         except wire.UNPARSABLE:
             return None
         if (
-            statuses is not None
+            (statuses is not None and statuses != _UNMET)
             or request != sent.request
             or sender != sent.boot
             or cluster != shard_map.cluster
@@ -196,7 +197,7 @@ class FastPath:
             return None
         self.in_flight, sent.link.is_answered = None, True
         self.completed += 1
-        return new_tuple(OpResult, (wire.OK, version, value, sender))
+        return new_tuple(OpResult, (wire.OK if statuses is None else wire.UNMET, version, value, sender))
 
     def send_call(self, call: Call, now_ms: float) -> tuple[int, bytes] | None:
         """Do what `send` does for a call. Return None unless it has a single operation on a key."""

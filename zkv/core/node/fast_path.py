@@ -5,6 +5,9 @@ columns, retries, deferral and refusals. This module uses a few comparisons to e
 a request, for a small batch that replicates one request, or for its acknowledgement. If any check fails, `try_handle`
 returns False without having changed anything, and the general path handles the frame. Both paths modify the data
 through the same methods, and a test compares their resulting state and replies.
+
+A call on a collection is served from its row in `VERBS`. Only a verb that `READS` is evaluated here. Once any other is
+admitted, the general path's executor takes it, so the memory limit, pops and waiters have only one implementation.
 """
 
 from __future__ import annotations
@@ -17,26 +20,33 @@ from msgpack import ExtType
 from zkv.core import operations
 from zkv.core.keys import INTERNAL_PREFIXES
 from zkv.core.limits import TTL_LIMIT_MS
+from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.groups import Group
-from zkv.core.node.serving.admission import Admission
+from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.serving.executor import MAX_ENTRY_OVERHEAD
 from zkv.core.node.serving.replies import PendingReply, single_get_body
+from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.sessions import admission_status
 from zkv.core.node.serving.watch_history import SYSTEM
-from zkv.core.node.storage.entries import ABSENT, SPILLED, unpack_entry, version_of
+from zkv.core.node.storage.entries import ABSENT, SPILLED, header_in, is_tombstone, unpack_entry, version_of
 from zkv.core.node.storage.expiration import Expiration
-from zkv.core.operations import GET, PUT, Arguments
+from zkv.core.node.transactions.staging import FUNCTIONS, MAX_WORK_BYTES
+from zkv.core.operations import COLLECTION, EVALUATE, GET, PUT, WRITES, Arguments
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
-from zkv.core.protocol.collections import is_header
+from zkv.core.protocol.collections import READS, VERBS, Header, is_header, read_call
 from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.steps import Op
 from zkv.core.protocol.wire import HEADER, MAGIC, ONE_U16, ONE_U64, PROTOCOL, REQUEST, new_tuple
 from zkv.core.shardmap import shard_of
+from zkv.core.transport.fragments import Fragments
 
 _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
+_PLAIN: Final = None, None, False, False, False, *ClientRequest._field_defaults.values()
+"""The fields of a `ClientRequest` from `operands` on, for a request that has no options and may not wait."""
 
 
 class FastPath:
@@ -46,11 +56,21 @@ class FastPath:
     methods here therefore make as few calls as they can.
     """
 
-    def __init__(self, admission: Admission, backup: Backup, expiration: Expiration, manager_link: ManagerLink) -> None:
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        backup: Backup,
+        expiration: Expiration,
+        manager_link: ManagerLink,
+        fragments: Fragments,
+    ) -> None:
+        admission = dispatcher.admission
         self.state = admission.state
         self.primary = admission.primary
         self.admission = admission
         self.memory = admission.memory
+        self.collections = dispatcher.collections
+        self.fragments = fragments
         self.backup = backup
         self.expiration = expiration
         self.manager_link = manager_link
@@ -96,7 +116,7 @@ class FastPath:
         now_ms, storage = state.now_ms, state.storage
         try:
             body = wire.unpack_short(frame[_HEADER_BYTES:])
-            request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, _, _, _, ttls = body
+            request, attempt, _, _, deadline_ms, op, indices, packed_shard, keys, values, _, _, ttls = body
             (key,), shards = keys, ONE_U16.unpack(packed_shard)
             is_eligible = (
                 type(request) is type(attempt) is type(op) is int
@@ -115,15 +135,19 @@ class FastPath:
             or client == SYSTEM
             or client in state.map.members
             or shard_of(key, state.settings.shards) != shards[0]
-            or not self.admission.admits_all(shards, state.map.version, op != GET, ttls is not None)
+            or not self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None)
             or (storage.store.expiry.count and self.expiration.is_behind)
         ):
             return False
-        if not (
-            self.try_get(source, request, shards[0], key) if op == GET else self.try_write(source, client, body, shards)
-        ):
+        if op == GET:
+            is_served = self.try_get(source, request, shards[0], key)
+        elif op == EVALUATE:
+            is_served = self.try_read(source, request, shards[0], key, values, deadline_ms)
+        else:
+            is_served = self.try_write(source, client, body, shards)
+        if not is_served:
             return False
-        if storage.limit_bytes:
+        if storage.limit_bytes and op != COLLECTION:  # the executor of calls has recorded it
             self.memory.record_access(shards, keys)
         self.manager_link.last_request_ms = now_ms
         state.stats.operations += 1
@@ -148,6 +172,53 @@ class FastPath:
         state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None))
         return True
 
+    def try_read(self, source: Address, request: int, shard: int, key: Any, values: Any, deadline_ms: float) -> bool:
+        """Reply to an admitted EVALUATE if it is one call that reads, succeeds and depends on no uncommitted write.
+
+        A value that is on disk is requested, as the general path will do again.
+        """
+        state, primary, store = self.state, self.primary, self.state.storage.store
+        try:
+            (packed,) = values
+            ((op, call, ttl_ms),) = wire.unpack_short(packed)
+            name, *arguments = read_call(call)
+        except wire.UNPARSABLE:
+            return False
+        verb, entry, group = VERBS[name], store.tables[shard].get(key, ABSENT), primary.group_of[shard]
+        assert group is not None, "an active shard has a group"
+        header, version = header_in(entry), entry[:8]
+        if header is None and is_tombstone(entry):
+            header, version = Header(verb.kind, 0, 0, 0), bytes(8)
+        if (
+            op != COLLECTION
+            or ttl_ms != 0
+            or verb.effect != READS
+            or header is None
+            or header.kind != verb.kind
+            or store.positions[shard] > primary.bases[shard] + group.committed
+        ):
+            return False
+        collection = Collection(state, shard, header)
+        collection.last_version = primary.bases[shard] | primary.counter
+        try:
+            result = wire.pack(FUNCTIONS[name](collection, *arguments))
+        except CallFailed:
+            return False
+        is_long = len(result) > wire.SMALL_BYTES
+        if collection.work_bytes > MAX_WORK_BYTES or (is_long and self.fragments.is_backlogged(source, state.now_ms)):
+            return False
+        if is_long:  # the outbox knows how much a connection and a step may send
+            reply = PendingReply(source, request, 1, (shard,), deadline_ms, writes=False)
+            reply.versions, reply.values = [store.version(shard, key)], [result]
+            reply.timing = EVALUATE, key, state.now_ms, b""
+            state.outbox.send_reply(reply)
+        else:
+            state.outbox.send_packed(
+                source, wire.REPLY, wire.pack((request, 1, int(state.now_ms), None, version, (result,)))
+            )
+            state.stats.latency.replied.append((EVALUATE, 1, key, state.now_ms, state.now_ms, None))
+        return True
+
     def try_write(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
         """Execute an admitted write that is not a retry, and reply when it commits. `body` is its unpacked request."""
         state, primary, storage = self.state, self.primary, self.state.storage
@@ -160,7 +231,7 @@ class FastPath:
             return False
         session = storage.sessions.find(client)
         if (
-            op not in operations.FAST_WRITES
+            (op not in operations.FAST_WRITES and op != COLLECTION)
             or not (type(batch) is type(watermark) is int and 0 <= watermark <= batch < _ID_LIMIT)
             or ack not in self._acks
             or (values is not None and type(values) is not list)
@@ -176,6 +247,8 @@ class FastPath:
             or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
         ):
             return False
+        if op == COLLECTION:
+            return self.try_call(source, client, body, shards)
         results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
         if op != PUT:
             entry = unpack_entry(storage.store.tables[shards[0]].get(keys[0], ABSENT))
@@ -206,6 +279,29 @@ class FastPath:
             fields = request, 1, int(state.now_ms), None, ONE_U64.pack(versions[0]), results
             state.outbox.send_packed(source, wire.REPLY, wire.pack(fields))
             state.stats.latency.replied.append((op, 1, keys[0], state.now_ms, state.now_ms, None))
+        return True
+
+    def try_call(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
+        """Execute a COLLECTION that `try_write` has admitted, and reply when its shard has committed."""
+        state = self.state
+        number, _, batch, watermark, deadline_ms, _, _, _, keys, (packed,), ack, _, _ = body
+        try:
+            calls = [[new_tuple(Op, (COLLECTION, keys[0], read_call(packed), 0, 0))]]
+        except wire.UNPARSABLE:
+            return False
+        if self.fragments.is_backlogged(source, state.now_ms):
+            return False
+        # The request may not wait, so it needs no frame.
+        request = new_tuple(
+            ClientRequest,
+            (None, client, state.map.version, 1, batch, watermark, COLLECTION, ack, None, shards, keys, calls, *_PLAIN),
+        )
+        reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
+        reply.timing = COLLECTION, keys[0], state.now_ms, b""
+        session = state.storage.sessions.open(client, watermark, state.now_ms)
+        waits = self.collections.execute(reply, request, (0,))
+        session.record(batch).attempt = 1
+        self.primary.reply_after_commit(reply, waits)
         return True
 
     # --- replication -----------------------------------------------------------------------------------------------

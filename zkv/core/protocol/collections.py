@@ -6,6 +6,7 @@ A collection is a *header*, which is the value of its key, and *members* under i
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from math import isfinite
 from struct import Struct
@@ -37,7 +38,9 @@ PAGE_BYTES: Final = 1024 * 1024
 MAX_PRIORITY: Final = 100
 ID_BYTES: Final = 128
 """Maximum length of the id of a job, which is therefore never spilled to disk."""
-_HEADER: Final = Struct("<BQQq")
+HEADER_FIELDS: Final = Struct("<BQQq")
+PACKED_HEADER_START: Final = bytes((0xC7, HEADER_FIELDS.size, CODE_COLLECTION))
+"""What MessagePack puts before the fields of a header."""
 
 SCORE: Final = b"M"
 """With a packed member, the suffix under which a sorted set stores its score."""
@@ -67,7 +70,7 @@ class Header(NamedTuple):
 
     def packed(self) -> ExtType:
         """Return the header as a stored value."""
-        return wire.new_tuple(ExtType, (CODE_COLLECTION, _HEADER.pack(*self)))
+        return wire.new_tuple(ExtType, (CODE_COLLECTION, HEADER_FIELDS.pack(*self)))
 
 
 def is_header(value: Any) -> bool:
@@ -77,7 +80,9 @@ def is_header(value: Any) -> bool:
 
 def header_of(value: Any) -> Header | None:
     """Return the header that an encoded value holds, or None if it is another value."""
-    return Header._make(_HEADER.unpack(value.data)) if is_header(value) and len(value.data) == _HEADER.size else None
+    if not is_header(value) or len(value.data) != HEADER_FIELDS.size:
+        return None
+    return wire.new_tuple(Header, HEADER_FIELDS.unpack(value.data))
 
 
 # --- calls ------------------------------------------------------------------------------------------------------------
@@ -118,11 +123,7 @@ def _optional(check: Check) -> Check:
 
 
 def _row(*checks: Check) -> Check:
-    return lambda row: type(row) is list and len(row) == len(checks) and all(map(_passes, checks, row))
-
-
-def _passes(check: Check, item: Any) -> bool:
-    return check(item)
+    return lambda row: type(row) is list and len(row) == len(checks) and all(map(operator.call, checks, row))
 
 
 def _many(check: Check) -> Check:
@@ -202,6 +203,6 @@ def read_call(packed: Any) -> list[Any]:
     verb = VERBS.get(call[0]) if type(call) is list and call and type(call[0]) is str else None
     if call is None or verb is None:
         raise Malformed("invalid call on a collection: the verb is missing or unknown")
-    if len(call) != 1 + len(verb.arguments) or not all(map(_passes, verb.arguments, call[1:])):
+    if len(call) != 1 + len(verb.arguments) or not all(map(operator.call, verb.arguments, call[1:])):
         raise Malformed(f"invalid arguments of {call[0]}")
     return list(call)

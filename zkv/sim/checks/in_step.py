@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zkv.checkers.violations import Violation
+from zkv.core import operations
 from zkv.core.client.calls import Batch, BatchAttempt, Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
@@ -50,6 +51,11 @@ FAST_PATH_COUNTERS: Final = {
     wire.ACK: "acknowledgements on the fast path",
 }
 """Kind of frame -> the counter of those that took the fast path."""
+FAST_CALL_COUNTERS: Final[dict[int | bytes, str]] = {
+    operations.EVALUATE: "collection reads on the fast path",
+    operations.COLLECTION: "collection writes on the fast path",
+}
+"""The same for operations that only the runs with transactions have."""
 
 
 class RandomFastPath(FastPath):
@@ -63,6 +69,8 @@ class RandomFastPath(FastPath):
         self.state.counters[FAST_PATH_COUNTERS[frame[wire.KIND_OFFSET]]] += 1
         if frame[wire.KIND_OFFSET] == wire.REQUEST:
             self.node.record_request(source, wire.decode_header(frame), frame)
+            if counter := FAST_CALL_COUNTERS.get(read(Request, frame).op):
+                self.state.counters[counter] += 1
         return True
 
 

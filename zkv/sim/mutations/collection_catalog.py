@@ -8,6 +8,7 @@ from zkv.core.node.collections.drafts import Drafts
 from zkv.core.node.collections.executor import CollectionExecutor
 from zkv.core.node.collections.garbage import GarbageCollector
 from zkv.core.node.collections.registry import Registry
+from zkv.core.node.fast_path import FastPath
 from zkv.core.node.serving.sessions import Sessions
 from zkv.core.node.transactions.staging import Staging
 from zkv.sim.mutations.catalog import transaction_mutation
@@ -38,6 +39,12 @@ def rule_50_empty_pop_reported_as_done(patch: Patch) -> None:
 def rule_50_call_acknowledged_early(patch: Patch) -> None:
     """The reply to a call does not wait for the commit of its shard."""
     patch.edit(CollectionExecutor, "execute", "in reply.result_shards()", "in ()")
+
+
+@transaction_mutation
+def rule_50_fast_path_reads_uncommitted_call(patch: Patch) -> None:
+    """A call that reads on the fast path shows an uncommitted write."""
+    patch.edit(FastPath, "try_read", "store.positions[shard] > primary.bases[shard] + group.committed", "False")
 
 
 @transaction_mutation
@@ -73,7 +80,9 @@ def rule_51_anchor_deleted_first(patch: Patch) -> None:
 @transaction_mutation
 def rule_51_replaced_header_not_noticed(patch: Patch) -> None:
     """A write to the key of a collection does not make the collector look at it."""
-    patch.set(Registry, "record_writes", lambda self, shards, keys: None)
+    patch.edit(
+        Registry, "record_writes", "key in anchors[shard]", "key in anchors[shard] and (shard, key) not in self._live"
+    )
 
 
 @transaction_mutation

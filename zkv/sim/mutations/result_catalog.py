@@ -22,7 +22,7 @@ def _edit_verb(patch: Patch, module: ModuleType, verb: str, old: str, new: str) 
     """Edit the function of a verb, and put the result into the table of verbs."""
     name = verb.partition(".")[2]
     patch.edit(module, name, old, new)
-    patch.set_item(staging._FUNCTIONS, verb, getattr(module, name))
+    patch.set_item(staging.FUNCTIONS, verb, getattr(module, name))
 
 
 @transaction_mutation

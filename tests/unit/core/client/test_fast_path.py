@@ -97,6 +97,15 @@ def test_fast_path_accepts_unchanged_call():
     assert is_accepted({})
 
 
+def test_fast_path_reports_a_condition_that_is_not_met():
+    client = connected()
+    call = Call(ops.PUT_IF_ABSENT, [S], ["v"], 0.0, 100.0)
+    client.core.send_fast(call, 0.0)
+    body = [client.core.fast_path.in_flight.request, 1, 0, bytes([wire.UNMET]), wire.pack_u64([7]), None]
+    assert client.core.receive_fast(wire.encode(wire.REPLY, CLUSTER, A, 0, 1, body)) is call
+    assert call.single_result() == (wire.UNMET, 7, None, A)
+
+
 @pytest.mark.parametrize(
     ("method", "index", "text"), [condition for name in CASES for condition in conditions_of(FastPath, name)]
 )

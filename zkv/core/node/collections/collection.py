@@ -6,14 +6,13 @@ Members are named here by their *suffix*: their key without the prefix that the 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, Final
 
 from zkv.core.keys import member_prefix
 from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.serving.validation import is_too_large
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import is_tombstone, size_of_stored, spilled_length, unpack_entry
+from zkv.core.node.storage.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, Header
 
@@ -32,14 +31,21 @@ class CallFailed(Exception):
 class Collection:
     """The stored members of one generation, overlaid with the changes that calls have staged."""
 
+    # Most calls leave these as they are, so an instance starts without them.
+    last_version = 0
+    """The last version that the primary had allocated when the current call began, in the shard's epoch."""
+    copied_bytes = 0
+    """The size of the values that the current call has read."""
+    is_cleared = False
+    """Whether a call has discarded the whole generation."""
+    _work_bytes = 0
+    _order: MemberOrder | None = None
+    """Created by the first search that needs it."""
+
     def __init__(self, state: NodeState, shard: int, header: Header) -> None:
         self.kind, self.generation, self.length, self.cursor = header
-        self.state = state
-        self.last_version = 0
-        """The last version that the primary had allocated when the current call began, in the shard's epoch."""
-        self.prefix = member_prefix(shard, header.generation)
-        self._stored = partial(state.storage.store.entry, shard)
-        self._order = MemberOrder(state.storage.store.collections.members, shard, self.prefix)
+        self.state, self._store, self._shard = state, state.storage.store, shard
+        self.prefix = member_prefix(shard, self.generation)
         self._unordered: list[bytes] = []
         """The suffixes that have changed since the last search. Most calls never search, so `_order` lags behind."""
         self._staged: dict[bytes, Any] = {}
@@ -47,16 +53,11 @@ class Collection:
         self._replaced: dict[bytes, Any] = {}
         """Each suffix that the current call has written -> what `_staged` had before."""
         self._before = self.length, self.cursor
-        self.copied_bytes = 0
-        """The size of the values that the current call has read."""
-        self._work_bytes = 0
-        self.is_cleared = False
-        """Whether a call has discarded the whole generation."""
 
     @property
     def header(self) -> Header:
         """The header as the calls have left it."""
-        return Header(self.kind, self.generation, self.length, self.cursor)
+        return wire.new_tuple(Header, (self.kind, self.generation, self.length, self.cursor))
 
     @property
     def now_ms(self) -> int:
@@ -67,20 +68,25 @@ class Collection:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def begin_call(self, items: int) -> None:
-        """Start a call whose arguments have so many items."""
+    def begin_call(self, arguments: Sequence[Any]) -> None:
+        """Start a call. The items in its arguments count as work."""
         self._replaced, self._before = {}, (self.length, self.cursor)
-        self.copied_bytes, self._work_bytes, self._order.visited = 0, ITEM_WORK_BYTES * items, 0
+        self.copied_bytes = self._work_bytes = 0
+        for argument in arguments:
+            if type(argument) is list:
+                self._work_bytes += ITEM_WORK_BYTES * len(argument)
+        if self._order is not None:
+            self._order.visited = 0
 
-    @property
-    def changed(self) -> dict[bytes, Any]:
-        """The members that the current call has written, with None for those that it has deleted."""
-        return {suffix: self._staged[suffix] for suffix in self._replaced}
+    def changed_rows(self) -> list[tuple[bytes, Any, int]]:
+        """Return (key, value, expiry) of the members that the current call has written. A delete has the value None."""
+        prefix, staged = self.prefix, self._staged
+        return [(prefix + suffix, staged[suffix], 0) for suffix in self._replaced]
 
     @property
     def work_bytes(self) -> int:
         """An estimate of the current call's work besides `copied_bytes`, as the bytes that could be copied instead."""
-        return self._work_bytes + ITEM_WORK_BYTES * self._order.visited
+        return self._work_bytes if self._order is None else self._work_bytes + ITEM_WORK_BYTES * self._order.visited
 
     def undo_call(self) -> None:
         """Take back what the current call has staged."""
@@ -98,18 +104,23 @@ class Collection:
         return self._staged[suffix] is not None if suffix in self._staged else self._is_stored(suffix)
 
     def _is_stored(self, suffix: bytes) -> bool:
-        return not is_tombstone(self._stored(self.prefix + suffix))
+        return not is_tombstone(self._store.entry(self._shard, self.prefix + suffix))
 
     def get(self, suffix: bytes) -> Any:
         """Return the value of a member, or None. Raises `CallFailed` while the value is being read from disk."""
-        return self.values([suffix])[0]
+        entry = self._store.entry(self._shard, self.prefix + suffix)
+        if suffix in self._staged or (value := value_of(entry)) is SPILLED:
+            return self.values([suffix])[0]
+        self.copied_bytes += size_of_stored(entry)
+        self._work_bytes += ITEM_WORK_BYTES
+        return value
 
     def values(self, suffixes: Sequence[bytes]) -> list[Any]:
         """Return the values of the first members that fit into a page, and at least one. Raises like `get`."""
         entries, size = [], 0
         for suffix in suffixes:
             staged = suffix in self._staged
-            entry = (0, self._staged[suffix], 0) if staged else self._stored(self.prefix + suffix)
+            entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self._shard, self.prefix + suffix)
             entries.append(entry)
             if (size := size + size_of_stored(entry) + spilled_length(entry)) >= PAGE_BYTES:
                 break
@@ -118,7 +129,7 @@ class Collection:
         loaded = self.state.storage.overflow.load_values(entries, keep=True)
         if loaded is None:
             raise CallFailed(wire.BUSY)
-        return [unpack_entry(entry)[1] for entry in loaded]
+        return list(map(value_of, loaded))
 
     def put(self, suffix: bytes, value: Any) -> None:
         """Stage a value that the node has computed."""
@@ -139,6 +150,8 @@ class Collection:
     # --- members in order ---------------------------------------------------------------------------------------------
 
     def _ordered(self) -> MemberOrder:
+        if self._order is None:
+            self._order = MemberOrder(self._store.collections.members, self._shard, self.prefix)
         for suffix in self._unordered:
             self._order.update(suffix, is_stored=self._is_stored(suffix), exists=suffix in self)
         self._unordered = []
@@ -146,7 +159,11 @@ class Collection:
 
     def select(self, low: bytes, high: bytes, limit: int = MAX_ITEMS, *, reverse: bool = False) -> list[bytes]:
         """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
-        return self._ordered().select(low, high, limit, reverse=reverse)
+        if self._staged:
+            return self._ordered().select(low, high, limit, reverse=reverse)
+        found = self._store.collections.members.suffixes(self._shard, self.prefix, low, high, limit, reverse)
+        self._work_bytes += ITEM_WORK_BYTES * len(found)
+        return found
 
     def count(self, low: bytes, high: bytes) -> int:
         """Return the number of members from `low` up to but excluding `high`."""

@@ -9,6 +9,7 @@ from zkv.core import operations
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.core.protocol.wire import new_tuple
 
 _FIRST = b"\0"
 """The lowest suffix after that of the anchor."""
@@ -67,7 +68,7 @@ def incr(hash_: Collection, field: bytes, by: float) -> float:
 
 def add(number: Any, by: float) -> float:
     """Return the sum as INCR computes it, with None counting as 0. Raises `CallFailed`."""
-    outcome = operations.EVALUATIONS[operations.INCR](0, number, 0, operations.Arguments(by, 0, 0, 0, 0))
+    outcome = operations.EVALUATIONS[operations.INCR](0, number, 0, new_tuple(operations.Arguments, (by, 0, 0, 0, 0)))
     if outcome.status:
         raise CallFailed(outcome.status)
     total: float = outcome.value

@@ -58,10 +58,9 @@ class MemberOrder:
         return list(islice(merge(kept, reversed(added) if reverse else added, reverse=reverse), limit))
 
     def _select_stored(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
-        prefix, start = self._prefix, len(self._prefix)
-        keys = self._index.select(self._shard, prefix + low, prefix + high, limit, reverse=reverse)
-        self.visited += len(keys)
-        return [key[start:] for key in keys]
+        found = self._index.suffixes(self._shard, self._prefix, low, high, limit, reverse)
+        self.visited += len(found)
+        return found
 
     def _select_kept(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
         """Select stored members in runs, each of which begins with a kept one. This jumps over deleted members."""

@@ -72,11 +72,12 @@ class Job(NamedTuple):
 
 
 def _job(queue: Collection, name: bytes) -> Job:
-    return Job._make(JOB_FIELDS.unpack(queue.get(JOB_STATE + name)))
+    return wire.new_tuple(Job, JOB_FIELDS.unpack(queue.get(JOB_STATE + name)))
 
 
 def _claimed(queue: Collection, name: bytes, claim: int) -> Job | None:
-    job = _job(queue, name) if JOB_STATE + name in queue else None
+    fields = queue.get(JOB_STATE + name)
+    job = None if fields is None else wire.new_tuple(Job, JOB_FIELDS.unpack(fields))
     return job if job is not None and job.claim == claim else None
 
 

@@ -10,13 +10,14 @@ or in `garbage`. This does not depend on the order in which the entries arrive.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
-from zkv.core.keys import END, anchor_of, is_anchor, member_prefix, split_member
+from zkv.core.keys import END, anchor_of, member_prefix, split_member
+from zkv.core.node.storage.entries import StoredEntry, header_in, value_of
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import add_to
 from zkv.core.node.usage.large_keys import LargeKeys
-from zkv.core.protocol.collections import QUEUE, header_of
+from zkv.core.protocol.collections import QUEUE
 
 ANCHOR_BYTES: Final = 480
 """Memory with which one generation is tracked here."""
@@ -28,12 +29,12 @@ class Registry:
     """The collections of one node. Only `Store` changes its contents. Shards without collections are not listed."""
 
     __slots__ = (
+        "_entry_of",
         "_live",
         "_names",
         "_queue_order",
         "_queues",
         "_sizes",
-        "_value_of",
         "anchors",
         "garbage",
         "garbage_bytes",
@@ -43,9 +44,9 @@ class Registry:
         "spilled",
     )
 
-    def __init__(self, value_of: Callable[[int, Key], Any]) -> None:
-        """`value_of(shard, key)` returns the stored value of a key."""
-        self._value_of = value_of
+    def __init__(self, entry_of: Callable[[int, Key], StoredEntry]) -> None:
+        """`entry_of(shard, key)` returns the stored entry of a key."""
+        self._entry_of = entry_of
         self.members = OrderedIndex()
         self.anchors: dict[int, dict[Key, int]] = {}
         """Shard -> key of a collection -> the number of its anchors."""
@@ -103,19 +104,24 @@ class Registry:
         anchors = self._queue_order.select(shard, member_prefix(shard, generation), END, 1)
         return (split_member(anchors[0])[0], self._names[anchors[0]]) if anchors else None
 
-    def update_member(self, shard: int, key: bytes, grown_bytes: int, *, exists: bool) -> int:
-        """Record the new entry of a member, which is `grown_bytes` larger. Return the growth of this registry."""
-        change = self.members.update(shard, key, exists=exists)
-        changes_anchor = change != 0 and is_anchor(key)
-        overhead = change * (KEY_BYTES + ANCHOR_BYTES if changes_anchor else KEY_BYTES)
-        self.resize(shard, key, grown_bytes + overhead)
-        if changes_anchor:
-            (self._add_anchor if exists else self._remove_anchor)(shard, key)
+    def update_members(self, shard: int, anchor: bytes, grown_bytes: int, changes: Sequence[tuple[bytes, bool]]) -> int:
+        """Record new entries of one generation, which are `grown_bytes` larger. Return the growth of this registry.
+
+        `changes` has (key, whether it exists now) for each member that was created or deleted.
+        """
+        overhead = KEY_BYTES * self.members.apply(shard, changes) if changes else 0
+        anchors = changes.count((anchor, True)) - changes.count((anchor, False))
+        overhead += ANCHOR_BYTES * anchors
+        self.resize(shard, anchor, grown_bytes + overhead)
+        if anchors:
+            (self._add_anchor if anchors > 0 else self._remove_anchor)(shard, anchor)
         return overhead
 
-    def resize(self, shard: int, member: bytes, grown_bytes: int) -> None:
-        """Record that a member uses `grown_bytes` more."""
-        anchor, sizes = anchor_of(member), self._sizes.setdefault(shard, {})
+    def resize(self, shard: int, anchor: bytes, grown_bytes: int) -> None:
+        """Record that the members of a generation use `grown_bytes` more."""
+        if not grown_bytes:
+            return
+        sizes = self._sizes.setdefault(shard, {})
         add_to(sizes, anchor, grown_bytes)
         if not sizes:
             del self._sizes[shard]
@@ -137,7 +143,7 @@ class Registry:
 
     def _follow_header(self, shard: int, name: Key) -> None:
         """Make the generation that the header under `name` names the live one, and any other garbage."""
-        header = header_of(self._value_of(shard, name))
+        header = header_in(self._entry_of(shard, name))
         named = None if header is None else member_prefix(shard, header.generation)
         former = self._live.get((shard, name))
         if named == former:
@@ -163,7 +169,7 @@ class Registry:
         return anchor
 
     def _add_anchor(self, shard: int, anchor: bytes) -> None:
-        name = self._names[anchor] = self._value_of(shard, anchor)
+        name = self._names[anchor] = value_of(self._entry_of(shard, anchor))
         add_to(self.anchors.setdefault(shard, {}), name, 1)
         self._list_as_garbage(shard, anchor)
         self._follow_header(shard, name)

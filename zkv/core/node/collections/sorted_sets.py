@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zkv.core.keys import END, NUMBER_BYTES, pack_elements
+from zkv.core.keys import END, NUMBER_BYTES, pack_number
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.hashes import add, leading_page
 from zkv.core.protocol.collections import MAX_ITEMS, SCORE
@@ -18,7 +18,7 @@ _ORDER: Final = b"O"
 
 
 def _order_suffix(member: bytes, number: float) -> bytes:
-    return _ORDER + pack_elements((number,)) + member
+    return _ORDER + pack_number(number) + member
 
 
 def score(scores: Collection, member: bytes) -> Any:
@@ -56,21 +56,27 @@ def page(
 def update(scores: Collection, items: Sequence[tuple[bytes, float]]) -> None:
     """Add members, or change their scores."""
     for member, number in items:
-        scores.check_size(member, None)
-        if (before := score(scores, member)) is None:
-            scores.length += 1
-        elif before == number:
-            continue
-        else:
-            scores.delete(_order_suffix(member, before))
-        scores.put(SCORE + member, number)
-        scores.put(_order_suffix(member, number), True)
+        _move(scores, member, score(scores, member), number)
+
+
+def _move(scores: Collection, member: bytes, before: float | None, number: float) -> None:
+    """Give a member the score `number`. `before` is its present score, or None if it is new."""
+    scores.check_size(member, None)
+    if before is None:
+        scores.length += 1
+    elif before == number:
+        return
+    else:
+        scores.delete(_order_suffix(member, before))
+    scores.put(SCORE + member, number)
+    scores.put(_order_suffix(member, number), True)
 
 
 def incr(scores: Collection, member: bytes, by: float) -> float:
     """Add to the score of a member, and return the sum."""
-    total = add(score(scores, member), by)
-    update(scores, [(member, total)])
+    before = score(scores, member)
+    total = add(before, by)
+    _move(scores, member, before, total)
     return total
 
 

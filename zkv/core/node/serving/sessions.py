@@ -17,6 +17,8 @@ from array import array
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import compress, repeat
+from operator import is_not
 from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
@@ -290,11 +292,12 @@ class Sessions:
         record.add(wire.new_tuple(SessionPart, (indices, shards, versions, results)))
         session.count += len(versions)
         if results is not None:
-            popped_bytes = _popped_bytes(results)
-            record.popped_bytes += popped_bytes
-            session.popped_bytes += popped_bytes
-            self.popped_bytes += popped_bytes
-            self._count_results(client, batch, sum(map(size_of, results)) - popped_bytes)
+            if popped_bytes := _popped_bytes(results) if ExtType in map(type, results) else 0:
+                record.popped_bytes += popped_bytes
+                session.popped_bytes += popped_bytes
+                self.popped_bytes += popped_bytes
+            size_bytes = sum(map(size_of, compress(results, map(is_not, results, repeat(None)))))
+            self._count_results(client, batch, size_bytes - popped_bytes)
 
     def record_results(self, part: NoOpResultsPart, now_ms: float) -> None:
         """Store the results of operations that changed nothing. Every replica calls this."""

@@ -24,6 +24,7 @@ from msgpack import ExtType
 
 from zkv.core.node.storage.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import HEADER_FIELDS, PACKED_HEADER_START, Header
 
 MAX_PACKED_BYTES: Final = 256
 """Size, as MessagePack, of the largest value that is packed."""
@@ -38,7 +39,9 @@ StoredEntry = bytes | Entry
 _HEAD: Final = Struct("<QQ")
 VALUE_OFFSET: Final = _HEAD.size
 _NIL: Final = 0xC0
+_PACKED_NIL: Final = bytes((_NIL,))
 _NEVER: Final = bytes(8)
+_HEADER_OFFSET: Final = VALUE_OFFSET + len(PACKED_HEADER_START)
 
 _BIN: Final = 0xC4
 _MAX_BIN_BYTES: Final = MAX_PACKED_BYTES - 2
@@ -54,7 +57,7 @@ SPILLED_ENTRY_BYTES: Final = BYTES_HEAD + VALUE_OFFSET + 1 + _LOCATION.size
 
 MAX_PACKED_ENTRY_BYTES: Final = BYTES_HEAD + VALUE_OFFSET + MAX_PACKED_BYTES
 
-ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + bytes((_NIL,))
+ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + _PACKED_NIL
 """The entry of a key that was never written."""
 
 TUPLE_BYTES: Final = 64 + NUMBER_BYTES
@@ -127,6 +130,25 @@ def unpack_entry(entry: StoredEntry) -> Entry:
         return entry
     version, expires_ms = _HEAD.unpack_from(entry)
     return version, SPILLED if entry[VALUE_OFFSET] == SPILLED_MARK else wire.unpack(entry[VALUE_OFFSET:]), expires_ms
+
+
+def value_of(entry: StoredEntry) -> Any:
+    """Return the value that `unpack_entry` would."""
+    if isinstance(entry, tuple):
+        return entry[1]
+    return SPILLED if entry[VALUE_OFFSET] == SPILLED_MARK else wire.unpack(entry[VALUE_OFFSET:])
+
+
+def header_in(entry: StoredEntry) -> Header | None:
+    """Return the header of a collection that an entry holds, or None if it holds another value or none."""
+    if isinstance(entry, tuple) or not entry.startswith(PACKED_HEADER_START, VALUE_OFFSET):
+        return None
+    return wire.new_tuple(Header, HEADER_FIELDS.unpack_from(entry, _HEADER_OFFSET))
+
+
+def pack_tombstone(version: int) -> bytes:
+    """Return what `pack_entry` would for a delete."""
+    return _HEAD.pack(version, 0) + _PACKED_NIL
 
 
 def spilled_entry(version: int, expires_ms: int, location: WalLocation) -> bytes:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from heapq import nlargest
-from itertools import islice
+from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final
 
 from zkv.core.keys import END, partition_prefix
@@ -46,15 +46,19 @@ class OrderedIndex:
 
     def update(self, shard: int, key: bytes, *, exists: bool) -> int:
         """Add or remove a key, and return the change in the number of keys."""
-        keys = self._by_shard.get(shard)
+        return 0 if exists == (key in self._by_shard.get(shard, ())) else self.apply(shard, ((key, exists),))
+
+    def apply(self, shard: int, changes: Iterable[tuple[bytes, bool]]) -> int:
+        """Do what `update` does for each (key, exists). The caller knows that each is a change."""
+        keys, growth = self._by_shard.get(shard), 0
         if keys is None:
             from sortedcontainers import SortedList  # imported on demand, because nodes must start quickly
 
             keys = self._by_shard[shard] = SortedList()
-        if exists == (key in keys):
-            return 0
-        (keys.add if exists else keys.remove)(key)
-        return 1 if exists else -1
+        for key, exists in changes:
+            (keys.add if exists else keys.remove)(key)
+            growth += 1 if exists else -1
+        return growth
 
     def clear(self, shard: int) -> int:
         """Remove the keys of a shard, and return their number."""
@@ -64,6 +68,12 @@ class OrderedIndex:
         """Return the first `limit` keys from `low` up to but excluding `high`, or with `reverse` the last ones."""
         keys = self._by_shard.get(shard)
         return list(islice(keys.irange(low, high, (True, False), reverse), limit)) if keys else []
+
+    def suffixes(self, shard: int, prefix: bytes, low: bytes, high: bytes, limit: int, reverse: bool) -> list[bytes]:
+        """Do what `select` does among the keys that begin with `prefix`. Neither bounds nor results include it."""
+        keys = self._by_shard.get(shard)
+        found = keys.irange(prefix + low, prefix + high, (True, False), reverse) if keys is not None else ()
+        return list(map(bytes.removeprefix, islice(found, limit), repeat(prefix)))
 
     def position(self, shard: int, key: bytes) -> int:
         """Return the number of a shard's keys that are below `key`."""

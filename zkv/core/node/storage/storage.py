@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import compress, repeat
+from operator import is_
 from typing import Any
 
-from zkv.core.keys import any_special, is_internal
+from zkv.core.keys import INTERNAL_PREFIXES
 from zkv.core.node.context import NodeContext
 from zkv.core.node.replication.backfill_reuse import ReusableValues
 from zkv.core.node.replication.tails import ADOPTED, Tails
@@ -145,13 +147,14 @@ class Storage:
         self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
     ) -> None:
         """Queue the tombstones among these entries. Those of all but internal keys count as deletes by clients."""
-        deletes = [at for at, value in enumerate(values) if value is None]
-        if any_special(keys) and (internal := [at for at in deletes if is_internal(keys[at])]):
-            # No condition can refer to their tombstones.
-            self._track_removals(*_pick(internal, shards, versions, keys))
-            deletes = [at for at in deletes if not is_internal(keys[at])]
+        deletes: list[tuple[int, int, Any]] = []
+        internal: list[tuple[int, int, Any]] = []
+        for row in compress(zip(shards, versions, keys, strict=True), map(is_, values, repeat(None))):
+            (internal if type(row[2]) is bytes and row[2].startswith(INTERNAL_PREFIXES) else deletes).append(row)
+        if internal:  # no condition can refer to their tombstones
+            self._track_removals(*zip(*internal, strict=True))
         if deletes:
-            self.tombstones.add_deleted(self._context.now_ms, *_pick(deletes, shards, versions, keys))
+            self.tombstones.add_deleted(self._context.now_ms, *zip(*deletes, strict=True))
             self._schedule_drop()
 
     def _track_removals(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:

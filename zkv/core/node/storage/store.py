@@ -17,7 +17,7 @@ from itertools import islice, repeat
 from types import MappingProxyType
 from typing import Any, Final
 
-from zkv.core.keys import PREFIX, any_special, is_internal, is_member, is_tuple
+from zkv.core.keys import PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.collections.registry import Registry
 from zkv.core.node.storage.entries import (
     ABSENT,
@@ -28,17 +28,19 @@ from zkv.core.node.storage.entries import (
     is_tombstone,
     pack_entries,
     pack_entry,
+    pack_tombstone,
     reallocate,
     size_of_all_packed,
     size_of_all_stored,
     size_of_stored,
     spilled_length,
     unpack_entry,
+    value_of,
     version_of,
 )
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
-from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
+from zkv.core.node.storage.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.node.usage.large_keys import LargeKeys
 from zkv.core.protocol.messages import Row
@@ -51,6 +53,10 @@ MOVED_KEYS: Final = 256
 MAX_MOVED_ORDERED_KEYS: Final = 2**15
 """`defragment` skips a shard with more tuple keys and members than this. They can all be in one table, which is copied
 in one piece: with two million keys, that would stop the node for half a second."""
+_KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
+"""The memory of a bytes key and its table slot, besides its length."""
+_TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
+"""The memory of a tombstone, besides its key."""
 
 TableView = MappingProxyType[str | bytes, StoredEntry]
 
@@ -92,7 +98,7 @@ class Store:
         """Shard -> the part of `bytes` that its tombstones use. Shards without any are not listed."""
         self.expiry = TimingWheel(self.expires_ms)
         self.index = OrderedIndex()
-        self.collections = Registry(self.value)
+        self.collections = Registry(self.entry)
         self.large_values = LargeKeys(self._size_of_value, MAX_PACKED_ENTRY_BYTES)
         self.locks = Locks()
         """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
@@ -114,7 +120,7 @@ class Store:
 
     def value(self, shard: int, key: str | bytes) -> Any:
         """Return the value under a key, None if it is missing, or `SPILLED`."""
-        return unpack_entry(self.tables[shard].get(key, ABSENT))[1]
+        return value_of(self.tables[shard].get(key, ABSENT))
 
     def version(self, shard: int, key: str | bytes) -> int:
         """Return the version of a key, or 0 if it is missing or deleted."""
@@ -150,8 +156,52 @@ class Store:
         """Apply columns of writes, in counter order, and advance the positions. Return the size of the new entries."""
         if len(keys) == 1:
             return self._apply_one(shards[0], keys[0], versions[0], values[0], expiries[0] if expiries else 0)
+        if is_member(keys[0]) and not self.spilled_bytes:
+            return self._apply_call(shards, keys, versions, values, expiries)
         self.positions.update(zip(shards, versions, strict=True))
         return self.replace(shards, keys, versions, values, expiries)
+
+    def _apply_call(
+        self,
+        shards: Sequence[int],
+        keys: Sequence[Any],
+        versions: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int] | None,
+    ) -> int:
+        """Do what `apply` does for writes that begin with members of one generation, as those of a call do.
+
+        The sizes of the generation and of the tombstones are updated once for all of these. A member has no expiry.
+        """
+        shard, anchor = shards[0], anchor_of(keys[0])
+        table, changes = self.tables[shard], []
+        count = size = live_bytes = dead_bytes = 0
+        for key, value, entry in zip(keys, values, pack_entries(versions, values, None), strict=True):
+            if type(key) is not bytes or not key.startswith(anchor):
+                break
+            known, table[key] = table.get(key), entry
+            key_bytes, entry_bytes = _KEY_OVERHEAD_BYTES + len(key), size_of_stored(entry)
+            count, size = count + 1, size + entry_bytes
+            if value is None:
+                dead_bytes += key_bytes + entry_bytes
+            else:
+                live_bytes += key_bytes + entry_bytes
+            if existed := known is not None and not is_tombstone(known):
+                live_bytes -= key_bytes + size_of_stored(known)
+            elif known is not None:
+                dead_bytes -= key_bytes + size_of_stored(known)
+            if existed == (value is None):
+                changes.append((key, not existed))
+        self.positions[shard] = versions[count - 1]
+        self.bytes += live_bytes + dead_bytes + self.collections.update_members(shard, anchor, live_bytes, changes)
+        add_to(self.tombstone_bytes, shard, dead_bytes)
+        if count == len(keys) - 1:  # usually the header
+            return size + self._apply_one(shards[-1], key, versions[-1], value, expiries[-1] if expiries else 0)
+        if count < len(keys):
+            self.positions.update(zip(shards, versions, strict=True))
+            rest = shards[count:], keys[count:], versions[count:], values[count:], expiries and expiries[count:]
+            size += self.replace(*rest)
+        return size
 
     def replace(
         self,
@@ -224,7 +274,8 @@ class Store:
         self.positions[shard] = version
         if self.collections.anchors:
             self.collections.record_writes((shard,), (key,))
-        if value is None or shard in self.tombstone_bytes or (type(key) is bytes and key.startswith(PREFIX)):
+        was_tombstone = shard in self.tombstone_bytes and known is not None and is_tombstone(known)
+        if value is None or was_tombstone or (type(key) is bytes and key.startswith(PREFIX)):
             self._derive(shard, key, known)
         size = size_of_stored(entry)
         if size > self.large_values.floor:
@@ -247,7 +298,7 @@ class Store:
         entry = self.tables[shard][key]
         exists, was_tombstone = not is_tombstone(entry), former is not None and is_tombstone(former)
         if exists == was_tombstone:
-            size = self.size_of_entry(key, ABSENT)
+            size = _TOMBSTONE_BYTES + size_of(key)
             add_to(self.tombstone_bytes, shard, -size if exists else size)
         if is_tuple(key):
             self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
@@ -257,7 +308,8 @@ class Store:
                 grown_bytes -= self.size_of_entry(key, former)
                 if shard in self.collections.spilled:
                     self.collections.record_spill(shard, key, -spilled_length(former))
-            self.bytes += self.collections.update_member(shard, key, grown_bytes, exists=exists)
+            changes = [] if exists == (former is not None and not was_tombstone) else [(key, exists)]
+            self.bytes += self.collections.update_members(shard, anchor_of(key), grown_bytes, changes)
         elif is_internal(key):
             self.locks.update(shard, key, *unpack_entry(entry)[:2])
 
@@ -321,7 +373,7 @@ class Store:
         self.bytes += grown_bytes
         if isinstance(key, bytes) and is_member(key):
             self.collections.record_spill(shard, key, spilled_length(entry) - spilled_length(known))
-            self.collections.resize(shard, key, grown_bytes)
+            self.collections.resize(shard, anchor_of(key), grown_bytes)
         self.spilled_bytes += spilled_length(entry) - spilled_length(known)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
@@ -337,10 +389,9 @@ class Store:
     def drop_tombstone(self, shard: int, key: str | bytes, version: int) -> None:
         """Remove a tombstone, unless the key has been written since."""
         table = self.tables[shard]
-        tombstone = pack_entry(version, None, 0)
-        if table.get(key) == tombstone:
+        if table.get(key) == pack_tombstone(version):
             del table[key]
-            size = self.size_of_entry(key, tombstone)
+            size = _TOMBSTONE_BYTES + size_of(key)
             self.bytes -= size
             add_to(self.tombstone_bytes, shard, -size)
 

@@ -20,7 +20,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.entries import is_tombstone, version_of
+from zkv.core.node.storage.entries import pack_tombstone
 from zkv.core.node.storage.tombstones import PRESSURE_MS, Recheck, TombstoneBatch
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import DropPart
@@ -108,8 +108,7 @@ class TombstoneCollector:
         needed: dict[int, list[tuple[int, int, Any]]] = defaultdict(list)
         for row in zip(*columns, strict=True):
             shard, version, key = row
-            entry = store.entry(shard, key)
-            if not is_tombstone(entry) or version_of(entry) != version:
+            if store.entry(shard, key) != pack_tombstone(version):
                 continue  # the tombstone has been dropped, or the key has been written since
             if not self._may_drop(shard, version, by_client=by_client):
                 needed[shard].append(row)

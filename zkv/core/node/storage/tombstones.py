@@ -32,7 +32,7 @@ class TombstoneBatch(NamedTuple):
     @classmethod
     def of(cls, at_ms: float, *columns: Sequence[Any]) -> TombstoneBatch:
         """Return a batch with the given columns packed."""
-        return cls(at_ms, wire.pack(list(map(list, columns))))
+        return wire.new_tuple(cls, (at_ms, wire.pack(list(map(list, columns)))))
 
 
 class Recheck(NamedTuple):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from zkv.core import operations
@@ -46,7 +45,8 @@ def _function_of(verb: str) -> Callable[..., Any]:
     return common.get(name) or getattr(module, name)
 
 
-_FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
+FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
+"""Verb -> the function that evaluates it on a `Collection`."""
 
 
 class Failed(Exception):
@@ -65,7 +65,7 @@ class Staging:
         self._primary = primary
         self._memory = memory
         self._shard = shard
-        self._stored = partial(self.state.storage.store.entry, shard)
+        self._store = self.state.storage.store
         self.rows: list[Row] = []
         """The entries to write, in order."""
         self.pops = False
@@ -90,7 +90,7 @@ class Staging:
 
         Raises `Failed`, whose result is [index of the operation, details].
         """
-        entry = self._entries.get(step_op.key) or unpack_entry(self._stored(step_op.key))
+        entry = self._entries.get(step_op.key) or unpack_entry(self._store.entry(self._shard, step_op.key))
         outcome = self._call(step_op, entry) if step_op.op == operations.COLLECTION else self._operate(step_op, entry)
         if outcome.status and (step_op.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
             raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory)])
@@ -137,7 +137,7 @@ class Staging:
         verb, header = VERBS[name], header_of(entry[1])
         if entry[1] is not None and (header is None or header.kind != verb.kind):
             return operations.WRONG_TYPE
-        if verb.effect == collections.GROWS and is_too_large(self.state.settings, step_op.key, None):
+        if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
             return operations.TOO_LARGE
         if header is None:
             generation = self._new_generation() if verb.effect == collections.GROWS else 0
@@ -149,25 +149,24 @@ class Staging:
         self._collections[collection.generation] = collection
         self._called = collection
         collection.last_version = self._primary.bases[self._shard] | self._primary.counter
-        collection.begin_call(sum(len(items) for items in arguments if type(items) is list))
+        collection.begin_call(arguments)
         try:
-            result = _FUNCTIONS[name](collection, *arguments)
+            result = FUNCTIONS[name](collection, *arguments)
         except CallFailed as failure:
             return Outcome(failure.status)
         finally:
             self.copied_bytes += collection.copied_bytes
             self.work_bytes += collection.work_bytes
-        changed = collection.changed
+        changed = collection.changed_rows()
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
         if not changed or (header is None and not collection.length):
             return Outcome(result=result)
         self.may_grow |= verb.effect == collections.GROWS
         self.pops |= verb.effect == collections.POPS
-        prefix = collection.prefix
-        self.rows += [(prefix + suffix, value, 0) for suffix, value in changed.items()]
+        self.rows += changed
         if header is None or not collection.length:
-            self.rows.append((prefix, step_op.key if collection.length else None, 0))  # the anchor
+            self.rows.append((collection.prefix, step_op.key if collection.length else None, 0))  # the anchor
         if not collection.length:
             return Outcome(changes=True, result=result)
         expires_ms = 0 if header is None else entry[2]
@@ -182,7 +181,7 @@ class Staging:
         if not self._memory.limited:
             return 0, 0
         writes = {key: (value, expires_ms) for key, value, expires_ms in self.rows}
-        olds = {key: unpack_entry(self._stored(key))[1:] for key in writes}
+        olds = {key: unpack_entry(self._store.entry(self._shard, key))[1:] for key in writes}
         # The growth of a header includes the members of a generation that it ends, so these must not count again.
         ended = tuple(
             member_prefix(self._shard, header.generation)
