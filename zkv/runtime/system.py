@@ -24,14 +24,22 @@ BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _CLOCK_REALTIME_COARSE: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
 _TCP_LISTEN: Final = "0A"
+_PROC_READ_BYTES: Final = 8192
 
 
 def _read_proc(path: str) -> str | None:
+    # Idle processes call this at each beacon, and a file object would triple the system calls.
     try:
-        with open(f"/proc/{path}", encoding="utf-8", errors="replace") as file:
-            return file.read()
+        fd = os.open(f"/proc/{path}", os.O_RDONLY)
+        try:
+            content = bytearray()
+            while chunk := os.read(fd, _PROC_READ_BYTES):
+                content += chunk
+        finally:
+            os.close(fd)
     except OSError:
         return None
+    return content.decode(errors="replace")
 
 
 def has_proc() -> bool:

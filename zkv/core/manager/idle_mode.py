@@ -3,7 +3,7 @@
 Active nodes keep renewing leases, which they need only to serve clients. After a period without activity, the manager's
 beacons therefore propose idle mode, each until shortly after the next beacon is due. A node with recent client requests
 objects. The other nodes let their leases expire, check their peers only occasionally, and send a heartbeat in reply to
-each beacon, so that they wake up once for both.
+each beacon, so that they wake up once for both. The manager reads all replies in one step, shortly after the beacon.
 
 A silent node is detected as quickly as in an active cluster. Any other event ends idle mode on all nodes at once, so
 that members are still judged against peers that behave in the same way (SAFETY 32). A node that stops receiving beacons

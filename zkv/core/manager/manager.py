@@ -21,7 +21,7 @@ adopt that of a cluster that it does not know.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from zkv.core import features
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
@@ -44,10 +44,13 @@ from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.scheduler import Scheduler
 from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.manager.state.map_recovery import MapRecovery
+from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections
 from zkv.core.protocol.messages import Status, Welcome
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
+
+_HEARTBEAT: Final = bytes((wire.HEARTBEAT,))
 
 
 class Manager:
@@ -136,6 +139,11 @@ class Manager:
             return self.state.now_ms
         return min(self._beacons.due_ms, self.state.roster.next_wake_ms)
 
+    @property
+    def defers_heartbeats(self) -> bool:
+        """Whether heartbeats may wait until `next_wake_ms`, so that one step handles all replies to an idle beacon."""
+        return self.state.roster.collect_ms is not None
+
     def step(
         self,
         frames: Sequence[tuple[bytes, bytes]],
@@ -160,6 +168,8 @@ class Manager:
             self.placement.offer(layout)
         for route, frame in frames:
             self._frames.receive(self.state, route, frame)  # may replace `self.state`
+        if self.roster.all_replied and layout is None and self._can_wait_for_beacon(frames):
+            return []
 
         state, is_tick = self.state, self._beacons.is_tick_due
         if state.map.version or self._may_form:  # until then, members may bring back a lost cluster and its time
@@ -173,6 +183,11 @@ class Manager:
         if is_tick:
             state.track_health()
         return self._effects(persist)
+
+    def _can_wait_for_beacon(self, frames: Sequence[tuple[bytes, bytes]]) -> bool:
+        """Return whether a step has only recorded replies to an idle beacon, which the next beacon's step evaluates."""
+        are_heartbeats = all(frame[wire.KIND_SLICE] == _HEARTBEAT for _, frame in frames)
+        return are_heartbeats and not self.roster.dirty and self.state.now_ms < self.next_wake_ms
 
     def _start_step(self, now_ms: float, wall_ms: int) -> None:
         self.log.wall_ms = wall_ms

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from socket import gethostname
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
@@ -34,6 +34,7 @@ from zkv.runtime.signals import Termination
 from zkv.runtime.system import clock_id
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.auth import Listeners
+from zkv.runtime.transport.poller import READABLE, WRITABLE
 from zkv.runtime.transport.probes import ProbeSockets
 
 logger = logging.getLogger("zkv.manager")
@@ -141,14 +142,18 @@ class _ManagerServer:
             )
             ready = self._wait(ownership, termination.fd, timeout_ms)
             frames: list[tuple[bytes, bytes]] = []
-            listeners.authenticate()
-            listeners.receiver.read_router(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
+            if listeners.zap_socket in ready:
+                listeners.authenticate()
+            if self._router in ready:
+                listeners.receiver.read_router(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
             listeners.receiver.read_subscriber(self._heartbeats, frames, DRAIN_LIMIT)
-            listeners.receiver.read_subscriptions(self._maps)
+            if self._maps in ready:
+                listeners.receiver.read_subscriptions(self._maps)
             now = now_ms()
-            listeners.tick(ownership.core.rejections, now)
-            layout = None
-            if (manager := ownership.manager) is not None:
+            manager, layout = ownership.manager, None
+            if not (manager and manager.idle_mode.is_idle) or listeners.needs_tick(ownership.core.rejections, now):
+                listeners.tick(ownership.core.rejections, now)
+            if manager is not None:
                 manager.secrets = listeners.fingerprint
                 if self._placement_file is not None:
                     layout, manager.placement.read_error = (
@@ -160,21 +165,17 @@ class _ManagerServer:
                 self._apply_effect(effect, now)
         logger.info("manager stopping")
 
-    def _wait(self, ownership: SoleOwnership | ElectedOwnership, signal_fd: int, timeout_ms: float) -> set[int]:
-        """Wait until a socket or descriptor is ready, and return the ready descriptors that are not ZeroMQ sockets."""
-        poller = zmq.Poller()
-        poller.register(self._router, zmq.POLLIN)
-        poller.register(self._listeners.zap_socket, zmq.POLLIN)
-        poller.register(self._maps, zmq.POLLIN)
+    def _wait(self, ownership: SoleOwnership | ElectedOwnership, signal_fd: int, timeout_ms: float) -> set[Any]:
+        """Wait until a socket or descriptor is ready, and return those that are."""
+        sources: list[Any] = [self._router, self._listeners.zap_socket, self._maps, signal_fd]
         if ownership.fd is not None:
-            poller.register(ownership.fd, zmq.POLLIN)
-        if not (ownership.manager and ownership.manager.idle_mode.is_idle):  # idle mode reads heartbeats at each beacon
-            poller.register(self._heartbeats, zmq.POLLIN)
-        poller.register(signal_fd, zmq.POLLIN)
-        for attempt in self._probes.sockets():
-            poller.register(attempt.fileno(), zmq.POLLOUT)
+            sources.append(ownership.fd)
+        if not (ownership.manager and ownership.manager.defers_heartbeats):
+            sources.append(self._heartbeats)
+        polled = [(source, READABLE) for source in sources]
+        polled += [(attempt.fileno(), WRITABLE) for attempt in self._probes.sockets()]
         # Round up, because waking slightly early would make the loop spin.
-        return {ready for ready, _ in poller.poll(int(timeout_ms) + 1 if timeout_ms else 0) if isinstance(ready, int)}
+        return {ready for ready, _ in zmq.zmq_poll(polled, int(timeout_ms) + 1 if timeout_ms else 0)}
 
     def _apply_effect(self, effect: Effect, now: float) -> None:
         match effect:

@@ -35,8 +35,10 @@ logger = logging.getLogger("zkv.gate")
 
 CHECK_MS: Final = 100.0
 """Interval at which descriptors and memory are checked, and rejected traffic is counted."""
+IDLE_CHECK_MS: Final = 2000.0
+"""The same in idle mode, unless the process grows."""
 RELOAD_MS: Final = 1000.0
-"""Interval at which the secret file is reloaded."""
+"""Interval at which the secret file is reloaded. In idle mode, `IDLE_CHECK_MS` applies instead."""
 LOG_INTERVAL_MS: Final = 10_000.0
 """Minimum interval between log lines about rejected traffic."""
 HANDSHAKES: Final = 64
@@ -119,6 +121,14 @@ class Listeners:
             role = next((role for role in roles if self._secret.connector_keys(role).own.public == key), "")
             status = 400 if not role else FULL_STATUS if self.connections.is_full and role != MEMBER else 200
             self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", self.receiver.user_id(role).encode(), b""])
+
+    def needs_tick(self, rejections: Rejections, now_ms: float) -> bool:
+        """Return whether a process in idle mode must call `tick` in this step.
+
+        A message that never ends fills the memory without waking the process, so any growth is a reason.
+        """
+        is_due = now_ms >= self._check_ms - CHECK_MS + IDLE_CHECK_MS or now_ms >= self.connections.due_ms
+        return is_due or bool(rejections.offenders) or self.connections.may_have_grown()
 
     def tick(self, rejections: Rejections, now_ms: float) -> bool:
         """Close misbehaving connections, count and log rejected traffic, and reload the secret file when due.

@@ -69,6 +69,10 @@ def close_connection(descriptor: int) -> None:
         connection.shutdown(socket.SHUT_RDWR)
 
 
+def _page_faults() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+
 class ReadAccount:
     """How much the process has read from a busy connection. The `Receiver` keeps it up to date."""
 
@@ -98,6 +102,7 @@ class ConnectionLimits:
         self._sent: dict[int, tuple[object, int]] = {}
         """For each descriptor, its peer and the bytes that the peer had sent at the last sweep."""
         self._least_rss = rss_bytes()
+        self._page_faults = -1
         self._max_descriptor = 0
         """Connections with this descriptor or a higher one are closed."""
         self._unswept: list[int] = []
@@ -107,8 +112,13 @@ class ConnectionLimits:
         self.due_ms = float("inf")
         """When `sweep` must be called next."""
 
+    def may_have_grown(self) -> bool:
+        """Return whether the process has had a page fault since `check_resources`. This is the cheaper check."""
+        return _page_faults() != self._page_faults
+
     def check_resources(self) -> None:
-        """Update `is_full`, and schedule a sweep if one is needed. Called ten times a second."""
+        """Update `is_full`, and schedule a sweep if one is needed. An active process calls this ten times a second."""
+        self._page_faults = _page_faults()
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         if not 0 < limit < CONNECTIONS + 2 * RESERVED_DESCRIPTORS:
             limit = CONNECTIONS + 2 * RESERVED_DESCRIPTORS

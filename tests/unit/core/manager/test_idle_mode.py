@@ -126,3 +126,53 @@ def test_healing_cluster_does_not_become_idle() -> None:
     harness.backfilling = True
     harness.run(2 * IDLE_AFTER_MS)
     assert harness.manager.idle_mode.is_idle
+
+
+def after_beacon() -> ManagerHarness:
+    """Return an idle cluster whose manager has just sent a beacon, and knows that replies are quick."""
+    harness = idle_cluster()
+    run_on_wakeups(harness, 30_000)
+    while not run_on_wakeups(harness, harness.manager.next_wake_ms - harness.now_ms):
+        pass
+    return harness
+
+
+def replies(harness: ManagerHarness) -> list[tuple[bytes, bytes]]:
+    return [harness.frame(wire.HEARTBEAT, name, list(Load())) for name in sorted(harness.heartbeating)]
+
+
+def test_manager_wakes_up_once_for_a_beacon_and_once_for_all_replies() -> None:
+    harness = after_beacon()
+    manager, sent_ms, settings = harness.manager, harness.now_ms, harness.settings
+    assert manager.defers_heartbeats
+    harness.now_ms = manager.next_wake_ms
+    assert harness.step(replies(harness)) == []
+    assert not manager.defers_heartbeats
+    assert manager.next_wake_ms - sent_ms == pytest.approx(settings.suspect_ms - 1.2 * settings.heartbeat_ms)
+
+
+def test_late_reply_is_read_at_once_and_shortens_the_interval() -> None:
+    harness = after_beacon()
+    manager, sent_ms, interval_ms = harness.manager, harness.now_ms, harness.manager.idle_mode.beacon_interval_ms
+    late, *others = replies(harness)
+    harness.now_ms = manager.next_wake_ms
+    harness.step(others)
+    assert not manager.defers_heartbeats
+    harness.now_ms = sent_ms + 115
+    harness.step([late])
+    run_on_wakeups(harness, interval_ms)
+    assert manager.idle_mode.is_idle
+    assert manager.idle_mode.beacon_interval_ms < interval_ms
+    assert not harness.events_of("suspect")
+
+
+@pytest.mark.parametrize("news", ["query", "layout", "proof", "time"])
+def test_step_with_all_replies_and_other_news_is_not_postponed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = after_beacon()
+    manager, decisions = harness.manager, []
+    decide = manager._decide
+    monkeypatch.setattr(manager, "_decide", lambda *args, **how: decisions.append(news) or decide(*args, **how))
+    frames = replies(harness) + [harness.frame(wire.STATUS_PULL, "A", None)] * (news == "query")
+    now_ms = harness.now_ms + (manager.idle_mode.beacon_interval_ms if news == "time" else 1)
+    manager.step(frames, now_ms, [(boot_of("A"), news == "proof")], layout="{}" if news == "layout" else None)
+    assert decisions

@@ -20,6 +20,8 @@ MASS_SILENCE_FACTOR = 5
 """During mass silence, a node is marked down after this multiple of `dead_ms`."""
 REPLY_TIME_DECAY = 0.998
 """Each reply to a beacon multiplies the longest observed reply time by this factor."""
+ASSUMED_TIME_DECAY = 0.8
+"""Each beacon in idle mode multiplies the assumed reply time by this factor, until only observed times count."""
 
 
 class FailureDetector:
@@ -39,8 +41,11 @@ class FailureDetector:
         """In idle mode, when the last beacon was sent; otherwise None. Heartbeats are then replies to the beacon and
         are dated to this time, because they may have waited in a local queue.
         """
-        self.reply_time_ms = max(settings.suspect_ms / 2, settings.round_trip_ms)
-        """The longest recent reply time to a beacon, which must not count as silence. It starts at a high estimate."""
+        self._observed_reply_ms = 0.0
+        self._assumed_reply_ms = self._high_reply_ms = max(settings.suspect_ms / 2, settings.round_trip_ms)
+        """Each idle period starts with a high estimate, because regular heartbeats may pass for the first replies."""
+        self._awaited: set[int] = set()
+        """In idle mode, the nodes that have yet to reply to the last beacon."""
         self.awake_ms = 0.0
         """The awake clock, which stops while the manager is paused."""
         self.in_mass_silence = False
@@ -71,6 +76,23 @@ class FailureDetector:
             self.awake_ms += self._heartbeat_ms if self._paused else 0.0
             self._paused = True
 
+    def on_beacon(self, interval_ms: float, up: Collection[int], *, idle: bool) -> None:
+        """Record that a beacon is sent, and that the next follows in `interval_ms`. If `idle`, `up` must reply."""
+        self.beacon_interval_ms = interval_ms
+        self.beacon_sent_ms = self.awake_ms if idle else None
+        self._awaited = set(up if idle else ())
+        self._assumed_reply_ms = ASSUMED_TIME_DECAY * self._assumed_reply_ms if idle else self._high_reply_ms
+
+    @property
+    def all_replied(self) -> bool:
+        """Whether every node has replied to an idle beacon, so that none can become suspected before the next one."""
+        return self.beacon_sent_ms is not None and not self._awaited
+
+    @property
+    def reply_time_ms(self) -> float:
+        """The longest recent reply time to a beacon, which must not count as silence."""
+        return max(self._observed_reply_ms, self._assumed_reply_ms)
+
     def watch(self, boot: int, allowance_ms: float = 0.0) -> None:
         """Start watching `boot`. Until its first heartbeat it is allowed `allowance_ms` of extra silence in which to
         connect.
@@ -87,12 +109,15 @@ class FailureDetector:
         """Record a heartbeat or another frame from `boot`. Does nothing if `boot` is not watched."""
         if boot not in self._heard_ms:
             return
-        if self.beacon_sent_ms is not None and heartbeat:
-            self.reply_time_ms = max(REPLY_TIME_DECAY * self.reply_time_ms, self.awake_ms - self.beacon_sent_ms)
+        if self.beacon_sent_ms is not None and heartbeat and boot in self._awaited:  # a further one is no reply
+            took_ms = self.awake_ms - self.beacon_sent_ms
+            self._observed_reply_ms = max(REPLY_TIME_DECAY * self._observed_reply_ms, took_ms)
+            self._awaited.discard(boot)
         self._heard_ms[boot] = self._last_frame_ms[boot] = (
             self.awake_ms if self.beacon_sent_ms is None else self.beacon_sent_ms
         )
-        self._oldest_ms = min(self._oldest_ms, self._heard_ms[boot])
+        heard_ms = self._heard_ms[boot]
+        self._oldest_ms = heard_ms if self.all_replied else min(self._oldest_ms, heard_ms)
         if heartbeat:
             self._allowance_ms.pop(boot, None)
 

@@ -110,6 +110,8 @@ class Roster:
         self._suspected: set[int] = set()
         self._alarm_ms = float("inf")
         """When silence next makes a member suspected or down, as computed at the last beacon."""
+        self.collect_ms: float | None = None
+        """In idle mode, when the replies to the last beacon are read together. None once that time has come."""
         self._probation_ms: dict[int, float] = {}
         """By member, when its probation ends on the awake clock."""
         self._probations: FlapDamping[int] = FlapDamping(PROBATION_MS)
@@ -136,14 +138,18 @@ class Roster:
 
     @property
     def next_wake_ms(self) -> float:
-        """When the next probe is due, or silence next makes a member suspected or down."""
-        return min(self._alarm_ms, self.probes.next_wake_ms)
+        """When the next probe is due, replies must be read, or silence next makes a member suspected or down."""
+        if self.all_replied:
+            return self.probes.next_wake_ms
+        return min(self._alarm_ms, self.collect_ms or float("inf"), self.probes.next_wake_ms)
 
     def tick(self, now_ms: float) -> None:
         """Advance the clocks at the start of a step."""
         self._detector.tick(now_ms)
         if now_ms >= self._alarm_ms:
             self._alarm_ms = float("inf")
+        if self.collect_ms is not None and now_ms >= self.collect_ms:
+            self.collect_ms = None
 
     @property
     def awake_ms(self) -> float:
@@ -164,10 +170,16 @@ class Roster:
         """Record that a beacon is sent, and that the next follows in `interval_ms`. If `idle`, heartbeats are sent only
         in reply to beacons.
         """
-        self._detector.beacon_interval_ms = interval_ms
-        self._detector.beacon_sent_ms = self.awake_ms if idle else None
         up = [boot for boot, member in self.members.items() if member.state == UP]
+        self._detector.on_beacon(interval_ms, up, idle=idle)
+        # The wait counts as reply time, and `IdleMode` allows a heartbeat interval for that in any case.
+        self.collect_ms = now_ms + self._settings.heartbeat_ms / 2 if idle else None
         self._alarm_ms = now_ms + self._detector.next_timeout_ms(up)
+
+    @property
+    def all_replied(self) -> bool:
+        """Whether the last beacon proposed idle mode, and every member that was up has replied to it."""
+        return self._detector.all_replied
 
     @property
     def reply_time_ms(self) -> float:
