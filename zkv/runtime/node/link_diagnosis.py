@@ -25,6 +25,8 @@ class LinkMonitor:
         self._links = links
         self.due_ms = float("-inf")
         """When `poll` must be called next."""
+        self.is_urgent = True
+        """Whether a probe is running or the secret is being rotated. Otherwise an idle node may call `poll` late."""
         self._next_probe_ms: dict[int, float] = {}
         """The earliest time of the next probe, by address."""
         self._results: deque[tuple[int, Diagnosis]] = deque()
@@ -44,10 +46,9 @@ class LinkMonitor:
             if address not in self._next_probe_ms and (keyring is not None or address == MANAGER):
                 self._next_probe_ms[address] = now_ms + PROBE_TIMEOUT_MS
                 start_probe(endpoint, keyring, partial(self._on_result, address))
-        is_urgent = max(self._next_probe_ms.values(), default=0) > now_ms + CHECK_MS or (
-            keyring and len(keyring.secrets) > 1
-        )
-        self.due_ms = now_ms + (ROTATION_CHECK_MS if is_urgent else CHECK_MS)
+        is_rotating = keyring is not None and len(keyring.secrets) > 1
+        self.is_urgent = is_rotating or max(self._next_probe_ms.values(), default=0) > now_ms + CHECK_MS
+        self.due_ms = now_ms + (ROTATION_CHECK_MS if self.is_urgent else CHECK_MS)
 
     def _on_result(self, address: int, diagnosis: Diagnosis) -> None:
         self._results.append((address, diagnosis))

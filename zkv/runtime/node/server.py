@@ -8,6 +8,9 @@ A step consumes all frames that are waiting, so batches form naturally under loa
 
 While frames arrive only on direct connections, `NodeServer.serve_direct` runs a shorter loop around the same core, and
 leaves the periodic work of the runtime to the next full step.
+
+In idle mode only the core's timers and the manager's beacons wake the node. The periodic work of the runtime, its
+*upkeep*, then shares the wake-up of a beacon every two seconds.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ from zkv.runtime.parent_process import DRAINED, NOT_SAVED, SAVE_S, new_boot_id, 
 from zkv.runtime.signals import Terminated, Termination
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.addresses import stack_id
-from zkv.runtime.transport.auth import Listeners
+from zkv.runtime.transport.auth import IDLE_CHECK_MS, Listeners
 from zkv.runtime.transport.links import Context, Links, Socket
 from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
@@ -174,16 +177,18 @@ class NodeServer:
         """Close the direct connections that the former secret has admitted (SAFETY 38)."""
         self._direct.close()
 
-    def step(self, timeout_ms: float) -> None:
-        """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames."""
+    def step(self, timeout_ms: float) -> bool:
+        """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames.
+
+        Return whether the step included the upkeep, which an idle node skips in most steps.
+        """
         began_ms = now_ms()
         events: list[Event] = []
         self._report_load(self._load_meter.before_wait(began_ms), events)
         if self._has_work():
             timeout_ms = 0
-        timeout_ms = min(
-            timeout_ms, self._link_monitor.due_ms - began_ms, self._listeners.connections.due_ms - began_ms
-        )
+        links_ms = IDLE_CHECK_MS if self._is_resting() else self._link_monitor.due_ms - began_ms
+        timeout_ms = min(timeout_ms, links_ms, self._listeners.connections.due_ms - began_ms)
         ready = self.links.poller.poll(int(timeout_ms) + 1 if timeout_ms > 0 else 0)
         woke_ms = now_ms()
         self._load_meter.after_wait(woke_ms)
@@ -232,6 +237,18 @@ class NodeServer:
         self._send(out)
         if out:
             self.core.record_sent(now_ms())
+        has_worked = self._written_bytes or self._has_work() or not self._is_resting()
+        if has_worked or self._listeners.needs_tick(self.core.rejections, woke_ms):
+            self._run_upkeep(woke_ms)
+            return True
+        return False
+
+    def _is_resting(self) -> bool:
+        """Return whether the node is in idle mode, and its links need no attention before the next beacon."""
+        return self.core.manager_link.is_idle and not self._link_monitor.is_urgent
+
+    def _run_upkeep(self, woke_ms: float) -> None:
+        """Maintain the WAL, the listeners and the links."""
         if self.maintenance is not None:
             written_bytes, self._written_bytes = self._written_bytes, 0
             self.maintenance.step(written_bytes, woke_ms)
@@ -497,13 +514,13 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     ready.write(server.endpoint + "\n")
             server.links.poller.register(termination.fd)
             while not termination.requested and not parent_is_gone():
-                server.step(0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms())
-                if not reclaimer.is_busy:
-                    server.serve_direct()
-                gc_tuning.collect_and_freeze()
-                time_ms = now_ms()
-                reclaimer.step(server.core.heap, time_ms)
-                warning.check(server.core.heap, time_ms)
+                if server.step(0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms()) or reclaimer.is_busy:
+                    if not reclaimer.is_busy:
+                        server.serve_direct()
+                    gc_tuning.collect_and_freeze()
+                    time_ms = now_ms()
+                    reclaimer.step(server.core.heap, time_ms)
+                    warning.check(server.core.heap, time_ms)
                 if server.core.manager_link.released:
                     logger.info("%s %s", config.name, DRAINED)
                     return

@@ -96,11 +96,12 @@ class Compactor:
             self._forced = self._forced or wal.number
             if oldest > self._forced:
                 node.on_locations_known()
-        is_oversized = size > SIZE_RATIO * node.live_bytes() + writer.SEGMENT_BYTES / 2
+        if node.lacks_locations:
+            return True
+        if not wal.segments or oldest > self._written:
+            return False
         is_fragmented = len(wal.segments) > 2 * size / writer.SEGMENT_BYTES + SEGMENTS_SPARE
-        return node.lacks_locations or (
-            bool(wal.segments) and oldest <= self._written and (is_oversized or is_fragmented)
-        )
+        return is_fragmented or size > SIZE_RATIO * node.live_bytes() + writer.SEGMENT_BYTES / 2
 
     def _compact_segments(self) -> Iterator[None]:
         """Compact segments for as long as compaction is due, yielding wherever the work can be paused."""

@@ -475,6 +475,8 @@ class WalWriter:
         with self._segments_lock:
             retired = [segment for segment in self._retired if segment[0] < self._extent.first]
             most_bytes = max(RETIRED_BYTES, self.size())
+        if not retired:
+            return
         kept_bytes = sum(size for _, size, _ in retired)
         most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - SPARE_BYTES)))
         for segment in retired:
@@ -492,13 +494,15 @@ class WalWriter:
             written = os.fstat(self._fd)
         if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-        if not self._holds_lock() or not _is_same(written, self._file(needed[0][0])):
+        # An idle node does little else, so build the paths as text, which takes half the time.
+        if not self._holds_lock() or not _is_same(written, f"{self.path}/{segment_name(needed[0][0], self.format)}"):
             raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
         for name in ("format", "extent"):
-            (self.path / name).stat()
+            os.stat(f"{self.path}/{name}")
         for number, size in needed:
-            if number >= self._rewritten_from and self._file(number).stat().st_size < size:
-                raise OSError(errno.EIO, f"{self._file(number).name} was truncated")
+            name = segment_name(number, self.format)
+            if number >= self._rewritten_from and os.stat(f"{self.path}/{name}").st_size < size:
+                raise OSError(errno.EIO, f"{name} was truncated")
 
     def check(self) -> None:
         """Check the files and sync now, as the background thread does every second. An error sets `failure`."""
@@ -508,7 +512,7 @@ class WalWriter:
                 self._sync_and_record()
 
     def _holds_lock(self) -> bool:
-        return _is_same(os.fstat(self._lock), self.path / "lock")
+        return _is_same(os.fstat(self._lock), f"{self.path}/lock")
 
     def _sync_loop(self) -> None:
         """Check the files and sync every `SYNC_S` or on request. This is the body of the background thread."""
@@ -639,9 +643,9 @@ def _close(*fds: int) -> None:
                 os.close(fd)
 
 
-def _is_same(opened: os.stat_result, path: Path) -> bool:
+def _is_same(opened: os.stat_result, path: Path | str) -> bool:
     try:
-        return os.path.samestat(opened, path.stat())
+        return os.path.samestat(opened, os.stat(path))
     except OSError:
         return False
 
