@@ -1,17 +1,21 @@
 """Measure the CPU time of an idle cluster, and the latency of the first call that wakes it.
 
-Once the cluster is in idle mode, the script samples the CPU time of each process (user and system, all threads, from
-/proc/PID/stat). It then compares the first get after a pause with the gets that follow it.
+Once the cluster is in idle mode, the script samples the CPU time and the wake-ups of each process (all threads, from
+/proc/PID/task). The cluster holds keys, half of them with a distant expiry, and a silent client is connected. The
+script then compares the first get after a pause with the gets that follow it.
 
 \b
     python experiments/latency/idle.py
+    python experiments/latency/idle.py --wal --secret
     python experiments/latency/idle.py --nodes 7 --copies 3 --seconds 60
 """
 
 from __future__ import annotations
 
+import re
 import statistics
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import Final
@@ -20,11 +24,11 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from tests.support.measuring import cpu_s
 from zkv import Client, LocalCluster
 
 NEXT_GETS: Final = 20
 """Gets that follow on the first after a pause."""
+KEYS: Final = 5000
 
 
 def processes(cluster: LocalCluster) -> dict[str, int]:
@@ -34,13 +38,25 @@ def processes(cluster: LocalCluster) -> dict[str, int]:
     return {"launcher": cluster.launcher_pid, "manager": status["manager"]["pid"], **nodes}
 
 
-def cost(cluster: LocalCluster, seconds: float) -> dict[str, float]:
-    """Return the CPU time of each process, in milliseconds per second."""
+def usage(pid: int) -> tuple[float, int]:
+    """Return the CPU time of a process's threads in milliseconds, and how often they have gone to sleep."""
+    cpu_ms, sleeps = 0.0, 0
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        cpu_ms += int((thread / "schedstat").read_text().split()[0]) / 1e6
+        sleeps += int(re.findall(r"\bvoluntary_ctxt_switches:\s*(\d+)", (thread / "status").read_text())[0])
+    return cpu_ms, sleeps
+
+
+def cost(cluster: LocalCluster, seconds: float) -> tuple[dict[str, float], dict[str, float]]:
+    """Return the milliseconds of CPU time and the wake-ups of each process, per second."""
     pids = processes(cluster)
-    before_s, began_s = {name: cpu_s([pid]) for name, pid in pids.items()}, time.monotonic()
+    before, began_s = {name: usage(pid) for name, pid in pids.items()}, time.monotonic()
     time.sleep(seconds)  # the time that is measured
-    elapsed_s = time.monotonic() - began_s
-    return {name: round(1000 * (cpu_s([pid]) - before_s[name]) / elapsed_s, 2) for name, pid in pids.items()}
+    after, elapsed_s = {name: usage(pid) for name, pid in pids.items()}, time.monotonic() - began_s
+    return (
+        {name: round((after[name][0] - before[name][0]) / elapsed_s, 2) for name in pids},
+        {name: round((after[name][1] - before[name][1]) / elapsed_s, 1) for name in pids},
+    )
 
 
 def timed_get(kv: Client, key: str) -> float:
@@ -68,18 +84,23 @@ def wakings(kv: Client, times: int, pause_s: float) -> tuple[list[float], list[f
 @click.option("--seconds", default=20.0, show_default=True, help="For how long the idle cluster is measured.")
 @click.option("--pause", default=10.0, show_default=True, help="Seconds without a call, first and before each get.")
 @click.option("--gets", default=6, show_default=True, help="How many times the cluster is woken up.")
-def main(nodes: int, copies: int, seconds: float, pause: float, gets: int) -> None:
-    with LocalCluster(nodes=nodes, replicas=copies) as cluster:
-        with cluster.client() as kv:
-            kv.mput({f"key{number}": "value" for number in range(max(gets, 1))})
+@click.option("--wal", is_flag=True, help="Give the nodes a data directory.")
+@click.option("--secret", is_flag=True, help="Give the cluster a secret.")
+def main(nodes: int, copies: int, seconds: float, pause: float, gets: int, wal: bool, secret: bool) -> None:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalCluster(nodes=nodes, replicas=copies, data_dir=directory if wal else None, secure=secret) as cluster,
+        cluster.client() as kv,
+    ):
+        kv.mput({f"key{number}": "value" for number in range(max(gets, KEYS))})
+        kv.mput({f"expiring{number}": "value" for number in range(KEYS)}, ttl_s=86_400)
         time.sleep(pause)
-        by_process = cost(cluster, seconds)
-        total = round(sum(by_process.values()), 1)
-        with cluster.client() as kv:
-            first_ms, next_ms = wakings(kv, gets, pause)
+        by_process, wakeups = cost(cluster, seconds)
+        first_ms, next_ms = wakings(kv, gets, pause)
+    total = round(sum(by_process.values()), 1)
     for name, taken in by_process.items():
-        print(f"  {name:10} {taken:6.2f} ms of CPU time per second")
-    print(f"  {'together':10} {total:6.1f}")
+        print(f"  {name:10} {taken:6.2f} ms of CPU time and {wakeups[name]:5.1f} wake-ups per second")
+    print(f"  {'together':10} {total:6.2f}{sum(wakeups.values()):25.1f}")
     if gets:
         first, following = statistics.median(first_ms), statistics.median(next_ms)
         print(f"  a get after {pause:g} s of silence takes {first:.2f} ms, those after it {following:.2f} ms (medians)")
@@ -89,6 +110,9 @@ def main(nodes: int, copies: int, seconds: float, pause: float, gets: int) -> No
         copies=copies,
         seconds=seconds,
         pause_s=pause,
+        wal=wal,
+        secret=secret,
+        wakeups_per_s=wakeups,
         ms_per_s=by_process,
         total_ms_per_s=total,
         first_get_ms=first_ms,
