@@ -118,9 +118,9 @@ class Handshakes:
     def _read_token(self, channel: TlsChannel) -> bytes | None:
         """Return the first content, None if there is none yet, or b"" if the peer has left. Raises OSError."""
         try:
-            return channel.recv(UNAUTHENTICATED_BYTES - channel.received_bytes)
+            return channel.recv(UNAUTHENTICATED_BYTES - channel.held_bytes)
         except BlockingIOError:
-            if channel.received_bytes >= UNAUTHENTICATED_BYTES:
+            if channel.held_bytes >= UNAUTHENTICATED_BYTES:
                 raise TlsViolation("the handshake is too long") from None
             return None
 

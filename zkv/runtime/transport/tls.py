@@ -38,22 +38,25 @@ class TlsChannel:
     """Offers the `send` and `recv` of a non-blocking socket, and encrypts. `recv` also performs the handshake."""
 
     def __init__(self, connection: socket.socket, context: ssl.SSLContext, *, server_side: bool) -> None:
-        self._socket = connection
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side)
         self._is_established = False
         self._sends_left = SENDS_LIMIT
-        self.received_bytes = 0
-        """Bytes that have arrived, including those of the handshake."""
+        self.held_bytes = 0
+        """At least the size of the incomplete record. Until the first content, the number of bytes received."""
+        # Looking these up for each frame would add a tenth to the cost of the encryption.
+        self._send, self._receive = connection.send, connection.recv
+        self._encrypt, self._decrypt = self._session.write, self._session.read
+        self._take_records, self._add_records = self._outgoing.read, self._incoming.write
 
     def send(self, data: bytes, flags: int, /) -> int:
         """Send data and return its length. Return 0 or raise OSError if the connection is no longer usable."""
         self._sends_left -= 1
         if self._sends_left < 0:
             return 0
-        self._session.write(data)
-        records = self._outgoing.read()
-        return len(data) if self._socket.send(records, flags) == len(records) else 0
+        self._encrypt(data)
+        records = self._take_records()
+        return len(data) if self._send(records, flags) == len(records) else 0
 
     def recv(self, size: int, /) -> bytes:
         """Read up to `size` bytes from the socket, and return the content of *all* records that are now complete.
@@ -61,21 +64,22 @@ class TlsChannel:
         Nothing that could be delivered stays in a buffer, where a poll would not see it. Returns b"" at the end of the
         connection. Raises BlockingIOError if there is no content yet, and another OSError if the connection is broken.
         """
-        received = self._socket.recv(size)
+        received = self._receive(size)
         if not received:
             return received
-        self.received_bytes += len(received)
-        incoming, content = self._incoming, b""
-        incoming.write(received)
+        held = self.held_bytes = self.held_bytes + self._add_records(received)
+        content = b""
         try:
             if not self._is_established:
                 self._continue_handshake()
-            while incoming.pending:  # OpenSSL takes one record at a time from this buffer
-                if not (record := self._session.read(RECORD_BYTES)):
+            while self._incoming.pending:  # OpenSSL takes one record at a time from this buffer
+                if not (record := self._decrypt(held)):  # a small buffer is faster than one for the largest record
                     return record
                 content += record
+            if content:
+                self.held_bytes = 0
         except ssl.SSLWantReadError:
-            pass
+            self.held_bytes = min(held, RECORD_BYTES)
         except ssl.SSLError as error:
             raise TlsViolation(str(error)) from None
         if not content:
@@ -97,7 +101,7 @@ class TlsChannel:
         """Called before the last message of the handshake is sent."""
 
     def _flush(self) -> None:
-        if (records := self._outgoing.read()) and self._socket.send(records, NO_SIGNAL) != len(records):
+        if (records := self._outgoing.read()) and self._send(records, NO_SIGNAL) != len(records):
             raise BrokenPipeError(errno.EPIPE, "the peer does not read the handshake")
 
 
@@ -124,7 +128,7 @@ class ConnectingChannel(TlsChannel):
                 raise TlsViolation("the port belongs to another program")
             if self._banner != BANNER:
                 return
-        if self.received_bytes > UNAUTHENTICATED_BYTES:
+        if self.held_bytes > UNAUTHENTICATED_BYTES:
             raise TlsViolation("the handshake is too long")
         super()._continue_handshake()
 

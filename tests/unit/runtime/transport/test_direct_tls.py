@@ -248,7 +248,8 @@ class Recorded:
 
 
 def records_of(link, frames):
-    link._channel._socket = recorded = Recorded()
+    recorded = Recorded()
+    link._channel._send = recorded.send
     assert all(map(link.send, frames))
     return recorded.data
 
