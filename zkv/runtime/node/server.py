@@ -205,6 +205,7 @@ class NodeServer:
                 self._direct.accept(woke_ms, has_room=not self._listeners.connections.is_full)
             elif self._direct.is_handshake(source):
                 self._direct.continue_handshake(source, woke_ms)
+                self._was_direct = True  # only the upkeep lets further handshakes continue
             elif source is self._listeners.zap_socket:
                 self._listeners.authenticate()
             elif self.reader is not None and source == self.reader.fd:
@@ -237,7 +238,7 @@ class NodeServer:
         self._send(out)
         if out:
             self.core.record_sent(now_ms())
-        has_worked = self._written_bytes or self._has_work() or not self._is_resting()
+        has_worked = self._written_bytes or self._was_direct or self._has_work() or not self._is_resting()
         if has_worked or self._listeners.needs_tick(self.core.rejections, woke_ms):
             self._run_upkeep(woke_ms)
             return True
