@@ -155,7 +155,7 @@ class ChaosTest:
                     self._merge_report(report)
 
     def _clusters(self, stack: ExitStack) -> list[LocalCluster]:
-        access = {"secret": stack.enter_context(_shared_secret(self.directory))} if self.secure else {}
+        access: dict[str, Any] = {"secret": stack.enter_context(_shared_secret(self.directory))} if self.secure else {}
 
         def started(name: str, nodes: int, replicas: int, **settings: Any) -> LocalCluster:
             run_dir = self.directory / f"{name}-cluster"
