@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Collection, Mapping, Sequence
 
 from zkv.core import operations
 from zkv.core.client.calls import NOT_FORMED, TIMED_OUT, UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
@@ -11,14 +11,16 @@ from zkv.core.shardmap import DEAD, UP, ShardMap
 from zkv.errors import NOT_LISTENING
 
 
-def in_doubt(batch: Batch, in_flight: Mapping[Batch, Set[int]]) -> Set[int]:
+def in_doubt(batch: Batch, in_flight: Mapping[Batch, Collection[int]]) -> Collection[int]:
     """Return the indices of the writes that may have been executed: an attempt was sent and not definitely refused.
 
     `in_flight` maps each batch to the indices in its unanswered attempts.
     """
     if not batch.number:
         return frozenset()  # reads change nothing
-    maybe = batch.in_doubt | in_flight.get(batch, frozenset())
+    maybe = in_flight.get(batch, batch.in_doubt)
+    if maybe is not batch.in_doubt and len(maybe) < len(batch.keys):  # copy rarely: thousands of calls share a batch
+        maybe = batch.in_doubt.union(maybe)
     return maybe if isinstance(batch.op, int) else {index for index in maybe if batch.op[index] in operations.WRITES}
 
 

@@ -6,7 +6,7 @@ from all queues (SAFETY 25).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
 from zkv.core.client import failure_outcome
 from zkv.core.client.batches import OpQueue
@@ -28,13 +28,14 @@ class Unanswered:
         self.unavailable: dict[int, str] = {}
         """The shards that no node will serve under the current map, with the reason for each."""
 
-    def _in_flight(self, batches: Container[Batch]) -> dict[Batch, set[int]]:
+    def _in_flight(self, batches: Container[Batch]) -> dict[Batch, Collection[int]]:
         """Return the indices that are in flight, for each batch of writes in `batches`."""
-        found: dict[Batch, set[int]] = {}
+        found: dict[Batch, Collection[int]] = {}
         for link in self.state.links.values():
             for attempt in link.in_flight.values():
                 if attempt.batch.number and attempt.batch in batches:
-                    found.setdefault(attempt.batch, set()).update(attempt.indices)
+                    indices, others = attempt.indices, found.get(attempt.batch, ())
+                    found[attempt.batch] = indices if type(indices) is range else {*others, *indices}
         return found
 
     def _fail_indices(self, batch: Batch, indices: Sequence[int], failures: Sequence[Failure]) -> None:
