@@ -297,7 +297,7 @@ class ClientCore:
             self._route()
         if self.releases.due:
             self.releases.send_due()
-        has_more = self.sender.send(len(self.calls))
+        has_more = self.sender.send(len(self.calls) + self.turns.count)
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
         if self.turns.running:
