@@ -90,13 +90,13 @@ class Servers:
     def _redis_options(self) -> dict[str, Any]:
         children, (secret, wal) = self.stack.enter_context(Children()), self.deployment
         port = redis_servers.start_redis(children, self.replicas - 1, tls=secret, append_only=wal)
-        return redis_servers.client_options(children, port, tls=secret) | {"single_connection_client": True}
+        return redis_servers.client_options(children, port, tls=secret)
 
     @cached_property
     def redis(self) -> Any:
         import redis
 
-        client: Any = self.stack.enter_context(redis.Redis(**self._redis_options))
+        client: Any = self.stack.enter_context(redis.Redis(**self._redis_options, single_connection_client=True))
         client.mset(ITEMS)
         client.hset("hash", mapping=ITEMS)
         client.zadd("scores", dict.fromkeys(KEYS, 0))
@@ -104,9 +104,10 @@ class Servers:
 
     @cached_property
     def async_redis(self) -> Any:
+        """A client with a pool, which is faster for many coroutines than a single connection."""
         import redis.asyncio
 
-        client = redis.asyncio.Redis(**self._redis_options)
+        client = redis.asyncio.Redis(**self._redis_options, max_connections=COROUTINES)
         self.stack.callback(lambda: self.runner.run(client.aclose()))
         return client
 

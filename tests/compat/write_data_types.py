@@ -78,6 +78,7 @@ def leave_transactions_open(cluster):
     """Leave one transaction prepared in both its shards, and another committed at its home but not finished.
 
     Their clients stop forever before the next step. The caller must stop the cluster before the nodes take over.
+    In a release whose home finishes the participants, the second transaction is complete.
     """
     from zkv.client.transactions import commit
     from zkv.core import operations
@@ -92,13 +93,15 @@ def leave_transactions_open(cluster):
             threading.Event().wait()
         return send(attempt, op, *arguments, **options)
 
+    def run(kv, name):
+        kv.transact(transfer, *contents.ACCOUNTS[name])
+        stopped.release()
+
     clients = {name: cluster.client(timeout_s=WAIT_S) for name in contents.ACCOUNTS}
     for name, kv in clients.items():
         kv.mput(dict.fromkeys(contents.ACCOUNTS[name], 100))
     with mock.patch.object(attempt_class, "_send", send_or_stop):
         for name, kv in clients.items():
-            threading.Thread(
-                target=kv.transact, args=(transfer, *contents.ACCOUNTS[name]), name=name, daemon=True
-            ).start()
+            threading.Thread(target=run, args=(kv, name), name=name, daemon=True).start()
         for _ in clients:
             assert stopped.acquire(timeout=WAIT_S), "a transaction did not reach its step"

@@ -14,6 +14,7 @@ from tests.scenario.parts import SHARDS
 from zkv.client.plans import FetchMap, Invoke, Pause
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
+from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.function import run_function
 from zkv.client.transactions.interface import Transaction
 from zkv.client.translate import call_of, outcome_of
@@ -32,10 +33,10 @@ ROW1, ROW2, ROW3 = (pack_tuple((S, number)) for number in (1, 2, 3))
 PARTITION = partition_prefix(ROW1)
 
 
-def cluster(s="PB", t="QC", **settings):
-    """Return a cluster in which S and T are "old"."""
+def cluster(s="PB", t="QC", *, home_finishes=True, **settings):
+    """Return a cluster in which S and T are "old". Without `home_finishes`, it commits as zkv 0.2 does."""
     bench = Bench(s=s, t=t, **settings)
-    bench.features = features.SUPPORTED
+    bench.features = features.SUPPORTED - (set() if home_finishes else {features.HOME_FINISHES})
     for pid in list(bench.boots.values()):
         bench.welcome(pid)
     for key, replicas in ((S, s), (T, t)):
@@ -174,11 +175,12 @@ class Runner:
         """The operation of each call so far."""
         self.before = self.after = lambda op: None
         """Called around each call, with its operation. An exception is thrown into the coordinator."""
+        self._decided = DecidedTransactions(lambda: self.core.state.gate.has(features.HOME_FINISHES))
         self._rng, self._loses_reply = random.Random(1), 0
 
     def connect(self):
         core = self.bench.client("c")
-        core.state.gate.learn(features.SUPPORTED, self.clock_ms())  # the stub manager's WELCOME names no map
+        core.state.gate.learn(self.bench.features, self.clock_ms())  # the stub manager's WELCOME names no map
         return core
 
     def clock_ms(self):
@@ -195,7 +197,7 @@ class Runner:
         self._loses_reply = number
 
     def transact(self, function, timeout_ms=5000.0):
-        coordinator = Coordinator(self.manager, timeout_ms, self.clock_ms, self._rng)
+        coordinator = Coordinator(self.manager, timeout_ms, self._decided, self.clock_ms, self._rng)
         return self._run(run_function(self, Transaction, BoundFunction(function, (), {}), coordinator))
 
     def _run(self, plan):

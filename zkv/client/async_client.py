@@ -177,7 +177,7 @@ class AsyncClient(
         [2, 1]
         """
         check_call(self, function)
-        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
+        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s), self._decided)
         steps = run_function(self, AsyncTransaction, BoundFunction(function, args, kwargs), coordinator)
         result: T = await self._run(steps)
         return result

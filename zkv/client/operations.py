@@ -26,6 +26,7 @@ from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, Many, One, Operation, Plan, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.transactions.coordinator import execute_atomically
+from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.interface import read_atomically
 from zkv.client.translate import call_error, check_status, error_of, rejection_of
 from zkv.core import operations
@@ -432,6 +433,7 @@ class Operations(KeyOperations):
     manager: str
     namespace: str | None
     timeout_s: float
+    _decided: DecidedTransactions
     _run: Callable[[Any], Any]
     _timeout_ms: Callable[[Duration | None], float]
 

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import ack_level, read_op
 from zkv.client.results import CallReport
+from zkv.client.transactions.decided import DecidedTransactions
+from zkv.core import features
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.durations import Duration, seconds
@@ -128,6 +130,7 @@ class ClientBase:
         self._codec, self._given_codec = _encoding(raw, codec), codec
         self._numbers: Encoding = TYPED
         self._user = ConnectionUser()
+        self._decided = DecidedTransactions(partial(_has_feature, self._user, features.HOME_FINISHES))
         self._local_cluster: Any = None
         """The `LocalCluster` that created this client, if any. This reference keeps the cluster alive."""
         self._stats_baselines: dict[int, Counter[str]] = {}
@@ -254,6 +257,11 @@ class ClientBase:
     def __repr__(self) -> str:
         namespace = "" if self.namespace is None else f", namespace={self.namespace!r}"
         return f"{type(self).__name__}({self.manager!r}{namespace}{', closed' if self._user.closed else ''})"
+
+
+def _has_feature(user: ConnectionUser, feature: str) -> bool:
+    """Return whether the connection of a client has learned that the cluster has enabled a feature."""
+    return any(host.core.state.gate.has(feature) for host in user.connections[-1:])
 
 
 def _encoding(raw: bool, codec: Codec | None) -> Encoding:

@@ -21,6 +21,7 @@ from zkv.errors import UsageError, ZkvError
 
 if TYPE_CHECKING:
     from zkv.client.results import StoredKey
+    from zkv.client.transactions.decided import DecidedTransactions
     from zkv.core.client.calls import Call, OpResult
     from zkv.core.shardmap import ShardMap
     from zkv.values import Encoding
@@ -225,11 +226,12 @@ Plan = One[T] | Many[T] | Generator[Step, Any, T]
 
 
 class ClientIdentity(Protocol):
-    """What a plan needs of its client to name keys, to limit waits and to describe failures."""
+    """What a plan needs of its client to name keys, to limit waits, to commit and to describe failures."""
 
     manager: str
     namespace: str | None
     timeout_s: float
+    _decided: DecidedTransactions
 
 
 class PlanRunner(ClientIdentity, Protocol):

@@ -178,7 +178,7 @@ class Client(
         10
         """
         check_call(self, function)
-        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s))
+        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s), self._decided)
         result: T = run_blocking(self, BoundFunction(function, args, kwargs), coordinator)
         return result
 

@@ -32,9 +32,22 @@ NAMESPACE_DUMPS: Final = "namespace-dumps"
 """Nodes take the prefix in a dump's scan for a namespace."""
 QUEUE_VIEWS: Final = "queue-views"
 """Nodes execute the operation QUEUES, and the verbs `queue.summary` and `queue.jobs`."""
+HOME_FINISHES: Final = "home-finishes"
+"""The home finishes the participants of a transaction as soon as it is committed, and a PREPARE may name `decided`."""
 
 SUPPORTED: Final = frozenset(
-    (APPEND_SUFFIX, COLLECTIONS, DRAFTS, KEEP_TTL, INCR_OPTIONS, NAMESPACE_DUMPS, QUEUE_VIEWS, TRANSACTIONS, WAL_3)
+    (
+        APPEND_SUFFIX,
+        COLLECTIONS,
+        DRAFTS,
+        HOME_FINISHES,
+        KEEP_TTL,
+        INCR_OPTIONS,
+        NAMESPACE_DUMPS,
+        QUEUE_VIEWS,
+        TRANSACTIONS,
+        WAL_3,
+    )
 )
 """The features of this release."""
 UNANNOUNCED_VERSION: Final = "0.1.0"

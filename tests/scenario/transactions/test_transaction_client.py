@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import contextmanager, suppress
-from itertools import count
+from itertools import count, product
 
 import pytest
 
@@ -71,8 +71,8 @@ def set_disk(bench, pid, *, has_failed):
     bench.node(pid).state.wal.disk = DiskStatus(is_full=has_failed, refuses_writes=has_failed)
 
 
-def test_transaction_takes_five_steps_and_leaves_nothing():
-    bench = cluster()
+def test_transaction_on_older_nodes_takes_five_steps_and_leaves_nothing():
+    bench = cluster(home_finishes=False)
     runner = Runner(bench)
     runner.transact(extend_both)
     assert runner.sent == [GET, PREPARE, PREPARE, COMMIT, FINISH, FINISH]
@@ -154,7 +154,7 @@ def test_rule_46_participant_is_prepared_only_after_the_home():
 
 
 def test_rule_46_client_keeps_the_record_if_a_participant_does_not_finish():
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     runner = Runner(bench)
     runner.after = lambda op: op == COMMIT and (bench.drop("c", "Q"), bench.drop(kind="RESOLVE"))
     runner.transact(write_both)
@@ -164,7 +164,7 @@ def test_rule_46_client_keeps_the_record_if_a_participant_does_not_finish():
 
 
 def test_rule_46_client_keeps_the_record_if_a_participant_refuses_to_finish():
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     runner = Runner(bench)
     runner.after = lambda op: op == COMMIT and set_disk(bench, "Q", has_failed=True)
     runner.transact(write_both)
@@ -187,9 +187,9 @@ def test_conflict_at_a_participant_releases_the_home_at_once():
 # --- rule 48 ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", range(2, 7))
-def test_rule_48_lost_reply_to_any_step_does_not_repeat_the_transaction(number):
-    bench = cluster()
+@pytest.mark.parametrize(("number", "home_finishes"), [*product(range(2, 7), [False]), *product(range(2, 5), [True])])
+def test_rule_48_lost_reply_to_any_step_does_not_repeat_the_transaction(number, home_finishes):
+    bench = cluster(home_finishes=home_finishes)
     runner = Runner(bench)
     runner.lose_reply_to(number)
     runner.transact(extend_both)
@@ -199,7 +199,7 @@ def test_rule_48_lost_reply_to_any_step_does_not_repeat_the_transaction(number):
 
 @pytest.mark.parametrize("step", [ATOMIC, COMMIT], ids=["atomic", "commit"])
 def test_rule_48_commit_without_a_reply_is_neither_aborted_nor_repeated(step):
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     runner = Runner(bench)
     runner.before = lambda op: op == step and bench.drop("P", "c", "REPLY")
     runner.after = lambda op: op == step and bench.heal()
@@ -212,7 +212,7 @@ def test_rule_48_commit_without_a_reply_is_neither_aborted_nor_repeated(step):
 
 def test_rule_48_exception_during_the_commit_does_not_abort():
     """A signal handler, such as that of a task's time limit, can raise any exception while the client waits."""
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     runner = Runner(bench)
 
     def interrupt():
@@ -271,7 +271,7 @@ def test_rule_48_function_does_not_run_again_when_the_result_of_its_commit_is_lo
 
 def test_rule_48_outcome_of_an_earlier_attempt_does_not_affect_the_next():
     """The nodes abort the first attempt. A DISCARD for it arrives when the second attempt has committed."""
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     runner, discards = Runner(bench), bench.drop("P", "Q", "RESOLVE")
     runner.before = at_call(runner, 3, lambda: (bench.advance(RESOLVED_MS), bench.heal(discards)))
     runner.after = lambda op: op == COMMIT and len(runner.sent) > 3 and bench.replay(bench.lost[0])
@@ -314,7 +314,7 @@ class Stopped(BaseException):
 
 
 @pytest.mark.parametrize("stops", [False, True], ids=["continues", "stops"])
-@pytest.mark.parametrize("steps", range(1, 5))
+@pytest.mark.parametrize("steps", range(1, 4))
 def test_restart_from_the_wal_between_any_two_steps_keeps_the_outcome(steps, stops):
     managed = DiskCluster(nodes=2, replicas=2, shards=2, scatter_width=1)
     managed.form()

@@ -160,7 +160,7 @@ READS = {
 
 @pytest.mark.parametrize("kind", READS)
 def test_rule_45_read_of_an_unfinished_write_is_refused_or_follows_it(kind):
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     steps = Steps(bench).run(3)
     assert bench.get("P", S).value == "new"
     refused = READS[kind](bench)
@@ -182,7 +182,7 @@ def test_rule_45_reads_that_no_prepared_write_affects_do_not_wait():
 
 
 def test_rule_45_backup_redirects_a_read_of_a_prepared_write():
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     bench.get_any("C", T)
     bench.advance(200)
     assert bench.get_any("C", T).value == "old"

@@ -29,10 +29,11 @@ def outcome_after(steps):
 # --- a client that stops ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("home_finishes", [True, False])
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("stop", range(1, 6))
-def test_nodes_resolve_a_transaction_whose_client_stops(stop, layout):
-    bench = cluster(*LAYOUTS[layout])
+def test_nodes_resolve_a_transaction_whose_client_stops(stop, layout, home_finishes):
+    bench = cluster(*LAYOUTS[layout], home_finishes=home_finishes)
     Steps(bench).run(stop)
     bench.advance(RESOLVED_MS)
     assert values(bench) == outcome_after(stop)
@@ -43,8 +44,8 @@ def test_nodes_resolve_a_transaction_whose_client_stops(stop, layout):
 @pytest.mark.parametrize("stop", range(1, 5))
 def test_idle_nodes_resolve_a_transaction_whose_client_stops(stop, layout):
     bench = cluster(*LAYOUTS[layout])
-    Steps(bench).run(stop)
     bench.drop(kind="RESOLVE")
+    Steps(bench).run(stop)
     bench.advance(LONG_MS)
     bench.beacon(rest_ms=60_000)
     bench.advance(2 * LEASE_MS)
@@ -79,8 +80,8 @@ def test_renewed_record_keeps_its_older_intents():
 
 def test_lost_and_late_resolve_messages_do_not_change_the_outcome():
     bench = cluster()
-    Steps(bench).run(3)
     bench.drop(kind="RESOLVE")
+    Steps(bench).run(3)
     bench.advance(10_000)
     assert values(bench) == ["new", "UNANSWERED"]
     bench.heal()
@@ -115,7 +116,7 @@ def move_by_backfill(bench):
 @pytest.mark.parametrize("change", [take_over, move_by_backfill])
 @pytest.mark.parametrize("stop", range(1, 5))
 def test_rule_43_locks_follow_the_shard_between_any_two_steps(stop, change):
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     steps = Steps(bench).run(stop)
     change(bench)
     for shard, key, is_locked in (("s", S, stop < 3), ("t", T, 2 <= stop < 4)):
@@ -183,7 +184,7 @@ def test_rule_46_commit_requires_the_last_version_of_a_prepared_record():
 
 
 def test_rule_46_committed_record_is_not_aborted_or_replaced():
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     steps = Steps(bench).run(2)
     steps.version = steps.commit().version + 1
     steps.abort("s")
@@ -196,7 +197,7 @@ def test_rule_46_committed_record_is_not_aborted_or_replaced():
 @pytest.mark.parametrize("shards", ["s", "t", "st", "ts"])
 @pytest.mark.parametrize("stop", [2, 3, 4])
 def test_rule_46_abort_at_any_moment_leaves_all_writes_or_none(stop, shards, layout):
-    bench = cluster(*LAYOUTS[layout])
+    bench = cluster(*LAYOUTS[layout], home_finishes=False)
     steps = Steps(bench).run(stop)
     for shard in shards:
         assert steps.abort(shard).status == "OK"
@@ -237,8 +238,8 @@ def test_rule_46_finish_does_not_apply_a_record_that_is_not_committed():
 
 def test_rule_46_committed_record_stays_until_its_participant_has_finished():
     bench = cluster()
-    Steps(bench).run(3)
     bench.drop(kind="RESOLVE")
+    Steps(bench).run(3)
     bench.advance(3 * RESOLVED_MS)
     bench.heal()
     bench.advance(RESOLVED_MS)
@@ -305,8 +306,9 @@ def test_rule_47_home_does_not_report_an_abort_that_its_backup_lacks():
 
 def test_rule_47_participant_does_not_report_a_finish_that_its_backup_lacks():
     bench = cluster()
-    Steps(bench).run(3)
+    steps = Steps(bench).run(2)
     bench.drop("Q", "C", "BATCH")
+    steps.commit()
     bench.advance(RESOLVED_MS)
     fail_over(bench, t="C")
     assert values(bench) == NEW
@@ -319,8 +321,9 @@ def test_rule_47_deposed_home_does_not_report_a_record_as_missing():
     bench.decide(s="B")
     bench.tell("B")
     bench.advance(1000)
-    Steps(bench).run(3)
+    steps = Steps(bench).run(2)
     bench.drop("B", "Q")
+    steps.commit()
     bench.advance(RESOLVED_MS)
     assert "Q -> P RESOLVE" in bench.trace, "Q still takes P for the home's primary"
     bench.heal()

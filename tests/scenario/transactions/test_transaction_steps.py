@@ -74,7 +74,7 @@ def test_rule_42_prepare_is_not_acknowledged_before_the_backup_has_it():
 
 
 def test_rule_42_repeated_finish_waits_for_the_commit_of_the_first():
-    bench = cluster()
+    bench = cluster(home_finishes=False)
     steps = Steps(bench).run(3)
     bench.hold("Q", "C", "BATCH")
     steps.finish("t")

@@ -6,6 +6,7 @@
     footprint          what one attempt has read and wants to write, and its division into steps
     coordinator        runs attempts until one commits, and takes locks first after several conflicts
     commit             the steps of one attempt: two-phase commit with the home's record as the commit point
+    decided            the committed transactions that the nodes may still be finishing
 
 These keep a function that is written wrongly from committing a part of its writes:
 

@@ -1,7 +1,9 @@
 """Send the steps of one attempt of a transaction (SAFETY 42, 43, 46, 48).
 
 This is two-phase commit as in Percolator (Peng and Dabek, 2010): the client coordinates, and the record at the home is
-the commit point. Whatever the client leaves undone, the nodes abort or finish, so ABORT and FINISH may fail harmlessly.
+the commit point. The home then finishes the participants, so the client sends FINISH only to learn versions, or if the
+cluster lacks that feature. Whatever the client leaves undone, the nodes abort or finish, so ABORT and FINISH may fail
+harmlessly.
 
 An exception can arrive at any line, for example from a signal handler, and `TransactionAttempt.abort` is called
 afterwards. Invariant: before a step is sent, the attempt's state already assumes that it was executed. Only a reply
@@ -17,6 +19,7 @@ from typing import Any, Final
 from zkv.client.collections.calls import call_failure
 from zkv.client.namespaces import user_key
 from zkv.client.plans import Many, One, Step
+from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import Share
 from zkv.client.translate import rejection_of, replies_of
 from zkv.core import operations
@@ -44,12 +47,18 @@ class TransactionAttempt:
     """The steps of one attempt, which has its own transaction id."""
 
     def __init__(
-        self, transaction: bytes, manager: str, left_s: Callable[[], float], clock: Callable[[], float]
+        self,
+        transaction: bytes,
+        manager: str,
+        decided: DecidedTransactions,
+        left_s: Callable[[], float],
+        clock: Callable[[], float],
     ) -> None:
         """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds."""
         self.transaction = transaction
         self._pid = os.getpid()
         self._manager = manager
+        self._decided = decided
         self._left_s = left_s
         self._clock = clock
         self._home: int | None = None
@@ -87,7 +96,9 @@ class TransactionAttempt:
 
     # --- committing ---------------------------------------------------------------------------------------------------
 
-    def commit(self, shares: Mapping[int, Share], *, writes: bool) -> Generator[Step, Any, dict[int, OpResult]]:
+    def commit(
+        self, shares: Mapping[int, Share], *, writes: bool, needs_versions: bool
+    ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Validate and commit `shares`. Return the result of each operation by its index in the footprint.
 
         Raises `Conflict`, or a ZkvError whose `outcome_unknown` says whether the writes may have been applied.
@@ -102,21 +113,30 @@ class TransactionAttempt:
         prepared = yield from self._send_checked(operations.PREPARE, {home: shares[home]}, participants=list(others))
         self._version = prepared[0].version
         prepared += yield from self._send_checked(operations.PREPARE, others)
-        committed = yield from self._send_checked(operations.COMMIT, {home: _NO_SHARE}, decides=writes)
+        (committed,) = yield from self._send_checked(operations.COMMIT, {home: _NO_SHARE}, decides=writes)
         self._holding.clear()
-        first_versions = [*committed, *(yield from self._finish(home, list(others)))]
+        first_versions = {home: committed.value} | (yield from self._finish(home, others, needs_versions))
         results: dict[int, OpResult] = {}
-        for share, reply, applied in zip([shares[home], *others.values()], prepared, first_versions, strict=True):
-            results |= _results(share, reply, applied.value if applied else None)
+        for shard, reply in zip([home, *others], prepared, strict=True):
+            results |= _results(shares[shard], reply, first_versions.get(shard))
         return results
 
-    def _finish(self, home: int, others: Sequence[int]) -> Generator[Step, Any, list[OpResult | None]]:
-        """Finish the participants, and delete the record if all are finished. Return None for each that is not."""
-        replies = yield from self._send(operations.FINISH, others, None, CLEANUP_S)
-        finished = [reply if isinstance(reply, OpResult) and not reply.status else None for reply in replies]
-        if None not in finished:
+    def _finish(
+        self, home: int, others: Mapping[int, Share], needs_versions: bool
+    ) -> Generator[Step, Any, dict[int, int | None]]:
+        """Do the client's part after the decision. Return the first version of each shard that it has finished."""
+        if self._decided.home_finishes():
+            self._decided.add(self.transaction, others)
+            writing = [shard for shard, share in others.items() if needs_versions and share.writes]
+            return (yield from self._finish_participants(writing)) if writing else {}
+        finished = yield from self._finish_participants(list(others))
+        if len(finished) == len(others):
             yield from self._send(operations.FINISH, [home], None, CLEANUP_S)
         return finished
+
+    def _finish_participants(self, shards: Sequence[int]) -> Generator[Step, Any, dict[int, int | None]]:
+        replies = zip(shards, (yield from self._send(operations.FINISH, shards, None, CLEANUP_S)), strict=True)
+        return {shard: reply.value for shard, reply in replies if isinstance(reply, OpResult) and not reply.status}
 
     def abort(self) -> Generator[Step, Any, None]:
         """Release what this attempt holds, unless it may have committed (SAFETY 48)."""
@@ -140,8 +160,16 @@ class TransactionAttempt:
         values = None
         if op != operations.COMMIT:
             values = [
-                packed(steps.TransactionStep(*share[:3], home, participants, self._version))
-                for share in shares.values()
+                packed(
+                    steps.TransactionStep(
+                        *share[:3],
+                        home,
+                        participants,
+                        self._version,
+                        self._decided.last_in(shard) if op == operations.PREPARE else None,
+                    )
+                )
+                for shard, share in shares.items()
             ]
         held = self._holding
         if op in (operations.LOCK, operations.PREPARE):
@@ -225,7 +253,7 @@ def _final_version(reported: int, first_version: int) -> int:
 
 
 def _results(share: Share, reply: OpResult, first_version: int | None) -> dict[int, OpResult]:
-    """Return the results of a share's operations. A write that a node has finished by itself has the version 0."""
+    """Return the results of a share's operations. A write has the version 0 if `first_version` is unknown."""
     if not share.ops:
         return {}
     step = steps.StepResult(*wire.unpack(reply.value))

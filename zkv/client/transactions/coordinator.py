@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, One, Pause, Step
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
+from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.translate import call_error
 from zkv.core import operations
@@ -40,7 +41,7 @@ class Committed(NamedTuple):
     result: Any
     """What its body has returned."""
     replies: list[OpResult]
-    """The result of each operation in its footprint."""
+    """The result of each operation in its footprint. A write may have the version 0 (`Footprint.needs_versions`)."""
     map: ShardMap
 
 
@@ -48,9 +49,14 @@ class Coordinator:
     """Runs one transaction."""
 
     def __init__(
-        self, manager: str, limit_ms: float, clock: Callable[[], float] = now_ms, rng: random.Random = _SYSTEM_RANDOM
+        self,
+        manager: str,
+        limit_ms: float,
+        decided: DecidedTransactions,
+        clock: Callable[[], float] = now_ms,
+        rng: random.Random = _SYSTEM_RANDOM,
     ) -> None:
-        self.manager = manager
+        self.manager, self._decided = manager, decided
         self._limit_ms, self._clock, self._rng = limit_ms, clock, rng
         self._deadline_ms = 0.0
         self.conflicts = 0
@@ -73,7 +79,9 @@ class Coordinator:
         shards, footprint = len(shard_map.shards), Footprint()
         result, must_run = None, True
         while True:
-            attempt = TransactionAttempt(self._rng.randbytes(ID_BYTES), self.manager, self.left_s, self._clock)
+            attempt = TransactionAttempt(
+                self._rng.randbytes(ID_BYTES), self.manager, self._decided, self.left_s, self._clock
+            )
             try:
                 if self.conflicts >= OPTIMISTIC_ATTEMPTS:
                     yield from attempt.lock(footprint.by_shard(shards, footprint.ops))
@@ -112,7 +120,8 @@ class Coordinator:
         if footprint.is_stale:
             raise Conflict
         if ops or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
-            return (yield from attempt.commit(footprint.by_shard(shards, ops), writes=bool(ops) and footprint.writes))
+            shares, writes = footprint.by_shard(shards, ops), bool(ops) and footprint.writes
+            return (yield from attempt.commit(shares, writes=writes, needs_versions=footprint.needs_versions))
         if footprint.requests > 1 and (yield self._read_versions(footprint)) != list(footprint.reads.values()):
             raise Conflict
         yield from attempt.abort()
@@ -133,10 +142,11 @@ def execute_atomically(
     """Execute the operations of `plans` as one transaction of `client`."""
 
     def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:
+        footprint.needs_versions = True
         for plan in plans:
             footprint.add_op(
                 Op(plan.op, stored_key(client.namespace, plan.key), plan.value, plan.operand or 0, plan.ttl_ms)
             )
         yield from ()
 
-    return Coordinator(client.manager, limit_ms).run(body)
+    return Coordinator(client.manager, limit_ms, client._decided).run(body)

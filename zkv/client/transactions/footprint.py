@@ -26,6 +26,11 @@ class Share(NamedTuple):
     places: list[int]
     """The index of each of `ops` in `Footprint.ops`."""
 
+    @property
+    def writes(self) -> bool:
+        """Whether any operation may change an entry."""
+        return any(step_op.op in operations.WRITES for step_op in self.ops)
+
 
 class Footprint:
     """The reads and the operations of one attempt. All keys are in stored form."""
@@ -39,6 +44,8 @@ class Footprint:
         """The number of reads that the nodes have served separately. A single one needs no validation."""
         self.is_stale = False
         """Whether two reads of one key have seen different versions, so that no validation can cover both."""
+        self.needs_versions = False
+        """Whether the caller gets the versions of the writes, which a participant assigns only when it finishes."""
         self._keys = self._bytes = 0
 
     def add_read(self, key: StoredKey, version: int) -> None:

@@ -442,7 +442,7 @@ for _front_end in (Transaction, AsyncTransaction):
 
 def read_atomically(client: PlanRunner, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:
     """Return the encoded values that checked keys had at one moment."""
-    coordinator = Coordinator(client.manager, limit_ms)
+    coordinator = Coordinator(client.manager, limit_ms, client._decided)
     committed = yield from coordinator.run(
         lambda *attempt: TransactionOperations(client, coordinator, *attempt)._read(keys)
     )

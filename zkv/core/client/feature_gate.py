@@ -40,6 +40,10 @@ class FeatureGate:
         if not undecided:
             self._learned_ms = now_ms
 
+    def has(self, feature: str) -> bool:
+        """Return whether a feature is known to be enabled."""
+        return feature in self._enabled
+
     def missing(self, call: Call) -> str | None:
         """Return a feature that the call needs and that is not known to be enabled, or None."""
         for op in sorted(self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)):

@@ -151,6 +151,16 @@ def open_ended(record: type[tuple[Any, ...]], appended: int = 0) -> RecordCodec:
     return RecordCodec(fields_of, lambda body: record_of((_as_list(body) + [None] * appended)[:length]))
 
 
+def with_optional_last(record: type[tuple[Any, ...]]) -> RecordCodec:
+    """Return the codec of an array whose last field is omitted if it is None, because earlier releases refuse it."""
+    shorter = len(record._fields) - 1  # type: ignore[attr-defined]
+    fields_of, record_of = as_array(record)
+    return RecordCodec(
+        lambda instance: fields_of(instance)[: shorter + (instance[-1] is not None)],
+        lambda body: record_of([*body, None] if len(_as_list(body)) == shorter else body),
+    )
+
+
 def nested(record: type[tuple[Any, ...]]) -> FieldCodec:
     """Return the codec of a field that is an `open_ended` record."""
     return FieldCodec(*open_ended(record))

@@ -15,7 +15,16 @@ from zkv.core import operations
 from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition_prefix
 from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import FieldCodec, Number, Numbers, Octets, array_of, as_array, number_up_to
+from zkv.core.protocol.codegen import (
+    FieldCodec,
+    Number,
+    Numbers,
+    Octets,
+    array_of,
+    as_array,
+    number_up_to,
+    with_optional_last,
+)
 from zkv.core.protocol.collections import FORGED_HEADER, VERBS, is_header, read_call
 from zkv.core.protocol.messages import CODECS
 from zkv.core.protocol.wire import Malformed
@@ -66,6 +75,8 @@ class TransactionStep(NamedTuple):
     """At the home, the other shards of the transaction."""
     version: Number = 0
     """At the home, the version that the record must have, or 0 to create it."""
+    decided: Octets | None = None
+    """The id of a committed transaction whose intent the primary must finish first, if it is still in this shard."""
 
 
 class StepResult(NamedTuple):
@@ -110,7 +121,8 @@ class Intent(NamedTuple):
     """(key, value, expiry) of each evaluated write, in order."""
 
 
-CODECS.factories[TransactionStep] = CODECS.factories[Op] = as_array
+CODECS.factories[TransactionStep] = with_optional_last
+CODECS.factories[Op] = as_array
 
 
 def range_digest(keys: Sequence[Any], versions: Sequence[int]) -> bytes:
@@ -131,6 +143,8 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
         raise Malformed(f"invalid step: at most {TRANSACTION_KEYS} keys and {TRANSACTION_RANGES} ranges are allowed")
     if step.home >= shards or len(step.participants) >= shards or max(step.participants, default=0) >= shards:
         raise Malformed("invalid step: it names a shard that does not exist")
+    if step.decided is not None and not 0 < len(step.decided) <= TRANSACTION_ID_BYTES:
+        raise Malformed(f"invalid step: the id of a transaction has 1 to {TRANSACTION_ID_BYTES} bytes")
     if step.home in step.participants:
         raise Malformed(f"invalid step: its home, shard {step.home}, must not be listed as a participant")
     for key in [read.key for read in reads] + [step_op.key for step_op in ops] + [span.low for span in ranges]:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from zkv.client.transactions import collection_writes
-from zkv.core import shardmap
+from zkv.core import features, shardmap
 from zkv.core.client import replica_selection, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.limits import DRAFTS
@@ -21,6 +21,7 @@ from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, scan, sessions, watch
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import expiration, memory_limit
+from zkv.core.node.transactions import resolver
 from zkv.core.placement import rearrange
 from zkv.core.transport import fragments, retry_policy
 from zkv.sim import processes
@@ -64,6 +65,8 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (ranges, "PAGE_KEYS", copy.choice((1, 2, 1024, 1024))),
         (collection_writes, "DRAFT_FROM_BYTES", copy.choice((1, 1, 250, collection_writes.DRAFT_FROM_BYTES))),
         (drafts, "DRAFTS", copy.choice((1, DRAFTS, DRAFTS))),
+        (features, "HOME_FINISHES", copy.choice(("never enabled", *[features.HOME_FINISHES] * 3))),
+        (resolver, "KEPT_RECORDS", copy.choice((0, resolver.KEPT_RECORDS))),
     ]
     with _overridden(chosen):
         yield

@@ -68,7 +68,7 @@ def rule_42_step_acknowledged_early(patch: Patch) -> None:
 def rule_42_unchanged_step_acknowledged_early(patch: Patch) -> None:
     """The reply to a FINISH that changed nothing does not wait for the commit of earlier writes."""
     patch.edit(
-        StepExecutor, "execute", "in reply.result_shards()", "in reply.result_shards() if any(reply.values) else ()"
+        StepExecutor, "execute", "in reply.result_shards()", "in reply.result_shards() if self.primary._dirty else ()"
     )
 
 
@@ -319,22 +319,24 @@ def rule_46_open_record_finished(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_home_deletes_record_early(patch: Patch) -> None:
     """The home deletes an old committed record without waiting for its participants."""
-    patch.edit(
-        Resolver, "_resolve", "open_transaction.finished.issuperset(open_transaction.intent.participants)", "True"
-    )
+    patch.edit(Resolver, "_resolve", "open_transaction.is_finished", "True")
 
 
 @transaction_mutation
 def rule_46_client_deletes_record_early(patch: Patch) -> None:
     """The client deletes the record although a participant has not finished."""
-    patch.edit(TransactionAttempt, "_finish", "None not in finished", "True")
+    patch.edit(TransactionAttempt, "_finish", "len(finished) == len(others)", "True")
 
 
 @transaction_mutation
 def rule_46_refused_finish_counts(patch: Patch) -> None:
     """The client takes the refusal of a FINISH for its success."""
+    counted = "{shard: reply.value for shard, reply in replies if isinstance(reply, OpResult) and not reply.status}"
     patch.edit(
-        TransactionAttempt, "_finish", "None not in finished", "all(isinstance(reply, OpResult) for reply in replies)"
+        TransactionAttempt,
+        "_finish_participants",
+        counted,
+        "{at: None for at, reply in replies if isinstance(reply, OpResult)}",
     )
 
 
@@ -354,6 +356,7 @@ def rule_46_open_record_reported_as_committed(patch: Patch) -> None:
 def rule_47_uncommitted_outcome_announced(patch: Patch) -> None:
     """The home tells the participants to apply before its backups have the committed record."""
     patch.edit(Resolver, "_resolve", "self._is_committed(shard, key)", "True")
+    patch.edit(Resolver, "send_outcomes", "self._is_committed(*row)", "True")
 
 
 @transaction_mutation
@@ -415,6 +418,13 @@ def rule_48_unknown_outcome_reported_as_failure(patch: Patch) -> None:
 def rule_48_unknown_outcome_repeated(patch: Patch) -> None:
     """The client runs the function again after a step with an unknown outcome."""
     patch.edit(TransactionAttempt, "_send_checked", "raise reply", "raise Conflict if reply.outcome_unknown else reply")
+
+
+@transaction_mutation
+def rule_48_undecided_transaction_named(patch: Patch) -> None:
+    """The client's next PREPARE has a participant finish a transaction whose COMMIT was only sent."""
+    step = "(committed,) = yield from"
+    patch.edit(TransactionAttempt, "commit", step, f"self._decided.add(self.transaction, others); {step}")
 
 
 @transaction_mutation

@@ -17,10 +17,11 @@ from zkv.client.plans import Many, One, Pause, PlanRunner, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Committed, Coordinator
+from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.interface import TransactionOperations
 from zkv.client.translate import check_status, replies_of
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import OpResult
 from zkv.core.keys import TupleKey, is_internal, is_member, is_tuple, pack_tuple, unpack_tuple
 from zkv.core.protocol import wire
@@ -125,6 +126,7 @@ class Actions:
         """Precedes each token, so that values are spilled if they can be."""
         self._numbers = count(1)
         self._list_tokens = 0
+        self._decided: dict[str, DecidedTransactions] = {}
         functions = (self._append, self._transfer, self._audit, self._look, self._move_item, self._swap, self._count)
         self.transactions: list[Action] = [*map(self._transaction_of, functions), self._pipeline]
         self.transfer = self._transaction_of(self._transfer)
@@ -187,6 +189,15 @@ class Actions:
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
+    def _decided_of(self, client: ClientProcess) -> DecidedTransactions:
+        """Return a client's memory of its commits. Every third client finishes them itself, as zkv 0.2 does."""
+        if client.pid not in self._decided:
+            is_current = len(self._decided) % 3 != 2
+            self._decided[client.pid] = DecidedTransactions(
+                lambda: is_current and client.core.state.gate.has(features.HOME_FINISHES)
+            )
+        return self._decided[client.pid]
+
     def transact(
         self,
         client: ClientProcess,
@@ -196,7 +207,7 @@ class Actions:
     ) -> Procedure[ZkvError | None]:
         """Run `function` as a transaction, and return the error with which that failed, if any."""
         counters = self.sim.counters
-        coordinator = Coordinator(MANAGER_PID, 1000 * timeout_s, client.now_ms, self.rng)
+        coordinator = Coordinator(MANAGER_PID, 1000 * timeout_s, self._decided_of(client), client.now_ms, self.rng)
         attempts = [self.begin(client)]
 
         def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
@@ -326,6 +337,7 @@ class Actions:
                 tx.seen.reads[key], tx.seen.buffered[key] = None, ops[-1].value
             for step_op in ops:
                 tx.footprint.add_op(step_op)
+            tx.footprint.needs_versions = True
             yield from ()
 
         def on_commit(seen: Observation, committed: Committed) -> None:

@@ -105,7 +105,8 @@ class Backup:
                 if (writes := self._apply_writes(stream, header, seq, part)) is not None:
                     kept.append(writes)
                 continue
-            state.timer.request()
+            if type(part) is not DropPart:  # drops follow every transaction, and leave nothing to do
+                state.timer.request()
             match part:
                 case SuffixesPart():
                     if (writes := self._apply_appends(stream, header, seq, expanded.pop(), part)) is not None:

@@ -1,23 +1,26 @@
 """Derive the locks of transactions from their stored records and intents (SAFETY 43, 44, 45).
 
 Every replica does this, so the locks follow a shard wherever its entries go. A shard has few open transactions, so a
-check visits each of them. An intent is unpacked only when a check needs it, which at a backup is rare.
+check visits each of them. An intent is unpacked only when a check needs it, or when it is deleted.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.keys import is_tuple, mark_key
 from zkv.core.protocol import wire
-from zkv.core.protocol.steps import PREPARED, Intent, TransactionStep
+from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep
 
 Key = str | bytes
+MAX_FINISHED: Final = 32_768
+"""The size at which a generation of `FinishedIntents` ends early."""
 
 
 class Claim:
@@ -90,16 +93,54 @@ class OpenTransaction:
         """The unpacked record or intent."""
         return Intent(*wire.unpack(self.packed))
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether this is a committed record, and all participants have told this node that they have finished."""
+        return self.intent.state == COMMITTED and self.finished.issuperset(self.intent.participants)
+
     @cached_property
     def claim(self) -> Claim:
         """The locks that it holds."""
         return Claim(self.intent.read_keys, self.intent.written_keys, self.intent.ranges)
 
 
+class FinishedIntents:
+    """The first versions of the intents that were deleted recently, in two generations.
+
+    The home usually finishes a participant before a client's FINISH arrives, whose reply must still have the version.
+    """
+
+    def __init__(self) -> None:
+        self._recent: dict[int, dict[bytes, int]] = {}
+        """Shard -> internal key -> version."""
+        self._older: dict[int, dict[bytes, int]] = {}
+        self._count = 0
+
+    def add(self, shard: int, key: bytes, first_version: int) -> None:
+        """Record the version of the first write of an intent."""
+        if self._count >= MAX_FINISHED:
+            self.rotate()
+        self._recent.setdefault(shard, {})[key] = first_version
+        self._count += 1
+
+    def first_version(self, shard: int, key: bytes) -> int | None:
+        """Return what `add` has recorded, or None if it is forgotten."""
+        return self._recent.get(shard, {}).get(key) or self._older.get(shard, {}).get(key)
+
+    def rotate(self) -> None:
+        """Forget the older generation."""
+        self._older, self._recent, self._count = self._recent, {}, 0
+
+    def clear(self, shard: int) -> None:
+        """Forget the intents of a shard whose copy is cleared, because their versions may never have been committed."""
+        self._recent.pop(shard, None)
+        self._older.pop(shard, None)
+
+
 class Locks:
     """The open transactions of one node. Only `Store` changes them."""
 
-    __slots__ = ("by_shard", "marks", "size")
+    __slots__ = ("by_shard", "finished", "marks", "size")
 
     def __init__(self) -> None:
         self.by_shard: dict[int, dict[bytes, OpenTransaction]] = {}
@@ -108,6 +149,7 @@ class Locks:
         """Shard -> the version of its mark, if a transaction has ever been prepared in it (SAFETY 49)."""
         self.size = 0
         """The bytes of all records and intents."""
+        self.finished = FinishedIntents()
 
     def update(self, shard: int, key: bytes, version: int, value: Any) -> None:
         """Record the new entry of an internal key."""
@@ -118,13 +160,23 @@ class Locks:
         elif type(value) is bytes:  # anything else is a delete, or comes from a faulty peer
             self.size += len(value)
             self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
-        elif self.by_shard.get(shard, {}).pop(key, None) is not None and not self.by_shard[shard]:
-            del self.by_shard[shard]
+        elif former is not None:
+            del self.by_shard[shard][key]
+            if not self.by_shard[shard]:
+                del self.by_shard[shard]
+            self._record_finish(shard, key, former, version)
+
+    def _record_finish(self, shard: int, key: bytes, former: OpenTransaction, version: int) -> None:
+        """Remember the first version of an intent's writes, which immediately precede its deletion (SAFETY 42)."""
+        with suppress(*wire.UNPARSABLE):  # the entry comes from a faulty peer
+            if former.intent.state == PREPARED and former.intent.home != shard:
+                self.finished.add(shard, key, version - len(former.intent.rows))
 
     def clear(self, shard: int) -> None:
         """Forget the transactions of a shard whose copy is cleared."""
         self.size -= sum(len(lock.packed) for lock in self.by_shard.pop(shard, {}).values())
         self.marks.pop(shard, None)
+        self.finished.clear(shard)
 
     def find(self, shard: int, key: bytes) -> OpenTransaction | None:
         """Return the transaction with this internal key, or None."""

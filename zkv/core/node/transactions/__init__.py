@@ -4,7 +4,7 @@
 - `staging`: evaluates operations into the entries that they would write.
 - `room`: has the memory limit admit those entries.
 - `lock_queue`: holds the requests that wait for a lock.
-- `resolver`: aborts or finishes the transactions that clients have left.
+- `resolver`: finishes the participants of committed transactions, and resolves those that clients have left.
 - `dump_barrier`: keeps transactions out of a running dump.
 
 The locks themselves are in `zkv.core.node.storage.locks`.

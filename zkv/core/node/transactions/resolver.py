@@ -1,6 +1,9 @@
-"""Abort or finish the transactions that their clients have left (SAFETY 46, 47).
+"""Finish the participants of committed transactions, and resolve those that their clients have left (SAFETY 46, 47).
 
-When a record or intent has not changed for `ABANDONED_MS`, its primary acts:
+As soon as its backups have a COMMIT, the home tells the participants to finish. Each of them reports back as soon as
+its own backups have the writes. The home deletes the records of finished transactions together, a little later.
+
+When a record or intent has not changed for `ABANDONED_MS`, or a committed record for `RETRY_MS`, its primary acts:
 
 - The home deletes a record that is not committed, which aborts the transaction.
 - The home tells the participants of a committed record to finish, and deletes it when all have confirmed that.
@@ -18,7 +21,9 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from zkv.core import features
 from zkv.core.keys import internal_key, split_internal
+from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.storage.entries import version_of
 from zkv.core.node.storage.locks import OpenTransaction
 from zkv.core.node.transactions.step_executor import RESOLVER, StepExecutor
@@ -33,6 +38,10 @@ RETRY_MS: Final = 50.0
 """Interval at which the messages about an abandoned transaction are repeated at first."""
 RETRY_MAX_MS: Final = 1000.0
 """The interval grows to this while the youngest abandoned transaction ages, for example because its home is lost."""
+SWEEP_MS: Final = 100.0
+"""How long the record of a finished transaction is kept, so that several deletions share a batch."""
+KEPT_RECORDS: Final = 8
+"""A shard with more open transactions deletes such a record at once, because each lock check visits all of them."""
 
 # The verbs of RESOLVE
 QUERY: Final = 0
@@ -46,29 +55,81 @@ FINISHED: Final = 3
 
 
 class Resolver:
-    """Resolves the abandoned transactions in the shards of which this node is the primary."""
+    """Finishes and resolves the transactions in the shards of which this node is the primary."""
 
-    def __init__(self, steps: StepExecutor, on_activity: Callable[[], None]) -> None:
+    def __init__(self, steps: StepExecutor, manager_link: ManagerLink, on_activity: Callable[[], None]) -> None:
         """`on_activity` keeps the node out of idle mode, in which it has no leases."""
         self.state = steps.state
         self.primary = steps.primary
         self.steps = steps
+        self._manager_link = manager_link
         self._on_activity = on_activity
         self._retry_ms = -inf
+        self._sweep_ms = inf
+        self._rotate_ms = -inf
+
+    @property
+    def _finishes_at_once(self) -> bool:
+        """Whether all participants can tell a client the versions of an intent that the home has finished."""
+        return features.HOME_FINISHES in self._manager_link.features
+
+    def send_outcomes(self) -> None:
+        """Report the decisions and finished intents that have become committed. `tick` repeats what gets lost."""
+        unreported, locks = self.steps.unreported, self.state.storage.store.locks
+        while ready := [row for row in unreported if row[0] not in self.primary.active or self._is_committed(*row)]:
+            for shard, key in ready:
+                home = unreported.pop((shard, key))
+                if not self._finishes_at_once:
+                    continue
+                if home != shard:  # answer the home's APPLY, whoever has finished the intent
+                    self.on_message(Resolve(APPLY, split_internal(key)[1], home, shard))
+                elif (record := locks.find(shard, key)) and record.intent.state == COMMITTED:
+                    self._resolve(shard, key, record)
 
     def tick(self) -> float:
-        """Take the next action on each abandoned transaction, if it is due. Return the time of the next tick."""
+        """Delete finished records and resolve abandoned transactions, if due. Return the time of the next tick."""
+        now_ms = self.state.now_ms
+        if now_ms >= self._rotate_ms:
+            self._rotate_ms = now_ms + self._abandoned_after_ms
+            self.state.storage.store.locks.finished.rotate()
+        if now_ms >= self._sweep_ms:
+            self._sweep()
+        due_ms = self._resolve_abandoned()
+        return min(due_ms, self._sweep_ms)
+
+    @property
+    def _abandoned_after_ms(self) -> float:
+        return ABANDONED_MS + ABANDONED_ROUND_TRIPS * self.state.settings.round_trip_ms
+
+    def _sweep(self) -> None:
+        """Delete the records whose participants have all finished. One that is missed counts as abandoned later."""
+        self._sweep_ms = inf
+        by_shard = self.state.storage.store.locks.by_shard
+        for shard in sorted(by_shard.keys() & self.primary.active):
+            for key, own in list(by_shard[shard].items()):
+                if own.is_finished:
+                    self._resolve(shard, key, own)
+
+    def _patience_ms(self, own: OpenTransaction) -> float:
+        """Return how long a record or intent may stay unchanged before its primary acts."""
+        if own.intent.state == COMMITTED and not own.is_finished and self._finishes_at_once:
+            return RETRY_MS + 2 * self.state.settings.round_trip_ms
+        return self._abandoned_after_ms
+
+    def _resolve_abandoned(self) -> float:
+        """Take the next action on each abandoned transaction, if it is due. Return when to do so again."""
         now_ms, due_ms = self.state.now_ms, inf
-        age_ms = ABANDONED_MS + ABANDONED_ROUND_TRIPS * self.state.settings.round_trip_ms
         abandoned = []
         for shard, transactions in self.state.storage.store.locks.by_shard.items():
             for key, own in transactions.items():
                 if own.seen_ms is None:
                     own.seen_ms = now_ms
-                abandoned_ms = min(own.seen_ms + age_ms, own.aborted_ms)
-                if shard in self.primary.active and now_ms >= abandoned_ms:
+                if shard not in self.primary.active:
+                    continue
+                abandoned_ms = min(own.seen_ms + self._patience_ms(own), own.aborted_ms)
+                if now_ms >= abandoned_ms:
                     abandoned.append((abandoned_ms, shard, key, own))
-                elif shard in self.primary.active:
+                else:
                     due_ms = min(due_ms, abandoned_ms)
         if not abandoned:
             self._retry_ms = -inf
@@ -80,7 +141,9 @@ class Resolver:
         self._retry_ms = now_ms + interval_ms if is_due else min(self._retry_ms, now_ms + interval_ms)
         for _, shard, key, own in abandoned:
             is_aborted = own.aborted_ms < inf
-            if is_due or (is_aborted and not own.has_asked):
+            # An earlier action may have deleted it, if this node is the primary of several of its shards.
+            is_present = self.state.storage.store.locks.find(shard, key) is own
+            if is_present and (is_due or (is_aborted and not own.has_asked)):
                 own.has_asked = is_aborted
                 self._resolve(shard, key, own)
         return min(due_ms, self._retry_ms)
@@ -94,7 +157,7 @@ class Resolver:
         elif open_transaction.intent.state != COMMITTED:
             self.state.counters["transactions aborted by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
-        elif open_transaction.finished.issuperset(open_transaction.intent.participants):
+        elif open_transaction.is_finished:
             self.steps.finish(RESOLVER, shard, key)
         elif self._is_committed(shard, key):
             for participant in sorted(set(open_transaction.intent.participants) - open_transaction.finished):
@@ -119,6 +182,7 @@ class Resolver:
         elif verb == FINISHED:
             if own is not None and own.intent.state == COMMITTED:
                 own.finished.add(participant)
+                self._delete_if_finished(shard, key, own)
         elif own is not None and verb == DISCARD:
             self.state.counters["intents discarded by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
@@ -127,6 +191,16 @@ class Resolver:
             self.steps.finish(RESOLVER, shard, key)
         elif verb == APPLY and self._is_committed(shard, key):
             self._send(home, message._replace(verb=FINISHED))
+
+    def _delete_if_finished(self, shard: int, key: bytes, record: OpenTransaction) -> None:
+        """Delete a record now or in the next sweep, if all its participants have finished."""
+        if len(record.finished) < len(record.intent.participants):
+            return
+        if record.is_finished and len(self.state.storage.store.locks.by_shard[shard]) > KEPT_RECORDS:
+            self._resolve(shard, key, record)
+        else:
+            self._sweep_ms = min(self._sweep_ms, self.state.now_ms + SWEEP_MS)
+            self.state.timer.advance(self._sweep_ms)
 
     def _may_act(self, shard: int) -> bool:
         """Return whether this node is the active primary of `shard`, holds its leases, and can write to it."""
@@ -149,10 +223,13 @@ class Resolver:
             self.state.outbox.send(primary, message)
 
     def report(self) -> dict[str, float]:
-        """Return the number of records and intents in this node's own shards, and the age of the oldest."""
+        """Return the number of unfinished records and intents in this node's own shards, and the oldest one's age."""
         now_ms, by_shard = self.state.now_ms, self.state.storage.store.locks.by_shard
         ours = [
-            transaction for shard in by_shard.keys() & self.primary.active for transaction in by_shard[shard].values()
+            transaction
+            for shard in by_shard.keys() & self.primary.active
+            for transaction in by_shard[shard].values()
+            if not transaction.is_finished
         ]
         ages_ms = [now_ms - transaction.seen_ms for transaction in ours if transaction.seen_ms is not None]
         return {"open_transactions": len(ours), "oldest_transaction_ms": max(ages_ms, default=0.0)}

@@ -12,6 +12,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
+from zkv.core.keys import internal_key
 from zkv.core.limits import OPEN_TRANSACTION_BYTES, OPEN_TRANSACTIONS, TRANSACTION_BYTES
 from zkv.core.node.collections.item_waits import ItemWaits
 from zkv.core.node.replication.groups import Group
@@ -60,6 +61,10 @@ class StepExecutor:
         self.lock_queue = lock_queue
         self.dumps = dumps
         self.item_waits = ItemWaits(primary)
+        self.unreported: dict[tuple[int, bytes], int] = {}
+        """(shard, internal key) -> home, of the records that were just committed and the intents that were just
+        finished. The `Resolver` reports each when the backups have it, and removes it here.
+        """
         self._handled_bytes = 0
         """The work of the current request that its size does not bound. Beyond a limit, its steps are refused."""
 
@@ -99,6 +104,8 @@ class StepExecutor:
         if self._handled_bytes > MAX_REPLY_BYTES:
             raise Failed(wire.BUSY)
         self._handled_bytes += RANGE_KEY_BYTES * sum(span.length for span in step.ranges)
+        if step.decided is not None:
+            self._finish_decided(shard, internal_key(shard, step.decided), own)
         claim = Claim.of(step)
         self._check_record(shard, step, own, is_atomic=op == operations.ATOMIC)
         if self.lock_queue.blocks_step(op, shard, key, claim):
@@ -128,6 +135,13 @@ class StepExecutor:
         if own is not None or (claim.writes and not rows):
             rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
         return self.apply(writer, shard, rows, result)
+
+    def _finish_decided(self, shard: int, key: bytes, own: OpenTransaction | None) -> None:
+        """Finish the intent of a client's earlier transaction, so that it does not block the later one, `own`."""
+        earlier = self.state.storage.store.locks.find(shard, key)
+        if earlier is not None and earlier is not own and earlier.intent.home != shard:
+            self._handled_bytes += len(earlier.packed)
+            self.finish(RESOLVER, shard, key)
 
     def _check_record(self, shard: int, step: TransactionStep, own: OpenTransaction | None, *, is_atomic: bool) -> None:
         """Raise `Failed` unless the step may create or replace its record or intent (SAFETY 46)."""
@@ -199,12 +213,17 @@ class StepExecutor:
         room.admit_commit(self.memory, key)
         self.state.stats.commits += 1
         record = key, wire.pack(Intent(COMMITTED, shard, own.intent.participants)), 0
+        self.unreported[shard, key] = shard
         return self.apply(writer, shard, [*own.intent.rows, record], self._next_version(shard))
 
     def finish(self, writer: Writer, shard: int, key: bytes) -> int | None:
         """Apply and delete an intent, or delete a committed record. Return the version of the first write, if any."""
-        own = self.state.storage.store.locks.find(shard, key)
-        if own is None or (own.intent.home == shard and own.intent.state != COMMITTED):
+        locks = self.state.storage.store.locks
+        if (own := locks.find(shard, key)) is None:
+            return locks.finished.first_version(shard, key)
+        if own.intent.home != shard:
+            self.unreported[shard, key] = own.intent.home
+        elif own.intent.state != COMMITTED:
             return None
         version = self._next_version(shard)
         self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)

@@ -11,6 +11,7 @@ from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.watch import Watches
+from zkv.core.node.transactions.lock_queue import Blocker
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 
@@ -47,7 +48,7 @@ class WatchHandler(PrimaryHandler):
         admission, is_immediate = self.admission, request.ack == wire.WATCH_NO_WAIT
         if not self.ends_idle_mode(request):
             self._poll(request, reply, wire.WATCH_IDLE_POLL)
-        elif admission.waits_for_takeover(request):
+        elif admission.waits_for_takeover(request) or admission.waits_for_lock(request, reply, self.find_blocker):
             return
         elif admission.is_served(request):
             self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
@@ -55,6 +56,15 @@ class WatchHandler(PrimaryHandler):
             admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
         else:
             admission.execute(request, reply, self.execute)
+
+    def find_blocker(self, request: ClientRequest) -> Blocker | None:
+        """Return the prepared writes under the prefixes of a watch that starts now.
+
+        Their `transact` may have returned already. The watch starts anyway when the wait ends, and then reports them.
+        """
+        if wire.NOW not in (request.operands or ()):
+            return None
+        return self.admission.lock_queue.blocker_of_prefixes(request.keys, request.shards)._replace(is_strict=False)
 
     def _poll(self, request: ClientRequest, reply: PendingReply, wait: int) -> None:
         self.state.timer.request()

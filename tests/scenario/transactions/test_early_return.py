@@ -1,0 +1,234 @@
+"""Tests that a commit returns at its decision, and that the home finishes the participants (SAFETY 45 to 48)."""
+
+import pytest
+
+from tests.scenario.harness import S, T
+from tests.scenario.parts import SHARDS
+from tests.scenario.transaction_calls import (
+    NEW,
+    OLD,
+    RESOLVED_MS,
+    Runner,
+    Steps,
+    cluster,
+    extend_both,
+    leftovers,
+    live_nodes,
+    put,
+    values,
+    write_both,
+)
+from tests.scenario.transactions.test_transaction_client import at_call
+from tests.scenario.transactions.test_transaction_outcomes import LAYOUTS
+from zkv.client.plans import One
+from zkv.client.transactions.coordinator import execute_atomically
+from zkv.core.node.storage import locks
+from zkv.core.node.transactions.lock_queue import MAX_WAIT_MS
+from zkv.core.node.transactions.resolver import ABANDONED_MS, KEPT_RECORDS, RETRY_MS, SWEEP_MS
+from zkv.core.operations import COMMIT, FINISH, GET, PREPARE, PUT
+from zkv.core.protocol import wire
+from zkv.core.protocol.steps import TransactionStep
+from zkv.errors import TimedOut
+
+
+def open_transactions(bench, pid):
+    return sum(map(len, bench.node(pid).state.storage.store.locks.by_shard.values()))
+
+
+def batch(runner, *ops):
+    """Execute (operation, key) pairs atomically, and return their versions."""
+    plans = [One(op, key, None, value="new" if op == PUT else None) for op, key in ops]
+    return [reply.version for reply in runner._run(execute_atomically(runner, plans, 5000.0)).replies]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_transaction_takes_three_steps_and_the_home_finishes_it_at_once(layout):
+    bench = cluster(*LAYOUTS[layout])
+    runner = Runner(bench)
+    runner.transact(extend_both)
+    assert runner.sent == [GET, PREPARE, PREPARE, COMMIT]
+    assert [bench.held_by(pid, T)[1] for pid in LAYOUTS[layout][1]] == ["old+"] * len(LAYOUTS[layout][1])
+    bench.advance(SWEEP_MS + 300)
+    assert not leftovers(live_nodes(bench))
+
+
+def test_records_of_finished_transactions_are_deleted_in_one_batch():
+    bench = cluster()
+    for name in "tuv":
+        Steps(bench, name).run(3)
+    assert (open_transactions(bench, "P"), open_transactions(bench, "Q")) == (3, 0)
+    assert bench.node("P").resolver.report()["open_transactions"] == 0
+    batches = bench.trace.count("P -> B BATCH")
+    bench.advance(SWEEP_MS + 1)
+    assert (open_transactions(bench, "B"), bench.trace.count("P -> B BATCH")) == (0, batches + 1)
+
+
+def test_busy_home_keeps_few_records():
+    bench = cluster()
+    for number in range(3 * KEPT_RECORDS):
+        Steps(bench, f"t{number}").run(3)
+    assert open_transactions(bench, "P") == KEPT_RECORDS
+
+
+def test_lost_message_to_the_participant_is_repeated_soon():
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
+    Steps(bench).run(3)
+    bench.heal()
+    bench.advance(3 * RETRY_MS)
+    assert bench.held_by("C", T)[1] == "new"
+
+
+@pytest.mark.parametrize(("dead", "change"), [("P", {"s": "B"}), ("Q", {"t": "C"})], ids=["home", "participant"])
+def test_failover_after_the_decision_holds_the_locks_only_briefly(dead, change):
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
+    Steps(bench).run(3)
+    bench.crash(dead)
+    bench.heal()
+    bench.change(dead=dead, **change)
+    bench.advance(3 * RETRY_MS)
+    assert bench.held_by("C", T)[1] == "new"
+
+
+def test_rule_45_read_after_the_return_waits_for_the_participant():
+    bench = cluster()
+    messages = bench.hold(kind="RESOLVE")
+    Runner(bench).transact(write_both)
+    read = bench.get("Q", T)
+    assert read.status == "UNANSWERED"
+    bench.heal(messages)
+    assert read.value == "new"
+
+
+def test_watch_that_starts_after_the_return_does_not_report_the_transaction():
+    bench = cluster()
+    messages = bench.hold(kind="RESOLVE")
+    Runner(bench).transact(write_both)
+    watch = bench.watch("Q", {"t": wire.NOW})
+    bench.heal(messages)
+    bench.advance(1)
+    assert watch.version >= bench.held_by("Q", T)[0]
+    assert bench.held_by("Q", T)[1] == "new"
+
+
+def test_watch_starts_although_the_home_of_a_prepared_write_is_silent():
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
+    Steps(bench).run(3)
+    watch = bench.watch("Q", {"t": wire.NOW})
+    bench.advance(MAX_WAIT_MS + 1)
+    assert watch.status == "OK"
+
+
+# --- the client's next transaction ------------------------------------------------------------------------------------
+
+
+def test_transaction_does_not_conflict_with_the_previous_one_of_its_client():
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
+    runner, runs = Runner(bench), []
+
+    def overwrite(tx):
+        runs.append(tx.get(S))
+        tx.put(S, len(runs))
+        tx.put(T, len(runs))
+
+    for _ in range(3):
+        runner.transact(overwrite)
+    assert runs == ["old", 1, 2]
+    assert runner.sent == [GET, PREPARE, PREPARE, COMMIT] * 3
+    bench.heal()
+    bench.advance(RESOLVED_MS)
+    assert values(bench) == [3, 3]
+    assert not leftovers(live_nodes(bench))
+
+
+def test_rule_48_prepare_does_not_name_a_transaction_whose_commit_failed():
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
+    runner = Runner(bench)
+    runner.before = at_call(runner, 3, lambda: bench.advance(RESOLVED_MS))  # the home aborts it
+    with pytest.raises(TimedOut):
+        runner.transact(write_both, timeout_ms=RESOLVED_MS)
+    runner.before = lambda op: op == COMMIT and bench.advance(RESOLVED_MS)
+    with pytest.raises(TimedOut):
+        runner.transact(write_both, timeout_ms=RESOLVED_MS)
+    bench.heal()
+    bench.advance(2 * RESOLVED_MS)
+    assert values(bench) == OLD
+
+
+@pytest.mark.parametrize(("shard", "named"), [("s", b"t"), ("t", b"u")], ids=["a record", "itself"])
+def test_prepare_that_names_no_earlier_intent_finishes_nothing(shard, named):
+    bench = cluster()
+    Steps(bench).run(1)
+    other = Steps(bench, "u")
+    other.lock("t", put(T))
+    step = TransactionStep((), (), (), SHARDS["s"], [SHARDS["t"]] * (shard == "s"), 0, named)
+    assert other.send(PREPARE, shard, step).status == "OK"
+    assert not any(node.resolver.steps.unreported or node.state.stats.commits for node in live_nodes(bench))
+    bench.advance(RESOLVED_MS)
+    assert values(bench) == OLD
+
+
+# --- the versions of atomic batches -----------------------------------------------------------------------------------
+
+
+def test_atomic_batch_gets_the_versions_of_a_participant_that_the_home_has_finished():
+    bench = cluster()
+    runner = Runner(bench)
+    versions = batch(runner, (PUT, S), (PUT, T), (PUT, T))
+    assert runner.sent == [PREPARE, PREPARE, COMMIT, FINISH]
+    assert versions == [bench.held_by("P", S)[0], bench.held_by("Q", T)[0] - 1, bench.held_by("Q", T)[0]]
+
+
+def test_atomic_batch_gets_its_versions_from_the_participants_new_primary():
+    bench = cluster()
+    runner = Runner(bench)
+    runner.after = lambda op: op == COMMIT and (bench.crash("Q"), bench.change(t="C", dead="Q"))
+    assert batch(runner, (PUT, S), (PUT, T))[1] == bench.held_by("C", T)[0]
+
+
+def test_atomic_batch_does_not_wait_for_a_participant_in_which_it_only_reads():
+    runner = Runner(cluster())
+    assert all(batch(runner, (PUT, S), (GET, T)))
+    assert FINISH not in runner.sent
+
+
+def test_rule_42_finish_reports_a_version_only_when_it_is_committed():
+    bench = cluster()
+    steps = Steps(bench).run(2)
+    batches = bench.hold("Q", "C", "BATCH")
+    steps.commit()
+    finish = steps.finish("t")
+    assert finish.status == "UNANSWERED"
+    bench.heal(batches)
+    assert finish.value == bench.held_by("C", T)[0]
+
+
+def test_versions_of_finished_intents_are_kept_for_a_bounded_time():
+    bench = cluster()
+    steps = Steps(bench).run(3)
+    bench.advance(ABANDONED_MS - 10)
+    assert steps.finish("t").value == bench.held_by("Q", T)[0]
+    bench.advance(2 * ABANDONED_MS)
+    assert steps.finish("t").value is None
+
+
+def test_finished_intents_are_bounded_and_leave_with_their_shard(monkeypatch):
+    monkeypatch.setattr(locks, "MAX_FINISHED", 2)
+    finished = locks.FinishedIntents()
+    for number in range(1, 6):
+        finished.add(number % 2, b"%d" % number, number)
+    finished.clear(0)
+    assert [finished.first_version(number % 2, b"%d" % number) for number in range(1, 6)] == [None, None, 3, None, 5]
+
+
+def test_home_leaves_the_participants_to_the_client_while_some_node_is_older():
+    bench = cluster(home_finishes=False)
+    Steps(bench).run(3)
+    bench.advance(ABANDONED_MS - 100)
+    assert not [line for line in bench.trace if line.endswith("RESOLVE")]
+    bench.advance(RESOLVED_MS)
+    assert values(bench) == NEW
