@@ -11,7 +11,8 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 from msgpack import ExtType
 
 from zkv.client.arguments import checked_key
-from zkv.client.plans import Procedure, Step, bind_operations, operation
+from zkv.client.collections.calls import CollectionCalls, call_plan
+from zkv.client.plans import Plan, Procedure, Step, bind_operations, operation
 from zkv.client.results import Key, StoredKey
 from zkv.core.keys import Element, pack_element, unpack_elements
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
@@ -54,13 +55,13 @@ class CollectionOperations:
         return f"{type(self).__name__}({self._owner!r}, {self.name!r})"
 
     @operation
-    def length(self) -> Generator[Step, Any, int]:
+    def length(self) -> Plan[int]:
         """Return the number of items. A blocking collection also supports `len()`.
 
         >>> kv.hash("no such key").length()
         0
         """
-        return self._call("length")
+        return self._plan("length")
 
     @operation
     def clear(self) -> Generator[Step, Any, None]:
@@ -73,6 +74,13 @@ class CollectionOperations:
     def _call(self, verb: str, *arguments: Any, is_blind: bool = False) -> Generator[Step, Any, Any]:
         call = f"{self._PREFIX}.{verb}", *arguments
         return self._owner._call_collection(self._key, call, is_blind=is_blind)
+
+    def _plan(self, verb: str, *arguments: Any, convert: Callable[[Any], Any] | None = None) -> Plan[Any]:
+        """Return the plan of an operation that is one call. Outside a transaction, it is faster than a procedure."""
+        if isinstance(self._owner, CollectionCalls):
+            return call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), convert=convert)
+        steps = self._call(verb, *arguments)
+        return steps if convert is None else _converted(steps, convert)
 
     def _call_in_parts(
         self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False
@@ -117,6 +125,10 @@ class CollectionOperations:
                 yield item
             if cursor is None:
                 return
+
+
+def _converted(steps: Procedure[Any], convert: Callable[[Any], T]) -> Procedure[T]:
+    return convert((yield from steps))
 
 
 def bind(*front_ends: type) -> None:

@@ -51,6 +51,21 @@ def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvErr
     return rejection_of(reply.status, details, reply.source, key, shard_map)
 
 
+def call_plan(
+    key: StoredKey, call: Sequence[Any], ack: int = wire.ACK_DEFAULT, convert: Callable[[Any], Any] | None = None
+) -> One[Any]:
+    """Return the plan that executes `[verb, argument, …]` on a collection. `convert` is applied to its result."""
+
+    def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+        result = result_of(reply, key, shard_map)
+        return result if convert is None else convert(result)
+
+    op, value = operations.COLLECTION, wire.pack(call)
+    if VERBS[call[0]].effect == READS:
+        op, value = operations.EVALUATE, wire.pack(((operations.COLLECTION, value, 0),))
+    return One(op, key, finish, value=value, ack=ack)
+
+
 def has_item(poll: Call) -> bool:
     """Return whether the reply to a long poll reports an item."""
     return bool(poll.columns()[0][0])
@@ -86,17 +101,10 @@ class CollectionCalls:
         error.outcome_unknown = True
 
     def _call_collection(
-        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False, ack: int = wire.ACK_DEFAULT
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False
     ) -> Generator[Step, Any, Any]:
         """Execute `[verb, argument, …]` on a collection, and return its result. `is_blind` means that it is unused."""
-
-        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
-            return result_of(reply, key, shard_map)
-
-        op, value = operations.COLLECTION, wire.pack(call)
-        if VERBS[call[0]].effect == READS:
-            op, value = operations.EVALUATE, wire.pack([(operations.COLLECTION, value, 0)])
-        return (yield One(op, key, finish, value=value, ack=ack))
+        return (yield call_plan(key, call))
 
     def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]:
         """Run a pop, and `undo` it if a cancellation keeps its result from the caller."""

@@ -15,7 +15,7 @@ from zkv.client.collections.base import (
     pairs_of,
     unpacked_element,
 )
-from zkv.client.plans import Awaiting, Blocking, Step, operation
+from zkv.client.plans import Awaiting, Blocking, Plan, Step, operation
 from zkv.core.keys import Element
 
 
@@ -29,13 +29,13 @@ class HashOperations(CollectionOperations):
     _PREFIX = "hash"
 
     @operation
-    def get(self, field: Element, default: Any = None) -> Generator[Step, Any, Any]:
+    def get(self, field: Element, default: Any = None) -> Plan[Any]:
         """Return the value of `field`, or `default` if it does not exist.
 
         >>> kv.hash("user:1").get("name", "nobody")
         'nobody'
         """
-        return self._codec.decode((yield from self._call("get", _field(field))), default)
+        return self._plan("get", _field(field), convert=lambda value: self._codec.decode(value, default))
 
     @operation
     def put(self, field: Element, value: Any) -> Generator[Step, Any, None]:
@@ -55,13 +55,13 @@ class HashOperations(CollectionOperations):
         return sum((yield from self._call_in_parts("delete", list(map(_field, fields)))))
 
     @operation
-    def contains(self, field: Element) -> Generator[Step, Any, bool]:
+    def contains(self, field: Element) -> Plan[bool]:
         """Return True if `field` exists, as `field in hash` does.
 
         >>> kv.hash("user:1").contains("name")
         False
         """
-        return self._call("contains", _field(field))
+        return self._plan("contains", _field(field))
 
     @operation
     def update(self, items: Any = (), /, **more: Any) -> Generator[Step, Any, None]:
@@ -73,13 +73,13 @@ class HashOperations(CollectionOperations):
         yield from self._call_in_parts("update", rows, is_blind=True)
 
     @operation
-    def incr(self, field: Element, by: float = 1) -> Generator[Step, Any, Any]:
+    def incr(self, field: Element, by: float = 1) -> Plan[Any]:
         """Add `by` to the number in `field` and return the sum. A missing field counts as 0.
 
         >>> kv.hash("user:1").incr("logins"), kv.hash("user:1").incr("logins", 10)
         (1, 11)
         """
-        return self._call("incr", _field(field), checked_number(by, "by", finite=True))
+        return self._plan("incr", _field(field), checked_number(by, "by", finite=True))
 
     @operation
     def setdefault(self, field: Element, default: Any = None) -> Generator[Step, Any, Any]:

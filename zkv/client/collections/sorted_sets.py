@@ -14,7 +14,7 @@ from zkv.client.collections.base import (
     packed_element,
     pairs_of,
 )
-from zkv.client.plans import Awaiting, Blocking, Step, operation
+from zkv.client.plans import Awaiting, Blocking, Plan, Step, operation
 from zkv.core.keys import END, Element, pack_elements, unpack_elements
 from zkv.errors import UsageError, ZkvError
 from zkv.values.codes import short
@@ -81,13 +81,13 @@ class SortedSetOperations(CollectionOperations):
         return self._update(pairs_of(scores))
 
     @operation
-    def incr(self, member: Element, by: float = 1) -> Generator[Step, Any, Any]:
+    def incr(self, member: Element, by: float = 1) -> Plan[Any]:
         """Add `by` to the score of `member` and return the sum. A missing member is added with the score `by`.
 
         >>> kv.sorted_set("scores").incr("ada", 5)
         5
         """
-        return self._call("incr", _member(member), checked_number(by, "by", finite=True))
+        return self._plan("incr", _member(member), checked_number(by, "by", finite=True))
 
     @operation
     def remove(self, *members: Element) -> Generator[Step, Any, int]:
@@ -99,12 +99,12 @@ class SortedSetOperations(CollectionOperations):
         return sum((yield from self._call_in_parts("remove", list(map(_member, members)))))
 
     @operation
-    def score(self, member: Element) -> Generator[Step, Any, Any]:
+    def score(self, member: Element) -> Plan[Any]:
         """Return the score of `member`, or None if it is not in the set.
 
         >>> kv.sorted_set("scores").score("nobody")
         """
-        return self._call("score", _member(member))
+        return self._plan("score", _member(member))
 
     @operation
     def contains(self, member: Element) -> Generator[Step, Any, bool]:
@@ -126,7 +126,7 @@ class SortedSetOperations(CollectionOperations):
         return self._read(_by_rank(0, _count(n, "n"), True))
 
     @operation
-    def rank(self, member: Element, *, reverse: bool = False) -> Generator[Step, Any, int | None]:
+    def rank(self, member: Element, *, reverse: bool = False) -> Plan[int | None]:
         """Return how many members come before `member`, or None if it is not in the set.
 
         The lowest score has rank 0, as in Redis. With `reverse`, the highest has, which is the index in `top`.
@@ -135,7 +135,7 @@ class SortedSetOperations(CollectionOperations):
         >>> kv.sorted_set("scores").rank("ada"), kv.sorted_set("scores").rank("ada", reverse=True)
         (2, 0)
         """
-        return self._call("rank", _member(member), bool(reverse))
+        return self._plan("rank", _member(member), bool(reverse))
 
     @operation
     def range_by_rank(
@@ -163,13 +163,13 @@ class SortedSetOperations(CollectionOperations):
         return self._read(_by_score(low, high)._replace(stop=stop, reverse=bool(reverse)))
 
     @operation
-    def count(self, low: float | None = None, high: float | None = None) -> Generator[Step, Any, int]:
+    def count(self, low: float | None = None, high: float | None = None) -> Plan[int]:
         """Return the number of members with `low <= score <= high`.
 
         >>> kv.sorted_set("scores").count(high=0)
         0
         """
-        return self._call("count", *_by_score(low, high)[:2])
+        return self._plan("count", *_by_score(low, high)[:2])
 
     @operation
     def remove_by_rank(

@@ -200,9 +200,8 @@ VERBS.update({f"{prefix}.clear": Verb(kind, CHANGES) for kind, prefix in PREFIX_
 def read_call(packed: Any) -> list[Any]:
     """Return `[verb, argument, …]` from the value of a COLLECTION operation. Raises `Malformed`."""
     call = wire.unpack_foreign(packed) if type(packed) is bytes else None
-    verb = VERBS.get(call[0]) if type(call) is list and call and type(call[0]) is str else None
-    if call is None or verb is None:
+    if not (type(call) is list and call and type(call[0]) is str and (verb := VERBS.get(call[0]))):
         raise Malformed("invalid call on a collection: the verb is missing or unknown")
     if len(call) != 1 + len(verb.arguments) or not all(map(operator.call, verb.arguments, call[1:])):
         raise Malformed(f"invalid arguments of {call[0]}")
-    return list(call)
+    return call

@@ -234,7 +234,8 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
         return (yield from _on_queue(call, tx))
     options, kind = call.options.copy(), _CLASSES[call.kind]
     collection = kind(tx or CLIENT, call.key, *([options.pop("maxlen")] if "maxlen" in options else []))
-    result = yield from getattr(kind, call.method).plan(collection, *call.arguments, **options)
+    plan = getattr(kind, call.method).plan(collection, *call.arguments, **options)
+    result = (yield plan) if isinstance(plan, One) else (yield from plan)
     return list(result.items()) if isinstance(result, dict) else result
 
 

@@ -10,6 +10,7 @@ from itertools import compress
 from typing import Any, Final
 
 from zkv.client.collections.base import parts_of
+from zkv.client.collections.calls import call_plan
 from zkv.client.plans import FullClient, Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues.job import Job, checked_jobs
@@ -200,7 +201,7 @@ class QueueOperations:
             return otherwise
         call = f"queue.{verb}", *arguments
         try:
-            return (yield from self._client._call_collection(self._keys.collection, call, ack=wire.ACK_ALL))
+            return (yield call_plan(self._keys.collection, call, wire.ACK_ALL))
         except Unsupported:
             self._migration.record_unsupported()
             return otherwise

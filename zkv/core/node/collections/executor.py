@@ -69,21 +69,24 @@ class CollectionExecutor:
         steps, key, writes = self.steps, request.keys[at], request.op == operations.COLLECTION
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
-        if not steps.access(shard, [key]):
+        is_limited = steps.memory.limited
+        if (is_limited or steps.expiration.is_behind) and not steps.access(shard, [key]):
             raise Failed(wire.BUSY)
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
         staging = Staging(steps.primary, steps.memory, shard, is_dry=not writes)
-        results = [self._evaluate(staging, index, op) for index, op in enumerate(request.values[at])]
-        packed = self._packed(results[-1])
+        for index, op in enumerate(request.values[at]):
+            result = self._evaluate(staging, index, op)
+        packed = self._packed(result)
         if not writes:
             return packed
         if not staging.rows:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
         if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
             raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
-        admit_writes(steps.memory, staging, [key])
-        writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
+        if is_limited:
+            admit_writes(steps.memory, staging, [key])
+        writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
 
     def _continue_draft(self, client: int, shard: int, key: Key, call: DraftCall) -> Any:

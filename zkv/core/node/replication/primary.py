@@ -37,6 +37,11 @@ _COUNTER: Final = itemgetter(0)
 _FULL: Final = attrgetter("full")
 
 
+def _is_one_shard(shards: Sequence[int]) -> bool:
+    """Return whether a column names one shard throughout, as that of a step or of a call on a collection does."""
+    return bool(shards) and shards[0] == shards[-1] and shards.count(shards[0]) == len(shards)
+
+
 class Primary:
     """The primary role of one node."""
 
@@ -139,6 +144,9 @@ class Primary:
         assert self.counter <= wire.COUNTER_MASK, "the version counter overflowed although writes were refused"
         if len(shards) == 1:
             return [self.bases[shards[0]] | first]
+        if _is_one_shard(shards):
+            version = self.bases[shards[0]] | first
+            return list(range(version, version + len(shards)))
         return list(map(or_, map(self.bases.__getitem__, shards), range(first, first + len(shards))))
 
     def write(self, waits: dict[Group, int], part: WritesPart, short: SuffixesPart | None = None) -> None:
@@ -177,6 +185,8 @@ class Primary:
         group_of = self.group_of
         if len(shards) == 1:
             return {group_of[shards[0]]: (0,)}
+        if _is_one_shard(shards):
+            return {group_of[shards[0]]: range(len(shards))}
         groups = [group_of[shard] for shard in shards]
         if groups and groups.count(groups[0]) == len(groups):
             return {groups[0]: range(len(groups))}

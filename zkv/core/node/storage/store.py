@@ -155,8 +155,11 @@ class Store:
     ) -> int:
         """Apply columns of writes, in counter order, and advance the positions. Return the size of the new entries."""
         if len(keys) == 1:
-            return self._apply_one(shards[0], keys[0], versions[0], values[0], expiries[0] if expiries else 0)
-        if is_member(keys[0]) and not self.spilled_bytes:
+            version, value, expires_ms = versions[0], values[0], expiries[0] if expiries else 0
+            return self._apply_one(
+                shards[0], keys[0], version, value, expires_ms, pack_entry(version, value, expires_ms)
+            )
+        if is_member(keys[0]) and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
             return self._apply_call(shards, keys, versions, values, expiries)
         self.positions.update(zip(shards, versions, strict=True))
         return self.replace(shards, keys, versions, values, expiries)
@@ -176,7 +179,7 @@ class Store:
         shard, anchor = shards[0], anchor_of(keys[0])
         table, changes = self.tables[shard], []
         count = size = live_bytes = dead_bytes = 0
-        for key, value, entry in zip(keys, values, pack_entries(versions, values, None), strict=True):
+        for key, value, entry in zip(keys, values, pack_entries(versions, values, expiries), strict=True):
             if type(key) is not bytes or not key.startswith(anchor):
                 break
             known, table[key] = table.get(key), entry
@@ -196,7 +199,7 @@ class Store:
         self.bytes += live_bytes + dead_bytes + self.collections.update_members(shard, anchor, live_bytes, changes)
         add_to(self.tombstone_bytes, shard, dead_bytes)
         if count == len(keys) - 1:  # usually the header
-            return size + self._apply_one(shards[-1], key, versions[-1], value, expiries[-1] if expiries else 0)
+            return size + self._apply_one(shards[-1], key, versions[-1], value, expiries[-1] if expiries else 0, entry)
         if count < len(keys):
             self.positions.update(zip(shards, versions, strict=True))
             rest = shards[count:], keys[count:], versions[count:], values[count:], expiries and expiries[count:]
@@ -268,8 +271,8 @@ class Store:
             if (known := tables[shard].get(key)) is not None and is_tombstone(known)
         }
 
-    def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int) -> int:
-        entry, table = pack_entry(version, value, expires_ms), self.tables[shard]
+    def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int, entry: StoredEntry) -> int:
+        table = self.tables[shard]
         known, table[key] = table.get(key), entry
         self.positions[shard] = version
         if self.collections.anchors:

@@ -92,6 +92,9 @@ class Tombstones:
 def _add(
     queue: deque[TombstoneBatch], now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]
 ) -> None:
+    if 0 < len(keys) <= BATCH_TOMBSTONES:
+        queue.append(TombstoneBatch.of(now_ms, shards, versions, keys))
+        return
     for first in range(0, len(keys), BATCH_TOMBSTONES):
         last = first + BATCH_TOMBSTONES
         queue.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
