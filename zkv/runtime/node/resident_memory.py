@@ -28,7 +28,8 @@ WASTE_BYTES: Final = 8 * MIB
 WASTE_PART: Final = 0.1
 """A pass starts when the waste exceeds `WASTE_BYTES` plus this fraction of the entries' size."""
 CHECK_MS: Final = 20.0
-"""Shortest interval between two measurements of the resident memory."""
+UNLIMITED_CHECK_MS: Final = 100.0
+"""Shortest interval between two measurements of the resident memory, with and without a memory limit."""
 STEP_MS: Final = 2.0
 URGENT_STEP_MS: Final = 25.0
 """Time that a pass may use after each step. `URGENT_STEP_MS` applies while the resident memory exceeds the sum of the
@@ -84,7 +85,7 @@ class Reclaimer:
         if self._pass is None:
             if time_ms < self._check_ms or not self._base_bytes:
                 return
-            self._check_ms = time_ms + CHECK_MS
+            self._check_ms = time_ms + (CHECK_MS if heap.limit_bytes else UNLIMITED_CHECK_MS)
             if not self._is_needed(heap, time_ms):
                 return
             self._pass, self._spent_ms, self._changes = self._reclaim(heap), 0.0, heap.change_count()
