@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from zkv.client.results import Key, StoredKey
 from zkv.core import operations
+from zkv.core.columns import types_in
 from zkv.core.durations import Duration, seconds
-from zkv.core.keys import TUPLE_PREFIX, TupleKey, is_tuple, pack_tuple
-from zkv.core.namespaces import MARKER, is_reserved
+from zkv.core.keys import TUPLE_PREFIX, TupleKey, are_plain, is_tuple, pack_tuple
+from zkv.core.namespaces import MARKER, MARKER_BYTES, is_reserved
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import TooLarge, UsageError
@@ -68,18 +68,16 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
     if isinstance(keys, str | bytes):
         raise UsageError(f"keys must be a sequence of keys, not a single key: write [{keys!r}]")
     copied = list(keys)  # the caller may modify the sequence during the call
+    if types_in(copied) <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, MARKER_BYTES):
+        return cast("list[StoredKey]", copied)
     try:
         checked: Sequence[StoredKey] | None = check_keys(copied)
-    except UsageError:  # plain keys are not slowed down by a search for tuples
+    except UsageError:
         if isinstance(keys, tuple) and any(isinstance(key, int | float) for key in keys):
             raise UsageError(f"keys must be a sequence of keys, not a single key: write [{short(keys)}]") from None
         checked = None
     if checked is None:
         return list(map(checked_key, copied))
-    with suppress(TypeError):  # min() fails if str and bytes keys are mixed
-        # Fast path: only a key with a leading NUL is reserved.
-        if not checked or ((lowest := min(checked)) and ord(lowest[:1])):
-            return checked
     for key in checked:
         _reject_reserved(key)
     return checked

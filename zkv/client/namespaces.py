@@ -8,14 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import copy
+from itertools import repeat
+from operator import add
 from typing import Any
 
 from zkv.client.plans import Many, One
 from zkv.client.results import Key, StoredKey
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.columns import types_in
 from zkv.core.keys import (
     PREFIX,
     TUPLE_PREFIX,
+    any_special,
     has_whole_partition,
     is_internal,
     is_tuple,
@@ -114,6 +118,8 @@ def _prefixed(prefix: str, keys: Sequence[StoredKey]) -> list[StoredKey]:
     if 4 * max(map(len, keys), default=0) + len(prefix) >= MAX_KEY_BYTES:
         for key in keys:
             _check_length(prefix, key)  # a longer key would make the node reject the whole request
+    if types_in(keys) == {bytes} and not any_special(keys):
+        return list(map(add, repeat(prefix.encode()), keys))
     return [prefix + key if isinstance(key, str) else _with_prefix(prefix, key) for key in keys]
 
 

@@ -31,6 +31,7 @@ from zkv.client.transactions.interface import read_atomically
 from zkv.client.translate import call_error, check_status, error_of, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.columns import picker
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shard_of
@@ -646,10 +647,19 @@ def _apply_rejections(
         results[index] = error
 
 
-def _server_names(sources: Sequence[int], shard_map: ShardMap) -> Any:
+class _Names(dict[int, str]):
+    """Boot id -> name. Each name is looked up in the shard map when it is first needed."""
+
+    def __init__(self, shard_map: ShardMap) -> None:
+        self._shard_map = shard_map
+
+    def __missing__(self, boot: int) -> str:
+        return self.setdefault(boot, self._shard_map.name_of(boot) if boot else "")
+
+
+def _server_names(sources: Sequence[int], shard_map: ShardMap) -> Sequence[str]:
     """Return the name of the node that replied to each operation, or "" for an operation that failed."""
-    names = {boot: shard_map.name_of(boot) if boot else "" for boot in set(sources)}
-    return repeat(names[sources[0]], len(sources)) if len(names) == 1 else map(names.__getitem__, sources)
+    return picker(sources)(_Names(shard_map))
 
 
 __all__ = ["KeyOperations", "Operation", "Operations"]

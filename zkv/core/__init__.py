@@ -19,6 +19,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     epochs       the first epoch and counter of a cluster, and counter exhaustion
     namespaces   the stored form of keys in a namespace
     keys         the stored form of tuple keys and internal keys
+    columns      selecting and inspecting the items of a batch in bulk
     key_names    stored keys as their users wrote them
     locations    parsing of cluster addresses and URLs
     units        parsing and formatting of byte sizes

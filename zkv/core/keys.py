@@ -56,6 +56,7 @@ _NO_DIFFERENCE: Final = 2**15
 _SHARD_BYTES: Final = 2
 _GENERATION_BYTES: Final = 8
 _ANCHOR_BYTES: Final = len(MEMBER_PREFIX) + _SHARD_BYTES + _GENERATION_BYTES
+_JOINED_KEYS: Final = 128
 NUMBER_BYTES: Final = 1 + _ORDERED.size
 """Length of a packed number."""
 
@@ -156,11 +157,30 @@ def any_special(keys: Sequence[Any]) -> bool:
     """Return whether a column has a tuple key or an internal key. For most columns this is one pass in C."""
     try:
         lowest = min(keys, default="")
-    except TypeError:  # str and bytes keys are mixed
-        lowest = PREFIX
-    if isinstance(lowest, str) or lowest[:1] > b"\0":
-        return False
+        # Keys in a namespace, and some of many random keys, begin with a NUL too.
+        if isinstance(lowest, str) or lowest[:1] > b"\0" or PREFIX not in b"".join(keys):
+            return False
+    except TypeError:
+        pass  # str and bytes keys are mixed
     return any(type(key) is bytes and key.startswith(PREFIX) for key in keys)
+
+
+def are_plain(keys: Sequence[Any], limit_bytes: int, marker: bytes = PREFIX) -> bool:
+    """Return True if the keys, all str or all bytes, certainly have at most `limit_bytes` and lack `marker`.
+
+    False means that each key must be examined. Joining the keys is three times as fast as two passes over them.
+    """
+    try:
+        for start in range(0, len(keys), _JOINED_KEYS):
+            some = keys[start : start + _JOINED_KEYS]
+            joined = "".join(some).encode() if type(some[0]) is str else b"".join(some)
+            if len(joined) > limit_bytes and 4 * max(map(len, some)) > limit_bytes:  # UTF-8 has up to 4 bytes for each
+                return False
+            if marker[0] in joined and marker in joined:  # the search for one byte is much faster
+                return False
+    except (TypeError, UnicodeEncodeError):
+        return False
+    return True
 
 
 def partition_prefix(stored: bytes) -> bytes:

@@ -18,6 +18,7 @@ from array import array
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -26,7 +27,7 @@ from msgpack import ExtType
 
 from zkv.core.keys import PREFIX, any_special, is_internal, is_tuple, partition_bytes, split_internal
 from zkv.core.protocol import wire
-from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u64
+from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u16, unpack_u64
 
 UP: Final = 0
 DOWN: Final = 1
@@ -138,13 +139,24 @@ def shard_of(key: str | bytes, shards: int) -> int:
 
 def shards_of(keys: Sequence[str | bytes], shards: int) -> list[int]:
     """Return `shard_of` for each key, with less overhead per key."""
-    digest = xxhash.xxh3_64_intdigest
-    kinds = set(map(type, keys))
-    if kinds == {str}:
-        return [digest(key) % shards for key in map(str.encode, keys)]  # type: ignore[arg-type]
-    if kinds == {bytes} and not any_special(keys):
-        return [digest(key) % shards for key in keys]  # type: ignore[arg-type]
+    kind = type(keys[0]) if keys else None
+    with suppress(TypeError):  # str and bytes keys are mixed
+        if kind is str:
+            return _hashes_modulo(map(str.encode, keys), shards)  # type: ignore[arg-type]
+        if kind is bytes and not any_special(keys):
+            return _hashes_modulo(keys, shards)  # type: ignore[arg-type]
     return [shard_of(key, shards) for key in keys]
+
+
+def _hashes_modulo(keys: Iterable[bytes], count: int) -> list[int]:
+    if count.bit_count() > 1 or not 2**8 <= count <= 2**16:
+        return [digest % count for digest in map(xxhash.xxh3_64_intdigest, keys)]
+    # The remainder is in the last two bytes of a digest. Copying those avoids a 64-bit integer for each key.
+    digests = b"".join(map(xxhash.xxh3_64_digest, keys))
+    column = bytearray(len(digests) // 4)
+    column[::2] = digests[7::8]
+    column[1::2] = digests[6::8].translate(bytes(range(count >> 8)) * (2**16 // count))
+    return unpack_u16(bytes(column))
 
 
 @dataclass(frozen=True, slots=True)

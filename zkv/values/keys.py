@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from zkv.core.columns import types_in
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import TooLarge, UsageError
 from zkv.values.codes import name_of, short
@@ -21,7 +22,7 @@ def check_keys(keys: Sequence[Any], limit_bytes: int = MAX_KEY_BYTES) -> Sequenc
     """
     if not keys:
         return keys
-    kinds = set(map(type, keys))
+    kinds = types_in(keys)
     # Fast path: for columns of one type, each check is a single loop in C.
     if kinds == {str}:
         if all(map(str.isascii, keys)) and max(map(len, keys)) <= limit_bytes:

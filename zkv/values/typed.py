@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 from msgpack import ExtType
 
+from zkv.core.columns import types_in
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
 from zkv.values import classes
@@ -109,7 +110,7 @@ class Typed:
 
     def encode_column(self, values: Sequence[Any], limit_bytes: int = MAX_VALUE_BYTES) -> list[Wire]:
         """Apply `encode` to each value. A list of plain values is returned unchanged, after a few loops in C."""
-        kinds = set(map(type, values))
+        kinds = types_in(values)
         if kinds <= _PLAIN and _plain_column_fits(values, kinds, limit_bytes):
             return values if type(values) is list else list(values)
         return [self.encode(value, limit_bytes) for value in values]
@@ -211,7 +212,7 @@ class Typed:
 
     def decode_column(self, wires: Sequence[Any], default: Any = None) -> list[Any]:
         """Apply `decode` to each value. A list of plain values is returned unchanged."""
-        kinds = set(map(type, wires))
+        kinds = types_in(wires)
         if kinds <= (_PLAIN_OR_NIL if default is None else _PLAIN):
             return wires if type(wires) is list else list(wires)
         return [self.decode(wire, default) for wire in wires]

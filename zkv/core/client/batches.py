@@ -7,14 +7,14 @@ immediately, and no operation waits for more than a few milliseconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from math import ceil
-from operator import itemgetter
 from typing import Any
 
 from msgpack import ExtType
 
 from zkv.core.client.calls import Call
+from zkv.core.columns import picker, types_in
 
 
 class OpQueue:
@@ -80,14 +80,6 @@ class OpQueue:
         return kept
 
 
-def picker(chosen: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """Return a function that selects the items at the indices `chosen` from a column."""
-    if len(chosen) == 1:
-        (only,) = chosen
-        return lambda column: (column[only],)
-    return itemgetter(*chosen)
-
-
 def even_length(count: int, max_ops: int) -> int:
     """Return the batch length that divides `count` operations evenly among the fewest batches of at most `max_ops`."""
     return ceil(count / ceil(count / max_ops))
@@ -117,9 +109,9 @@ def split_batches(
 
 
 def are_small(values: Sequence[Any], limit: int) -> bool:
-    """Return whether all values are strings or bytes of at most `limit` in length. This is a fast check."""
-    kinds = set(map(type, values))
-    return kinds <= {bytes, str} and max(map(len, values), default=0) <= limit
+    """Return whether all values are numbers, or all are strings or bytes of at most `limit` in length."""
+    kinds = types_in(values)
+    return kinds <= {int, float, bool} or (kinds <= {bytes, str} and max(map(len, values)) <= limit)
 
 
 def _size(value: Any) -> int:

@@ -194,11 +194,14 @@ class Call:
             self._columns = new_versions, values, (wire.OK,) * count, (sender,) * count
             return
         versions, stored_values, _, sources = self._allocated_columns()
-        for position, version in zip(positions, new_versions, strict=True):
-            versions[position] = version
-            sources[position] = sender
-        if new_values is not None:
-            for position, value in zip(positions, new_values, strict=True):
+        if new_values is None:
+            for position, version in zip(positions, new_versions, strict=True):
+                versions[position] = version
+                sources[position] = sender
+        else:
+            for position, version, value in zip(positions, new_versions, new_values, strict=True):
+                versions[position] = version
+                sources[position] = sender
                 stored_values[position] = value
 
     def single_result(self) -> OpResult:

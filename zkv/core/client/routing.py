@@ -14,12 +14,13 @@ from contextlib import suppress
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.batches import OpQueue, are_small, even_length, picker, split_batches
+from zkv.core.client.batches import OpQueue, are_small, even_length, split_batches
 from zkv.core.client.calls import Batch, BatchAttempt, BatchKind, Call
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import ReplicaSelector
 from zkv.core.client.state import ClientState
+from zkv.core.columns import picker
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Hello, HelloAck, encode, read, released_watermark
@@ -47,6 +48,9 @@ class Router:
         self.selector = ReplicaSelector(rng, sticky=state.client if sticky else None)
         self.primaries: list[int] = []
         """The primary of each shard."""
+        self._primary_numbers: list[int] = []
+        """For each shard, the number of its primary among all primaries. Indexing is faster than hashing a boot id."""
+        self._primary_count = 0
         self._readers: dict[int, Sequence[int]] = {}
         """Cache of the replicas that can serve reads under the current map, by shard."""
         self._batches = 0
@@ -56,6 +60,9 @@ class Router:
     def follow_map(self) -> None:
         """Update the routing tables after a map change."""
         self.primaries = [shard.primary for shard in self.state.map.shards]
+        numbers: dict[int, int] = {}
+        self._primary_numbers = [numbers.setdefault(boot, len(numbers)) for boot in self.primaries]
+        self._primary_count = len(numbers)
         self._readers.clear()
         self.selector.reset_loads()
 
@@ -106,10 +113,7 @@ class Router:
                 boot = self._any_replica(shard)
                 by_target[boot, self._read_op_for(boot, shard, op)].append(position)
         else:
-            # Look up each shard's list once, because hashing a boot id for every key is twice as slow.
-            lists = {shard: by_target[self.primaries[shard], op] for shard in dict.fromkeys(shards)}
-            for position, shard in enumerate(shards):
-                lists[shard].append(position)
+            by_target = {(self.primaries[shards[group[0]]], op): group for group in self._group_by_primary(shards)}
         # If a key occurs twice, send the batches for a node one after another, to keep its operations in order.
         ordered = isinstance(op, bytes) and len(set(keys)) < len(keys)
         sized = None if values is None or are_small(values, BATCH_BYTES // BATCH_OPS) else values
@@ -137,6 +141,14 @@ class Router:
                 else:
                     last.next = batch
                 last = batch
+
+    def _group_by_primary(self, shards: Sequence[int]) -> list[list[int]]:
+        """Return, for each primary in the order of its first shard, the positions of its shards in `shards`."""
+        numbers = self._primary_numbers
+        groups: list[list[int]] = [[] for _ in range(self._primary_count)]
+        for position, shard in enumerate(shards):
+            groups[numbers[shard]].append(position)
+        return sorted(filter(None, groups))
 
     def gather(self, link: Link, kind: BatchKind) -> BatchAttempt | None:
         """Turn queued operations of small calls into a batch, and return its first attempt.
@@ -216,7 +228,9 @@ class Router:
 
     def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> BatchAttempt:
         attempt = self._new_attempt(batch, op, indices)
-        self.state.links.setdefault(boot, Link()).queue.append(attempt)
+        if boot not in self.state.links:
+            self.state.links[boot] = Link()
+        self.state.links[boot].queue.append(attempt)
         return attempt
 
     def _new_attempt(

@@ -16,13 +16,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.batches import picker
 from zkv.core.client.calls import Batch, BatchAttempt, BatchKind
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.liveness import HELLO_MS, Liveness
 from zkv.core.client.routing import Router
 from zkv.core.client.state import ClientState
+from zkv.core.columns import picker
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, DirectPeer
 from zkv.core.protocol.messages import Request, packed
@@ -130,7 +130,9 @@ class Sender:
         """Return whether the link has a queued attempt that its window allows."""
         if link.direct_request is not None:
             return False
-        return bool(link.queue) and (link.queue[0].op in operations.LONG_POLLS or self._occupied(link) < WINDOW)
+        return bool(link.queue) and (
+            len(link.in_flight) < WINDOW or link.queue[0].op in operations.LONG_POLLS or self._occupied(link) < WINDOW
+        )
 
     def _repeat_ms(self, boot: int, link: Link) -> float:
         """Return when the unanswered direct request of a link must be repeated on the DEALER."""

@@ -292,10 +292,8 @@ class FastPath:
         if self.fragments.is_backlogged(source, state.now_ms):
             return False
         # The request may not wait, so it needs no frame.
-        request = new_tuple(
-            ClientRequest,
-            (None, client, state.map.version, 1, batch, watermark, COLLECTION, ack, None, shards, keys, calls, *_PLAIN),
-        )
+        identity = None, client, state.map.version, 1, batch, watermark
+        request = new_tuple(ClientRequest, (*identity, COLLECTION, ack, None, shards, shards, keys, calls, *_PLAIN))
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = COLLECTION, keys[0], state.now_ms, b""
         session = state.storage.sessions.open(client, watermark, state.now_ms)

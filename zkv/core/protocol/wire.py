@@ -18,6 +18,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
+from operator import countOf
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -321,6 +322,8 @@ _FLAT_ITEMS: Final = (16, 16_384)
 """Maximum length of an array in such a body, by depth."""
 _UNCHECKED_BYTES: Final = 512
 """Size up to which a frame is decoded without precautions, because it cannot allocate much memory."""
+_FLAT_AT_ONCE_BYTES: Final = _FLAT_ITEMS[0] * _FLAT_ITEMS[1]
+"""Size up to which a body cannot have more items than a flat one may have, however they are nested."""
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 
 
@@ -329,7 +332,8 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
 
     MessagePack allocates an array before reading its items, and bounds only each single array by the frame size, so a
     thousand nested, unterminated arrays can allocate gigabytes. A large body is therefore skipped over first, which
-    proves that all announced items are present. A client's body is read level by level instead.
+    proves that all announced items are present. A client's body, unless it is short and flat, is read level
+    by level instead.
     """
     try:
         if len(frame) <= _UNCHECKED_BYTES:
@@ -337,6 +341,8 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         body, size = memoryview(frame)[offset:], len(frame) - offset
         if frame[KIND_OFFSET] == REPLY:  # trusted, as it comes from a node; a copy would slow a large get by a fifth
             return _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
+        if size <= _FLAT_AT_ONCE_BYTES and frame[KIND_OFFSET] in _FLAT and (found := _unpack_if_flat(body)):
+            return found
         reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
         reader.feed(body)
         if frame[KIND_OFFSET] not in _FLAT:
@@ -364,6 +370,28 @@ def unpack_foreign(packed: bytes) -> Any:
 
 unpack_short: Final[Callable[[bytes], Any]] = partial(_unpackb, max_array_len=_FLAT_ITEMS[0], max_map_len=0)
 """Decodes a short body that has no map and no long array, without a Python call. Raises one of `UNPARSABLE`."""
+
+
+def _unpack_if_flat(body: memoryview) -> list[Any] | None:
+    """Decode a body in one call, and return it if it is an array within `_FLAT_ITEMS`. Otherwise return None."""
+    arrays = 0
+
+    def count_array(items: list[Any]) -> list[Any]:
+        nonlocal arrays
+        arrays += 1
+        if arrays > 1 + _FLAT_ITEMS[0]:
+            raise ValueError("too many arrays")
+        return items
+
+    reader = msgpack.Unpacker(read_size=len(body), max_buffer_size=len(body))
+    reader.feed(body)
+    try:
+        reader.skip()
+        found = _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0, list_hook=count_array)
+    except (ValueError, msgpack.exceptions.UnpackException):
+        return None
+    is_flat = type(found) is list and len(found) <= _FLAT_ITEMS[0] and arrays == 1 + countOf(map(type, found), list)
+    return found if is_flat else None
 
 
 def _read_flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:
@@ -451,6 +479,8 @@ _ONE: Final = {"H": ONE_U16, "Q": ONE_U64}
 def _pack_column(code: str, values: Iterable[int]) -> bytes:
     if type(values) in (list, tuple) and len(values) == 1:  # type: ignore[arg-type]
         return _ONE[code].pack(*values)
+    if code == "H" and type(values) is tuple:  # twice as fast as an array, since a tuple is passed without a copy
+        return struct.Struct(f"<{len(values)}H").pack(*values)
     column = array(code, values)
     if sys.byteorder == "big":
         column.byteswap()
@@ -461,13 +491,18 @@ def _unpack_column(code: str, packed: object) -> list[int]:
     single = _ONE[code]
     if type(packed) is bytes and len(packed) == single.size:
         return list(single.unpack(packed))
+    return unpack_array(code, packed).tolist()
+
+
+def unpack_array(code: str, packed: object) -> array[int]:
+    """Unpack a column into an array with the type `code`, which creates no object for an item. Raises `Malformed`."""
     column = array(code)
     if not isinstance(packed, bytes) or len(packed) % column.itemsize:
         raise Malformed("a packed column has the wrong type or length")
     column.frombytes(packed)
     if sys.byteorder == "big":
         column.byteswap()
-    return column.tolist()
+    return column
 
 
 def pack_u16(values: Iterable[int]) -> bytes:

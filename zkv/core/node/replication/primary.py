@@ -15,10 +15,11 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import attrgetter, ge, itemgetter, or_
 from typing import Any, Final
 
+from zkv.core.columns import picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.replies import PendingReply
@@ -113,7 +114,7 @@ class Primary:
     def _send_reply(self, reply: PendingReply) -> None:
         """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
         self.waiting.pop(reply, None)
-        answered = reply.result_shards() if reply.statuses is not None else reply.shards
+        answered = reply.result_shards() if reply.statuses is not None else reply.distinct_shards or reply.shards
         if self.covers(answered) and not (reply.writes and self.is_under_replicated(answered)):
             self.unleased.pop(reply, None)
             self.state.outbox.send_reply(reply)
@@ -147,7 +148,10 @@ class Primary:
         if _is_one_shard(shards):
             version = self.bases[shards[0]] | first
             return list(range(version, version + len(shards)))
-        return list(map(or_, map(self.bases.__getitem__, shards), range(first, first + len(shards))))
+        bases = picker(shards)(self.bases)
+        if bases and bases.count(bases[0]) == len(bases):  # the shards are in the same epoch
+            return list(range(bases[0] + first, bases[0] + first + len(bases)))
+        return list(map(or_, bases, range(first, first + len(shards))))
 
     def write(self, waits: dict[Group, int], part: WritesPart, short: SuffixesPart | None = None) -> None:
         """Apply new writes to this node and queue them for replication. Add the commits that they need to `waits`.
@@ -187,7 +191,7 @@ class Primary:
             return {group_of[shards[0]]: (0,)}
         if _is_one_shard(shards):
             return {group_of[shards[0]]: range(len(shards))}
-        groups = [group_of[shard] for shard in shards]
+        groups = picker(shards)(group_of)
         if groups and groups.count(groups[0]) == len(groups):
             return {groups[0]: range(len(groups))}
         split: dict[Group | None, list[int]] = defaultdict(list)
@@ -371,7 +375,7 @@ class Primary:
                 return True
         return False
 
-    def covers(self, shards: Sequence[int]) -> bool:
+    def covers(self, shards: Collection[int]) -> bool:
         """Return whether all of `shards` are active and covered by leases now."""
         if not self.active.issuperset(shards):
             return False

@@ -7,7 +7,7 @@ The request's handler executes the chosen operations, and `Primary` sends the re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from zkv.core import operations
@@ -49,7 +49,7 @@ class Admission:
     def waits_for_takeover(self, request: ClientRequest) -> bool:
         """Defer a request if one of its shards is being taken over."""
         primary = self.primary
-        if primary.active.issuperset(request.shards) and self.state.now_ms < primary.covered_until_ms:
+        if primary.active.issuperset(request.distinct_shards) and self.state.now_ms < primary.covered_until_ms:
             return False
         return request.may_wait and self.deferred.defer(request.shards, request.arrival)
 
@@ -72,7 +72,7 @@ class Admission:
         """Return whether all shards of a request are served here now and it was routed by a recent enough map."""
         return self.primary.covers(request.shards) and request.routed_by >= self.primary.newest_term_start
 
-    def admits_all(self, shards: Sequence[int], routed_by: int, writes: bool, uses_clock: bool) -> bool:
+    def admits_all(self, shards: Collection[int], routed_by: int, writes: bool, uses_clock: bool) -> bool:
         """Return whether this node may execute new operations on all of `shards` now (SAFETY 11, 19, 27, 28, 44).
 
         This is the admission check of both the fast and the general path. If it fails, the general path decides for
@@ -115,7 +115,7 @@ class Admission:
         record = session.records.get(request.batch) if session is not None else None
         # In the common case every operation may be executed, so that they need not be checked one by one.
         if (
-            self.admits_all(request.shards, request.routed_by, reply.writes, request.uses_clock)
+            self.admits_all(request.distinct_shards, request.routed_by, reply.writes, request.uses_clock)
             and record is None
             and admission == wire.OK
             and not request.too_large

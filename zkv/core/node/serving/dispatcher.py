@@ -95,13 +95,15 @@ class Dispatcher:
         number, attempt, batch, watermark, deadline_ms, op, indices, shards, keys, values, ack, operands, ttls = message
         expiries = None if ttls is None else self._expiries(ttls)
         identity = arrival, header.sender, header.map_version, attempt, batch, watermark
-        columns = indices, shards, keys, values, operands, expiries
-        request = ClientRequest(*identity, op, ack, *columns, expiries is not None, may_wait, may_wait_for_lock)
+        fields = *identity, op, ack, indices, shards, frozenset(shards), keys, values, operands, expiries
+        request = ClientRequest(*fields, expiries is not None, may_wait, may_wait_for_lock)
         handler = self.handlers[kind_of(request)]
         request = handler.validate(request)
         if may_wait and handler.ends_idle_mode(request):
             self._on_activity()
         reply = PendingReply(source, number, attempt, shards, deadline_ms, writes=request.writes)
+        if len(request.distinct_shards) < len(shards):
+            reply.distinct_shards = request.distinct_shards
         reply.timing = op, keys[0], state.now_ms, frame[:REQUEST_ID_BYTES]
         if not self._is_refused(request, reply, busy_ms):
             handler.serve(request, reply)

@@ -7,7 +7,7 @@ MAYBE, which tells the client to retry under the same identity (SAFETY 18).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, MutableSequence, Sequence
 from typing import Any, Final
 
 from zkv.core.node.storage.entries import (
@@ -41,6 +41,7 @@ class PendingReply:
         "busy_cause",
         "busy_ms",
         "deadline_ms",
+        "distinct_shards",
         "entries",
         "pending",
         "request",
@@ -67,7 +68,9 @@ class PendingReply:
         self.attempt = attempt
         self.shards = shards
         """Shard of each operation."""
-        self.versions: list[int] = []
+        self.distinct_shards: Collection[int] | None = None
+        """The same shards as a set, if some occur repeatedly. Checking their leases is faster with it."""
+        self.versions: MutableSequence[int] = []
         self.values: list[Any] | None = None
         self.entries: list[StoredEntry] | None = None
         """Stored entries whose packed values are copied into the reply. Used instead of `values`."""
@@ -105,7 +108,7 @@ class PendingReply:
         assert self.entries is None or self.values is None
         return body if self.entries is None else body[:-1] + packed_values(self.entries)
 
-    def columns(self) -> tuple[list[int], list[Any]]:
+    def columns(self) -> tuple[MutableSequence[int], list[Any]]:
         """Return the versions and the values, with a place for each operation, for the caller to fill in."""
         count = len(self.shards)
         self.versions, self.values = self.versions or [0] * count, self.values or [None] * count

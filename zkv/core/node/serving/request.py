@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from zkv.core import operations
@@ -27,6 +27,8 @@ class ClientRequest(NamedTuple):
     indices: Sequence[int] | None
     """The index of each operation in its batch. None stands for 0 to n-1."""
     shards: Sequence[int]
+    distinct_shards: Collection[int]
+    """A large request has several operations on each shard, so checks of shards are faster with this."""
     keys: Sequence[Any]
     values: Sequence[Any] | None
     """If the values are packed, such as steps or lists of shards, the handler's `validate` unpacks them."""

@@ -13,7 +13,8 @@ from typing import Any, Final
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.keys import any_special, is_internal
+from zkv.core.columns import types_in
+from zkv.core.keys import any_special, are_plain, is_internal
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.memory_limit import MemoryLimit
@@ -47,7 +48,8 @@ def kind_of(request: ClientRequest) -> operations.Kind:
 def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
     """Check that the shards exist, and that the keys belong to them."""
     # The first key shows whether the client hashes as nodes do. Checking all keys would cost more than the execution.
-    if max(request.shards) >= settings.shards or shard_of(request.keys[0], settings.shards) != request.shards[0]:
+    count = settings.shards
+    if max(request.distinct_shards) >= count or shard_of(request.keys[0], count) != request.shards[0]:
         raise Malformed(_INVALID_SHARD)
 
 
@@ -86,7 +88,7 @@ def check_values(request: ClientRequest) -> None:
     op, values = request.op, request.values
     if operations.TAKES_VALUE.isdisjoint((op,) if isinstance(op, int) else op):
         return
-    types = set(map(type, values or ()))
+    types = types_in(values or ())
     if values is None or list in types or dict in types:
         raise Malformed("invalid values: expected one bytes, str, number, bool or extension value for each key")
     if ExtType in types and any(map(is_header, values)):
@@ -103,13 +105,16 @@ def check_ack(request: ClientRequest) -> None:
         raise Malformed("invalid ack mode: only a watch can be an idle long poll; use 0, 1 or 2")
 
 
-def find_too_large(settings: ClusterSettings, request: ClientRequest) -> frozenset[int]:
-    """Call `check_key_lengths`, and return the positions of the writes that exceed this cluster's limits.
+def check_keys_and_sizes(settings: ClusterSettings, request: ClientRequest) -> frozenset[int]:
+    """Call `check_user_keys` and `check_key_lengths`, and return the positions of the writes that exceed a limit.
 
     Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
     larger than the value limit. A read or delete of an oversized key simply finds nothing.
     """
-    if check_key_lengths(settings, request) and len(request.arrival.frame) <= settings.value_limit_bytes:
+    if not (keys_fit := are_plain(request.keys, settings.key_limit_bytes)):
+        check_user_keys(request)
+        keys_fit = check_key_lengths(settings, request)
+    if keys_fit and len(request.arrival.frame) <= settings.value_limit_bytes:
         return frozenset()
     return frozenset(
         at

@@ -14,10 +14,10 @@ size follows from its contents. Redis stores small strings with their headers in
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import repeat
-from operator import add, itemgetter
-from struct import Struct
+from collections.abc import Iterable, MutableSequence, Sequence
+from itertools import repeat, starmap
+from operator import add, countOf, itemgetter
+from struct import Struct, error
 from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
@@ -66,7 +66,12 @@ TUPLE_BYTES: Final = 64 + NUMBER_BYTES
 _JOINED_AT_ONCE: Final = 256
 """Number of entries that are joined to measure them. It bounds the temporary copy."""
 
-_version_part: Final = itemgetter(slice(8))
+_MIN_ROWS: Final = 64
+_MAX_ROW_BYTES: Final = VALUE_OFFSET + 2 + 32
+"""Bounds on the number and the length of the entries that are faster to copy by columns of bytes than one by one."""
+
+_VERSION_PART: Final = slice(8)
+_VALUE_PART: Final = slice(VALUE_OFFSET, None)
 _numbers_part: Final = itemgetter(slice(VALUE_OFFSET))
 
 
@@ -88,14 +93,16 @@ def pack_entry(version: int, value: Any, expires_ms: int) -> StoredEntry:
     return _HEAD.pack(version, expires_ms) + packed if len(packed) <= MAX_PACKED_BYTES else (version, value, expires_ms)
 
 
-def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Iterable[int] | None) -> list[StoredEntry]:
+def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int] | None) -> list[StoredEntry]:
     """Return the stored forms of columns of entries. `expiries` may be None. Small values are packed in bulk."""
     until = repeat(0) if expiries is None else expiries
     if values and not is_large(values[0]):
         if type(values[0]) is bytes:
+            if (entries := _pack_equal_lengths(versions, values, until)) is not None:
+                return entries
             return [
-                _PACK_BYTES[length](version, expires_ms, _BIN, value)
-                if type(value) is bytes and (length := len(value)) <= _MAX_BIN_BYTES
+                _PACK_BYTES[len(value)](version, expires_ms, _BIN, value)
+                if type(value) is bytes and len(value) <= _MAX_BIN_BYTES
                 else pack_entry(version, value, expires_ms)
                 for version, expires_ms, value in zip(versions, until, values, strict=False)
             ]
@@ -103,6 +110,19 @@ def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Itera
         if max(map(len, packed)) <= MAX_PACKED_BYTES:
             return list(map(add, map(_HEAD.pack, versions, until), packed))
     return list(map(pack_entry, versions, values, until))
+
+
+def _pack_equal_lengths(
+    versions: Sequence[int], values: Sequence[Any], until: Iterable[int]
+) -> list[StoredEntry] | None:
+    """Pack entries in one loop in C if all values are short bytes of the length of the first. Otherwise return None."""
+    length = len(values[0])
+    try:
+        if length <= _MAX_BIN_BYTES and length == len(values[-1]) and countOf(map(len, values), length) == len(values):
+            return list(starmap(_PACK_BYTES[length], zip(versions, until, repeat(_BIN), values, strict=False)))
+    except (TypeError, error):
+        pass  # some value is not bytes
+    return None
 
 
 def reallocate(item: Any) -> Any:
@@ -179,10 +199,10 @@ def columns_of(entries: Sequence[StoredEntry]) -> tuple[Sequence[int], Sequence[
     return numbers[::2], wire.unpack(packed_values(entries)), numbers[1::2]
 
 
-def versions_of(entries: Sequence[StoredEntry]) -> list[int]:
-    """Return the versions of `entries`."""
+def versions_of(entries: Sequence[StoredEntry]) -> MutableSequence[int]:
+    """Return the versions of `entries`. Usually they are only packed again, which is fastest from an array."""
     try:
-        return wire.unpack_u64(b"".join(map(_version_part, entries)))
+        return wire.unpack_array("Q", _join_parts(entries, _VERSION_PART))
     except TypeError:  # some entry is a tuple
         return list(map(version_of, entries))
 
@@ -190,10 +210,30 @@ def versions_of(entries: Sequence[StoredEntry]) -> list[int]:
 def packed_values(entries: Sequence[StoredEntry]) -> bytes:
     """Return the values of `entries` as a MessagePack array, ready to be put into a reply."""
     try:
-        return wire.pack_array([entry[VALUE_OFFSET:] for entry in entries], len(entries))  # type: ignore[misc]
+        return wire.pack_array((_join_parts(entries, _VALUE_PART),), len(entries))
     except TypeError:  # some entry is a tuple
         pieces = [entry[VALUE_OFFSET:] if isinstance(entry, bytes) else wire.pack(entry[1]) for entry in entries]
         return wire.pack_array(pieces, len(pieces))
+
+
+def _join_parts(entries: Sequence[StoredEntry], part: slice) -> bytes:
+    """Return the same part of each entry, joined. Raises TypeError if some entry is a tuple."""
+    count = len(entries)
+    if (
+        count >= _MIN_ROWS
+        and (width := len(entries[0])) == len(entries[-1])
+        and VALUE_OFFSET + 2 <= width <= _MAX_ROW_BYTES
+    ):
+        rows = b"".join(entries)  # type: ignore[arg-type]
+        # If each row has the header of a bytes value that fills it, then the next entry begins with the next row.
+        headers = rows[VALUE_OFFSET::width] + rows[VALUE_OFFSET + 1 :: width]
+        if headers == bytes((_BIN,)) * count + bytes((width - VALUE_OFFSET - 2,)) * count:
+            offsets = range(width)[part]
+            parts = bytearray(count * (step := len(offsets)))
+            for at, offset in enumerate(offsets):
+                parts[at::step] = rows[offset::width]
+            return bytes(parts)
+    return b"".join(map(itemgetter(part), entries))
 
 
 def version_of(entry: StoredEntry) -> int:

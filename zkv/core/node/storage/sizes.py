@@ -13,6 +13,8 @@ from typing import Any, Final
 
 from msgpack import ExtType
 
+from zkv.core.columns import types_in
+
 BYTES_HEAD: Final = 33
 TEXT_HEAD: Final = 49
 WIDE_TEXT_HEAD: Final = 76
@@ -44,7 +46,7 @@ def size_of(item: Any) -> int:
 
 def size_of_all(items: Sequence[Any]) -> int:
     """Return the memory used by a column of keys or values."""
-    kinds = set(map(type, items))
+    kinds = types_in(items)
     if kinds == {bytes}:
         return BYTES_HEAD * len(items) + sum(map(len, items))
     if kinds == {str} and all(map(str.isascii, items)):

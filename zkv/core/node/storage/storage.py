@@ -12,6 +12,7 @@ from itertools import compress, repeat
 from operator import is_
 from typing import Any
 
+from zkv.core.columns import has_none
 from zkv.core.keys import INTERNAL_PREFIXES
 from zkv.core.node.context import NodeContext
 from zkv.core.node.replication.backfill_reuse import ReusableValues
@@ -95,7 +96,7 @@ class Storage:
         self._wal.add(part)
         self.history.prepare_append(store.positions)
         size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
-        if None in part.values:
+        if has_none(part.values):
             if part.client == SYSTEM:
                 self._track_removals(part.shards, part.versions, part.keys)
                 if part.batch == wire.EVICT_EVENT:

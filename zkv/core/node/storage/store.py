@@ -17,6 +17,7 @@ from itertools import islice, repeat
 from types import MappingProxyType
 from typing import Any, Final
 
+from zkv.core.columns import has_none, picker
 from zkv.core.keys import PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.collections.registry import Registry
 from zkv.core.node.storage.entries import (
@@ -109,10 +110,9 @@ class Store:
         """Return the entry under a key, or `ABSENT`, which is a tombstone of version 0."""
         return self.tables[shard].get(key, ABSENT)
 
-    def entries(self, shards: Iterable[int], keys: Iterable[Any]) -> list[StoredEntry]:
+    def entries(self, shards: Sequence[int], keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for columns of shards and keys."""
-        tables = map(self.tables.__getitem__, shards)
-        return [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=True)]
+        return list(map(dict.get, picker(shards)(self.tables), keys, repeat(ABSENT)))
 
     def entries_in(self, shard: int, keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for several keys of one shard."""
@@ -261,7 +261,7 @@ class Store:
     ) -> dict[tuple[int, Any], StoredEntry | None]:
         """Return the entries that writes are about to replace, for those writes that may need `_derive`."""
         tables = self.tables
-        if any_special(keys) or None in values:
+        if any_special(keys) or has_none(values):
             return {(shard, key): tables[shard].get(key) for shard, key in zip(shards, keys, strict=True)}
         if not self.tombstone_bytes:
             return {}

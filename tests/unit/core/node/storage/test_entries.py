@@ -59,7 +59,7 @@ def test_column_functions_match_single_entry_functions(rows: list[Entry]) -> Non
     assert entries == [pack_entry(*row) for row in rows], "the stored form depends only on the contents"
     assert pack_entries(versions, values, None) == [pack_entry(version, value, 0) for version, value, _ in rows]
     assert list(map(list, columns_of(entries))) == [versions, values, expiries]
-    assert versions_of(entries) == versions
+    assert list(versions_of(entries)) == versions
     assert wire.unpack(packed_values(entries)) == values
     assert size_of_all_stored(entries) == sum(map(size_of_stored, entries))
 

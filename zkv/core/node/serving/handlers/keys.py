@@ -30,10 +30,9 @@ class KeyHandler(PrimaryHandler):
         """Check the keys and values, and mark the writes that exceed the cluster's limits."""
         settings, op = self.state.settings, request.op
         validation.check_routing(settings, request)
-        validation.check_user_keys(request)
         validation.check_values(request)
         validation.check_ack(request)
-        if too_large := validation.find_too_large(settings, request):
+        if too_large := validation.check_keys_and_sizes(settings, request):
             # Blank the oversized values, so that nothing is evicted to make room for them.
             values = [b"" if at in too_large else value for at, value in enumerate(request.values or ())]
             request = request._replace(values=values, too_large=too_large)

@@ -1,0 +1,26 @@
+"""Work on columns, the parallel lists in which a batch holds its keys, values and so on, with loops that run in C."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import countOf, itemgetter
+from typing import Any
+
+
+def picker(chosen: Sequence[int]) -> Callable[[Any], Sequence[Any]]:
+    """Return a function that selects the items at the indices `chosen` from a column or a mapping."""
+    if len(chosen) > 1:
+        return itemgetter(*chosen)
+    return lambda column: (column[chosen[0]],) if chosen else ()
+
+
+def types_in(column: Sequence[Any]) -> set[type]:
+    """Return the exact types of the items. Most columns have one type, and counting is faster than filling a set."""
+    if column and (kind := type(column[0])) is type(column[-1]) and countOf(map(type, column), kind) == len(column):
+        return {kind}
+    return set(map(type, column))
+
+
+def has_none(column: Sequence[Any]) -> bool:
+    """Return whether an item is None. Testing the truth of items is three times as fast as comparing them."""
+    return not all(column) and None in column
