@@ -15,10 +15,12 @@ import pytest
 
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.schedules.test_at_random import KEYS, Schedule
+from tests.scenario.transaction_calls import Steps, cluster, put
 from zkv.core import operations
 from zkv.core.keys import END
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.node import Node
+from zkv.core.node.storage.locks import Claim
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SORTED_SET, VERBS
 from zkv.core.protocol.messages import Request, read
@@ -35,7 +37,9 @@ def snapshot(item: Any, seen: dict[int, int]) -> Any:
     """Return a snapshot of an object as nested lists and tuples. An object seen before is replaced by a reference."""
     if item is None or isinstance(item, int | float | str | bytes):
         return item
-    if isinstance(item, tuple | list | set | frozenset | bytearray | deque):
+    if isinstance(item, set | frozenset):  # a copy may have another order
+        return [snapshot(element, seen) for element in sorted(item, key=repr)]
+    if isinstance(item, tuple | list | bytearray | deque):
         return [snapshot(element, seen) for element in item]
     if isinstance(item, dict):
         return [(snapshot(key, seen), snapshot(value, seen)) for key, value in item.items()]
@@ -101,6 +105,7 @@ def compare_paths(monkeypatch: pytest.MonkeyPatch, enough: int) -> Counter[str]:
             compared[what] += 1
         return taken
 
+    monkeypatch.setattr(Claim, "__deepcopy__", lambda claim, _: claim, raising=False)  # it never changes
     monkeypatch.setattr(FastPath, "try_handle", take)
     monkeypatch.setattr(Node, "step", step)
     return compared
@@ -120,6 +125,21 @@ def test_fast_path_matches_general_path(monkeypatch: pytest.MonkeyPatch) -> None
         schedule.run(150)
         schedule.check()
     assert not {"get", "put", "incr", "delete", "BATCH", "ACK"} - {what for what in compared if compared[what] >= 3}
+
+
+@pytest.mark.parametrize("layout", [("PB", "QC"), ("P", "P")], ids=["apart", "unreplicated"])
+@pytest.mark.parametrize("limit_bytes", [0, 2**26])
+def test_steps_on_fast_path_match_general_path(monkeypatch: pytest.MonkeyPatch, layout, limit_bytes) -> None:
+    bench = cluster(*layout, memory_limit_bytes=limit_bytes)
+    compared = compare_paths(monkeypatch, ENOUGH)
+    first, second = Steps(bench, "x1"), Steps(bench, "x2")
+    assert first.atomic("s", put(S, ttl_ms=500)).status == first.lock("s", put(S)).status == "OK"
+    first.run(2)
+    assert second.prepare("s", put(S)).status == "CONFLICT"
+    first.run(start=2)
+    assert second.run(2).abort("s").status == "OK"
+    assert second.commit().status == "CONFLICT"
+    assert all(compared[operations.TABLE[op].name] for op in operations.STEPS)
 
 
 LONG = b"v" * 3000

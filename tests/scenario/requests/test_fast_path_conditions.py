@@ -21,13 +21,19 @@ from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.protocol.collections import HASH, Header
-from zkv.core.protocol.messages import Request
+from zkv.core.protocol.messages import Request, packed
+from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.core.shardmap import shard_of
 
 CLIENT = LOW + ord("x")
 GET = {"op": ops.GET, "batch": 0, "values": None}
 FIELD = wire.pack(["hash.get", b"f"])
 CALL = {"op": ops.COLLECTION, "values": [wire.pack(["hash.incr", b"n", 1])], "before": "hash"}
+STEP = {
+    "op": ops.PREPARE,
+    "keys": [internal_key(0, b"T")],
+    "values": [packed(TransactionStep((), (), [Op(ops.PUT, S, "v", 0, 5)]))],
+}
 BACKLOGGED = {".fast_path.fragments": SimpleNamespace(is_backlogged=lambda source, now_ms: True)}
 
 
@@ -86,6 +92,11 @@ CASES = {
         "is_backlogged": reading() | {"stored": "x" * wire.SMALL_BYTES} | BACKLOGGED,
     },
     "try_call": {"is_backlogged": CALL | BACKLOGGED},
+    "try_step": {
+        "uses_clock": STEP | {".state.cluster_ms": 0},
+        "spilled_bytes": STEP | {".state.storage.store.spilled_bytes": 1},
+        "is_backlogged": STEP | BACKLOGGED,
+    },
     "try_write": {
         "FAST_WRITES": {"op": ops.APPEND},
         "watermark": {"watermark": 10},
@@ -172,17 +183,28 @@ def prepare(monkeypatch, case):
 
 
 @pytest.mark.parametrize(
-    "case", [{}, GET, reading(), CALL, BATCH, ACK], ids=["put", "get", "read", "call", "batch", "ack"]
+    "case", [{}, GET, reading(), CALL, STEP, BATCH, ACK], ids=["put", "get", "read", "call", "step", "batch", "ack"]
 )
 def test_fast_path_accepts_unchanged_frame(monkeypatch, case):
     node, source, frame = prepare(monkeypatch, case)
     assert node.fast_path.try_handle(source, frame)
 
 
-@pytest.mark.parametrize("case", [reading(), CALL], ids=["read", "call"])
+@pytest.mark.parametrize("case", [reading(), CALL, STEP], ids=["read", "call", "step"])
 @pytest.mark.parametrize("values", [None, [], [1], [b""], [FIELD, FIELD], [wire.pack(["hash.get"])], b"x"])
 def test_fast_path_declines_malformed_call(monkeypatch, case, values):
     node, source, frame = prepare(monkeypatch, case | {"values": values})
+    assert not node.fast_path.try_handle(source, frame)
+
+
+@pytest.mark.parametrize(("op", "is_taken"), [(ops.PREPARE, True), (ops.ATOMIC, False), (ops.LOCK, False)])
+def test_step_that_may_wait_is_declined_in_a_shard_with_locks(monkeypatch, op, is_taken):
+    node, source, frame = prepare(monkeypatch, STEP | {"op": op, ".state.storage.store.locks.by_shard": {0: {}}})
+    assert node.fast_path.try_handle(source, frame) == is_taken
+
+
+def test_step_with_the_key_of_a_user_is_declined(monkeypatch):
+    node, source, frame = prepare(monkeypatch, STEP | {"keys": [S]})
     assert not node.fast_path.try_handle(source, frame)
 
 

@@ -7,7 +7,8 @@ returns False without having changed anything, and the general path handles the 
 through the same methods, and a test compares their resulting state and replies.
 
 A call on a collection is served from its row in `VERBS`. Only a verb that `READS` is evaluated here. Once any other is
-admitted, the general path's executor takes it, so the memory limit, pops and waiters have only one implementation.
+admitted, the general path's executor takes it, so the memory limit, pops and waiters have only one implementation. So
+it is with the steps of transactions.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.serving.executor import MAX_ENTRY_OVERHEAD
+from zkv.core.node.serving.handlers.steps import NEVER_WAITING, logged_key
 from zkv.core.node.serving.replies import PendingReply, single_get_body
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.sessions import admission_status
@@ -33,7 +35,7 @@ from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.entries import ABSENT, SPILLED, header_in, is_tombstone, unpack_entry, version_of
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.transactions.staging import FUNCTIONS, MAX_WORK_BYTES
-from zkv.core.operations import COLLECTION, EVALUATE, GET, PUT, WRITES, Arguments
+from zkv.core.operations import COLLECTION, EVALUATE, GET, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
 from zkv.core.protocol.collections import READS, VERBS, Header, is_header, read_call
@@ -45,6 +47,8 @@ from zkv.core.transport.fragments import Fragments
 
 _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
+_EXECUTED: Final = STEPS | {COLLECTION}
+"""The writes that are only admitted here, and passed to the executors of the general path."""
 _PLAIN: Final = None, None, False, False, False, *ClientRequest._field_defaults.values()
 """The fields of a `ClientRequest` from `operands` on, for a request that has no options and may not wait."""
 
@@ -70,6 +74,8 @@ class FastPath:
         self.admission = admission
         self.memory = admission.memory
         self.collections = dispatcher.collections
+        self.steps = dispatcher.steps
+        self._validate_step = dispatcher.handlers["step"].validate
         self.fragments = fragments
         self.backup = backup
         self.expiration = expiration
@@ -131,11 +137,13 @@ class FastPath:
             return False
         if (
             not is_eligible
-            or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES))
+            or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES) and op not in STEPS)
             or client == SYSTEM
             or client in state.map.members
             or shard_of(key, state.settings.shards) != shards[0]
-            or not self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None)
+            or not self.admission.admits_all(
+                shards, state.map.version, op in WRITES, ttls is not None, op in NEVER_WAITING
+            )
             or (storage.store.expiry.count and self.expiration.is_behind)
         ):
             return False
@@ -147,14 +155,15 @@ class FastPath:
             is_served = self.try_write(source, client, body, shards)
         if not is_served:
             return False
-        if storage.limit_bytes and op != COLLECTION:  # the executor of calls has recorded it
+        if storage.limit_bytes and op not in _EXECUTED:  # their executors have recorded it
             self.memory.record_access(shards, keys)
         self.manager_link.last_request_ms = now_ms
         state.stats.operations += 1
-        sampler = self._sampler
-        sampler.countdown -= 1
-        if not sampler.countdown:
-            sampler.take(key, op)
+        if op not in STEPS:  # `try_step` has counted the operations within it
+            sampler = self._sampler
+            sampler.countdown -= 1
+            if not sampler.countdown:
+                sampler.take(key, op)
         self.admission.deferred.record_request(client)
         return True
 
@@ -231,7 +240,7 @@ class FastPath:
             return False
         session = storage.sessions.find(client)
         if (
-            (op not in operations.FAST_WRITES and op != COLLECTION)
+            (op not in operations.FAST_WRITES and op not in _EXECUTED)
             or not (type(batch) is type(watermark) is int and 0 <= watermark <= batch < _ID_LIMIT)
             or ack not in self._acks
             or (values is not None and type(values) is not list)
@@ -247,8 +256,8 @@ class FastPath:
             or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
         ):
             return False
-        if op == COLLECTION:
-            return self.try_call(source, client, body, shards)
+        if op in _EXECUTED:
+            return (self.try_call if op == COLLECTION else self.try_step)(source, client, body, shards)
         results, expires_ms = None, ttl_ms and state.cluster_ms + ttl_ms
         if op != PUT:
             entry = unpack_entry(storage.store.tables[shards[0]].get(keys[0], ABSENT))
@@ -300,6 +309,31 @@ class FastPath:
         waits = self.collections.execute(reply, request, (0,))
         session.record(batch).attempt = 1
         self.primary.reply_after_commit(reply, waits)
+        return True
+
+    def try_step(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
+        """Execute a step that `try_write` has admitted, and reply when its shard has committed."""
+        state = self.state
+        number, _, batch, watermark, deadline_ms, op, _, _, keys, values, ack, operands, _ = body
+        identity = None, client, state.map.version, 1, batch, watermark  # it may not wait, so it needs no frame
+        columns = None, shards, shards, keys, values, operands and ONE_U64.unpack(operands)
+        try:
+            request = self._validate_step(new_tuple(ClientRequest, (*identity, op, ack, *columns, *_PLAIN[1:])))
+        except wire.UNPARSABLE:
+            return False
+        if (
+            (request.uses_clock and not state.cluster_ms)
+            or state.storage.store.spilled_bytes
+            or self.fragments.is_backlogged(source, state.now_ms)
+        ):
+            return False
+        reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
+        reply.timing = op, logged_key(request), state.now_ms, b""
+        session = state.storage.sessions.open(client, watermark, state.now_ms)
+        waits = self.steps.execute(reply, request, (0,))
+        session.record(batch).attempt = 1
+        self.primary.reply_after_commit(reply, waits)
+        state.stats.traffic.add(op, keys, request.values)
         return True
 
     # --- replication -----------------------------------------------------------------------------------------------

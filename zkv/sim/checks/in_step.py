@@ -54,6 +54,8 @@ FAST_PATH_COUNTERS: Final = {
 FAST_CALL_COUNTERS: Final[dict[int | bytes, str]] = {
     operations.EVALUATE: "collection reads on the fast path",
     operations.COLLECTION: "collection writes on the fast path",
+    operations.PREPARE: "steps on the fast path",
+    operations.COMMIT: "steps on the fast path",
 }
 """The same for operations that only the runs with transactions have."""
 

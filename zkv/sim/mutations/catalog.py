@@ -801,8 +801,8 @@ def rule_08_fast_path_reads_before_commit(patch: Patch) -> None:
 @mutation
 def rule_11_fast_path_ignores_lease(patch: Patch) -> None:
     """The fast path serves a get after the primary's lease has expired."""
-    admits = "self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None)"
-    patch.edit(FastPath, "_try_request", admits, f"({admits} or (op == GET and shards[0] in self.primary.active))")
+    unless_get = "not (op == GET and shards[0] in self.primary.active) and not self.admission.admits_all("
+    patch.edit(FastPath, "_try_request", "not self.admission.admits_all(", unless_get)
 
 
 @mutation

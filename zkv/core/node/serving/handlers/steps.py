@@ -22,6 +22,8 @@ from zkv.core.protocol.wire import Malformed
 
 _EVALUATING: Final = (operations.ATOMIC, operations.PREPARE)
 """The steps that evaluate their operations."""
+NEVER_WAITING: Final = operations.STEPS - {operations.ATOMIC, operations.LOCK}
+"""The steps that must not wait for a lock (SAFETY 44)."""
 
 
 class StepHandler(PrimaryHandler):
@@ -50,10 +52,8 @@ class StepHandler(PrimaryHandler):
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for the disk, a takeover or a lock."""
-        if request.values and request.op in operations.TAKES_VALUE and reply.timing is not None:
-            step = request.values[0]
-            if named := step.ops or step.reads:  # the request's own key means nothing to an operator
-                reply.timing = request.op, named[0].key, *reply.timing[2:]
+        if reply.timing is not None:
+            reply.timing = request.op, logged_key(request), *reply.timing[2:]
         if not self._waits_for_values(request):
             super().serve(request, reply)
 
@@ -66,8 +66,8 @@ class StepHandler(PrimaryHandler):
         return storage.overflow.wait(names, request.arrival)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
-        """Return the locks that an ATOMIC or a LOCK needs. The other steps must not wait (SAFETY 44)."""
-        if request.op not in (operations.ATOMIC, operations.LOCK):
+        """Return the locks that an ATOMIC or a LOCK needs."""
+        if request.op in NEVER_WAITING:
             return None
         claims = list(zip(request.shards, map(Claim.of, request.values or ()), strict=True))
         return Blocker(partial(self._is_blocked, request, claims), claims if request.op == operations.LOCK else ())
@@ -84,6 +84,13 @@ class StepHandler(PrimaryHandler):
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
         """Execute the chosen steps."""
         return self._steps.execute(reply, request, chosen)
+
+
+def logged_key(request: ClientRequest) -> Any:
+    """Return the first key that a validated step uses, for the slow log. Its own key means nothing to an operator."""
+    step = request.values[0] if request.values and request.op in operations.TAKES_VALUE else None
+    named = step and (step.ops or step.reads)
+    return named[0].key if named else request.keys[0]
 
 
 def _names_transaction(key: Any, shard: int) -> bool:
