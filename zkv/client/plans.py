@@ -226,15 +226,20 @@ Plan = One[T] | Many[T] | Generator[Step, Any, T]
 
 
 class ClientIdentity(Protocol):
-    """What a plan needs of its client to name keys, to limit waits, to commit and to describe failures."""
+    """What a plan needs of its client to name keys, to limit waits and to describe failures."""
 
     manager: str
     namespace: str | None
     timeout_s: float
+
+
+class Committer(ClientIdentity, Protocol):
+    """What the commit of a transaction needs of its client."""
+
     _decided: DecidedTransactions
 
 
-class PlanRunner(ClientIdentity, Protocol):
+class PlanRunner(Committer, Protocol):
     """What a transaction or a background task needs of its client."""
 
     _codec: Encoding

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import ClientIdentity, FetchMap, Many, One, Pause, Step
+from zkv.client.plans import Committer, FetchMap, Many, One, Pause, Step
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import Footprint
@@ -137,7 +137,7 @@ class Coordinator:
 
 
 def execute_atomically(
-    client: ClientIdentity, plans: Sequence[One[Any]], limit_ms: float
+    client: Committer, plans: Sequence[One[Any]], limit_ms: float
 ) -> Generator[Step, Any, Committed]:
     """Execute the operations of `plans` as one transaction of `client`."""
 
