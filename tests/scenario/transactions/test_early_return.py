@@ -20,6 +20,7 @@ from tests.scenario.transaction_calls import (
 )
 from tests.scenario.transactions.test_transaction_client import at_call
 from tests.scenario.transactions.test_transaction_outcomes import LAYOUTS
+from zkv.client.events import events_of
 from zkv.client.plans import One
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.core.node.storage import locks
@@ -119,6 +120,39 @@ def test_watch_starts_although_the_home_of_a_prepared_write_is_silent():
     watch = bench.watch("Q", {"t": wire.NOW})
     bench.advance(MAX_WAIT_MS + 1)
     assert watch.status == "OK"
+
+
+def catch_up(bench, token):
+    """Ask for the events of shard t as a mirror does for `wait_for`. This ack level is WATCH_NO_WAIT."""
+    return bench.watch("Q", {"t": token}, ack="primary")
+
+
+@pytest.mark.parametrize("is_applied", [False, True], ids=["prepared", "applied"])
+def test_rule_45_mirror_that_catches_up_after_the_return_gets_the_writes(is_applied):
+    bench = cluster()
+    token = bench.watch("Q", {"t": wire.NOW}).version
+    assert catch_up(bench, token).status == "OK"
+    messages = bench.hold(kind="RESOLVE")
+    Runner(bench).transact(write_both)
+    batches = bench.hold("Q", "C", "BATCH")
+    if is_applied:
+        bench.heal(messages)
+    events = catch_up(bench, token)
+    if not is_applied:
+        bench.heal(messages)
+    assert events.status == "UNANSWERED"
+    bench.heal(batches)
+    assert [event[2:] for event in events_of(events.value)] == [(T, "new")]
+
+
+def test_mirror_is_not_told_that_it_has_caught_up_while_the_home_is_silent():
+    bench = cluster()
+    token = bench.watch("Q", {"t": wire.NOW}).version
+    bench.drop(kind="RESOLVE")
+    Steps(bench).run(3)
+    events = catch_up(bench, token)
+    bench.advance(MAX_WAIT_MS + 1)
+    assert events.status == "BUSY"
 
 
 # --- the client's next transaction ------------------------------------------------------------------------------------

@@ -59,7 +59,10 @@ class Admission:
         """Queue a request if a lock blocks it, or refuse it if the queue is full."""
         if not (request.may_wait_for_lock and (self.state.storage.store.locks.by_shard or self.lock_queue.waiting)):
             return False
-        blocker = find_blocker(request)
+        return self.waits_for(request, reply, find_blocker(request))
+
+    def waits_for(self, request: ClientRequest, reply: PendingReply, blocker: Blocker | None) -> bool:
+        """Queue a request if `blocker` blocks it, or refuse it if the queue is full."""
         if blocker is None or not blocker.is_blocking():
             return False
         if not self.lock_queue.add(request, blocker, reply.deadline_ms):

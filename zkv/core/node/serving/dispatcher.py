@@ -74,7 +74,7 @@ class Dispatcher:
             "scan": ScanHandler(admission, self.scans, expiration),
             "multi-shard scan": MultiScanHandler(admission, self.scans, expiration),
             "dump control": DumpControlHandler(admission, self.scans.dumps),
-            "watch": WatchHandler(admission, watches),
+            "watch": WatchHandler(admission, watches, self.steps),
             "wait": WaitHandler(admission, self.steps.item_waits),
             "step": StepHandler(admission, self.steps),
             "collection": CollectionHandler(admission, self.collections),

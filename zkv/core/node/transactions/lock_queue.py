@@ -83,7 +83,7 @@ class LockQueue:
 
     def blocker_of_prefixes(self, prefixes: Sequence[Any], shards: Sequence[int]) -> Blocker:
         """Return the transactions that have prepared a write under one of the prefixes. Later ones do not count."""
-        return Blocker(partial(self._any_open, self._writers_under(prefixes, shards)), is_strict=True)
+        return Blocker(partial(self.any_prepared, self.writers_under(prefixes, shards)), is_strict=True)
 
     def _blocks_operations(self, request: ClientRequest) -> bool:
         blocks, active = self.state.storage.store.locks.blocks, self.primary.active
@@ -92,7 +92,7 @@ class LockQueue:
             for at, (shard, key) in enumerate(zip(request.shards, request.keys, strict=True))
         )
 
-    def _writers_under(self, prefixes: Sequence[Any], shards: Sequence[int]) -> list[tuple[int, bytes]]:
+    def writers_under(self, prefixes: Sequence[Any], shards: Sequence[int]) -> list[tuple[int, bytes]]:
         """Return (shard, internal key) of the transactions that have prepared a write under one of the prefixes."""
         locks, distinct = self.state.storage.store.locks, set(prefixes)
         return [
@@ -103,7 +103,8 @@ class LockQueue:
             if any(map(claim.writes_under, distinct))
         ]
 
-    def _any_open(self, names: Sequence[tuple[int, bytes]]) -> bool:
+    def any_prepared(self, names: Sequence[tuple[int, bytes]]) -> bool:
+        """Return whether any of these transactions is still prepared."""
         locks = self.state.storage.store.locks
         return any(key == name for shard, name in names for key, _ in locks.prepared(shard))
 

@@ -26,7 +26,7 @@ from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.transactions import room
 from zkv.core.node.transactions.dump_barrier import DumpBarrier
-from zkv.core.node.transactions.lock_queue import LockQueue
+from zkv.core.node.transactions.lock_queue import Blocker, LockQueue
 from zkv.core.node.transactions.staging import Failed, Row, Staging
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
@@ -228,6 +228,12 @@ class StepExecutor:
         version = self._next_version(shard)
         self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version
+
+    def blocker_of_events(self, prefixes: Sequence[Any], shards: Sequence[int]) -> Blocker:
+        """Return the present transactions whose writes under the prefixes may not be committed yet (SAFETY 45)."""
+        locks, unreported = self.lock_queue, self.unreported
+        names = locks.writers_under(prefixes, shards) + [name for name in unreported if name[0] in shards]
+        return Blocker(lambda: locks.any_prepared(names) or not unreported.keys().isdisjoint(names), is_strict=True)
 
     def _abort(self, writer: Writer, shard: int, key: bytes) -> None:
         """Execute a client's ABORT. A prepared intent stays, and the `Resolver` asks its home at once (SAFETY 46)."""

@@ -12,6 +12,7 @@ from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.watch import Watches
 from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 
@@ -19,9 +20,9 @@ from zkv.core.protocol.wire import Malformed
 class WatchHandler(PrimaryHandler):
     """Serves watches. The keys of a request are prefixes, its operands are tokens, and `ack` selects how it waits."""
 
-    def __init__(self, admission: Admission, watches: Watches) -> None:
+    def __init__(self, admission: Admission, watches: Watches, steps: StepExecutor) -> None:
         super().__init__(admission)
-        self._watches = watches
+        self._watches, self._steps = watches, steps
 
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check the prefixes and the tokens."""
@@ -48,7 +49,7 @@ class WatchHandler(PrimaryHandler):
         admission, is_immediate = self.admission, request.ack == wire.WATCH_NO_WAIT
         if not self.ends_idle_mode(request):
             self._poll(request, reply, wire.WATCH_IDLE_POLL)
-        elif admission.waits_for_takeover(request) or admission.waits_for_lock(request, reply, self.find_blocker):
+        elif admission.waits_for_takeover(request) or self._waits_for_transactions(request, reply):
             return
         elif admission.is_served(request):
             self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
@@ -56,6 +57,15 @@ class WatchHandler(PrimaryHandler):
             admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
         else:
             admission.execute(request, reply, self.execute)
+
+    def _waits_for_transactions(self, request: ClientRequest, reply: PendingReply) -> bool:
+        """Queue a request that depends on transactions which may have returned. Return whether it was taken."""
+        if request.ack != wire.WATCH_NO_WAIT:
+            return self.admission.waits_for_lock(request, reply, self.find_blocker)
+        # A mirror takes the reply for all acknowledged writes, and a write becomes an event only when it is committed.
+        return request.may_wait_for_lock and self.admission.waits_for(
+            request, reply, self._steps.blocker_of_events(request.keys, request.shards)
+        )
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the prepared writes under the prefixes of a watch that starts now.
