@@ -13,8 +13,8 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -82,8 +82,25 @@ def read_cached(fd: int, length: int, offset: int) -> bytes:
 
 
 def path_of_descriptor(fd: int) -> str:
-    """Return a short path that leads to an open directory. Valid only if `has_proc`."""
+    """Return a short path that leads to an open file or directory. Valid only if `has_proc`."""
     return f"/proc/self/fd/{fd}"
+
+
+@contextmanager
+def private_file(content: bytes) -> Iterator[str]:
+    """Yield the path of a temporary file that only this user can read. It is in memory if the system allows that."""
+    import tempfile
+
+    with ExitStack() as stack:
+        try:
+            descriptor = os.memfd_create("zkv")
+            stack.callback(os.close, descriptor)
+            os.stat(path := path_of_descriptor(descriptor))
+        except (AttributeError, OSError):
+            file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zkv-key-"))
+            descriptor, path = file.fileno(), file.name
+        os.write(descriptor, content)
+        yield path
 
 
 # --- the machine ------------------------------------------------------------------------------------------------------

@@ -6,17 +6,15 @@ mean nothing. It is valid from 1970 to 9999, so that neither a wrong clock nor a
 
 from __future__ import annotations
 
-import os
 import ssl
-import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from zkv.runtime.system import private_file
 
 
 class Credentials(NamedTuple):
@@ -45,21 +43,6 @@ def new_credentials() -> Credentials:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0  # sessions are never resumed
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    with _private_file(private + certificate.public_bytes(Encoding.PEM)) as path:
+    with private_file(private + certificate.public_bytes(Encoding.PEM)) as path:  # `ssl` loads keys only from files
         context.load_cert_chain(path)
     return Credentials(context, certificate.public_bytes(Encoding.DER))
-
-
-@contextmanager
-def _private_file(content: bytes) -> Iterator[str]:
-    """Yield the path of a temporary file, in memory if the system allows it. `ssl` loads keys only from files."""
-    with ExitStack() as stack:
-        try:
-            descriptor = os.memfd_create("zkv-key")
-            stack.callback(os.close, descriptor)
-            os.stat(path := f"/proc/self/fd/{descriptor}")
-        except (AttributeError, OSError):
-            file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zkv-key-"))  # only its owner can read it
-            descriptor, path = file.fileno(), file.name
-        os.write(descriptor, content)
-        yield path
