@@ -220,7 +220,7 @@ def test_shard_without_nodes_is_withheld_until_it_is_assigned_again() -> None:
     check_wording(warning)
     harness.backfilling = False
     harness.layout = layout({"0": "A B", "1": "C"})
-    harness.run(300)
+    harness.run((2 + REBALANCE_TICKS) * harness.settings.heartbeat_ms)
     assert harness.map()[1] == "epoch 4 on A B, learners C", "the old replicas serve during the backfill"
     harness.backfilling = True
     harness.run_until_stable()

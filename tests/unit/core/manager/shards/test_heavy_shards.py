@@ -14,6 +14,7 @@ from zkv import __version__
 from zkv.core import features
 from zkv.core.manager.admin.full_nodes import describe_remedy
 from zkv.core.manager.admin.health import health_apart_from_memory
+from zkv.core.manager.idle_mode import IDLE_TICK_MS
 from zkv.core.manager.shards.heavy_shards import rearrange_around
 from zkv.core.placement.initial import Candidate, initial_placement
 from zkv.core.placement.rearrange import rearrange
@@ -221,7 +222,7 @@ def test_cluster_is_healthy_again_when_refusals_end_or_memory_is_freed() -> None
         (True, 9000, 2000, "degraded"),
         (False, 9000, 11_000, "healthy"),
         (True, 9000, 2000, "degraded"),
-        (True, SMALL, 1000, "healthy"),
+        (True, SMALL, 2 * IDLE_TICK_MS, "healthy"),  # a tick waits for the next beacon
     ):
         harness.is_writing, harness.sizes[0] = is_writing, size
         harness.run(duration_ms)

@@ -6,6 +6,7 @@ from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from tests.unit.core.manager.shards.test_disk_rejoin import rejoin, replicas, restart, stopped
 from zkv.core.client.failure_outcome import unavailable_shards
+from zkv.core.manager.idle_mode import IDLE_TICK_MS
 from zkv.core.manager.shards.disk_rejoin import RETURN_TIMEOUT_MS
 from zkv.core.manager.shards.starting_shards import SPARED_MS
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, RESTART_WAIT_MS
@@ -116,7 +117,7 @@ def test_on_loss_reset_recreates_a_shard_whose_node_has_a_disk_and_ignores_its_l
     harness = with_dead_node(**RESET)
     harness.run(RESTART_WAIT_MS - 100)  # longer than the grace period
     assert shard_events(harness) == ["lost"]
-    harness.run(500)
+    harness.run(100 + IDLE_TICK_MS)
     assert replicas(harness) == ["B", "B"]
     harness.backfilling = False
     rejoin(harness, "A'", ["A"])
