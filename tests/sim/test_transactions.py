@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+from zkv.core import features
 from zkv.core.manager import idle_mode
 from zkv.core.node import manager_link
 from zkv.core.node.replication.primary import Primary
@@ -60,6 +61,7 @@ def test_transaction_of_several_shards_commits_when_nodes_are_far_apart():
 
 @pytest.mark.parametrize("step", [3, 5], ids=["before the commit", "before the record is deleted"])
 def test_nodes_that_become_idle_between_retries_resolve_a_transaction(monkeypatch, step):
+    monkeypatch.setattr(features, "HOME_FINISHES", "never enabled")  # so that the client sends all five steps
     monkeypatch.setattr(idle_mode, "IDLE_AFTER_MS", 50.0)
     monkeypatch.setattr(manager_link, "IDLE_AFTER_MS", 50.0)
     monkeypatch.setattr(resolver, "RETRY_MS", 900.0)

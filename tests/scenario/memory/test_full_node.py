@@ -128,6 +128,7 @@ class Writer(Runner):
         def body(footprint, _):
             for op in ops:
                 footprint.add_op(op)
+            footprint.needs_versions = with_locks  # as an atomic batch does, which then sends FINISH
             if with_locks and coordinator.conflicts <= OPTIMISTIC_ATTEMPTS:
                 raise Conflict
             yield from ()

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.scenario.harness import Bench, S
+from tests.scenario.transaction_calls import Steps, cluster
 from tests.support.conditions import redefine, source_of
 from zkv.core.limits import SHORT_BYTES
 from zkv.core.node.events import DiskReport
@@ -73,6 +74,14 @@ def requested_tick_runs():
     return not node.state.timer.is_due(bench.clock_ms("P"))
 
 
+def decision_is_sent():
+    bench = cluster()
+    steps = Steps(bench).run(2)
+    bench.advance(2 * TICK_AFTER_WRITE_MS)
+    steps.commit()
+    return "P -> Q RESOLVE" in bench.trace
+
+
 def queued_work_continues():
     bench = quiet()
     step(bench, [held_get(bench)] * 3, clock=lambda: float("inf"))
@@ -131,11 +140,12 @@ def request_ends_quiet(*, is_marked_again=False):
 
 
 CASES = [
-    (Node, "step", "now_ms < state.timer.quiet_until_ms and ", "", request_ends_idle_mode),
+    (Node, "step", "is_quiet = now_ms < state.timer.quiet_until_ms and ", "is_quiet = ", request_ends_idle_mode),
     (Node, "step", " and not events", "", throttled_backup_waits),
     (Node, "step", "len(frames) == 1", "frames", all_frames_are_handled),
     (Node, "step", " or state.storage.store.expiry.count", "", expiration_runs),
-    (Node, "step", "if now_ms < state.timer.quiet_until_ms:", "if True:", requested_tick_runs),
+    (Node, "step", "if now_ms < state.timer.quiet_until_ms and ", "if ", requested_tick_runs),
+    (Node, "step", " and not self.resolver.steps.unreported", "", decision_is_sent),
     (Node, "step", "is_busy = work_queue or", "is_busy =", queued_work_continues),
     (Node, "step", " or work_queue.is_throttled", "", lambda: throttled_backup_waits(is_same_step=False)),
     (
