@@ -33,6 +33,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address, DirectPeer, DirectRoute
 from zkv.core.protocol.messages import DURABILITIES, Load
 from zkv.core.settings import NodeConfig, is_loopback, split_endpoint
+from zkv.core.shardmap import UP
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.runtime.clock import now_ms
@@ -444,9 +445,9 @@ class NodeServer:
         if wal is None or maintenance is None:
             return
         wal.check()
-        if not maintenance.is_up_to_date:
+        if must_rewrite := not maintenance.is_up_to_date:
             self._rewrite(wal, maintenance)
-        self._await_disk_in_map()
+        self._await_disk_in_map(with_peers=must_rewrite)
 
     def _rewrite(self, wal: WalWriter, maintenance: Maintenance) -> None:
         core = self.core
@@ -459,15 +460,17 @@ class NodeServer:
             why = wal.failure or f"the rewrite took more than {SAVE_S:g} s"
             raise ZkvError(f"{core.name} {NOT_SAVED} in {wal.path}: {why}")
 
-    def _await_disk_in_map(self) -> None:
+    def _await_disk_in_map(self, *, with_peers: bool) -> None:
         """Wait briefly until the map says that this node has a disk, also after a rewrite that has only just ended.
 
-        Until then the WAL counts as incomplete (SAFETY 35).
+        Until then the WAL counts as incomplete (SAFETY 35). `with_peers` waits for the disks of the other nodes too,
+        which may have lost the same directory: a manager without state that adopts this map would not wait for them.
         """
         core = self.core
         until_ms = now_ms() + CONFIRM_MS
         while now_ms() < until_ms and (member := core.map.members.get(core.boot)) is not None:
-            if member.disk and core.manager_link.join_template.disk:
+            peers = [peer for peer in core.map.members.values() if peer.state == UP] if with_peers else ()
+            if member.disk and core.manager_link.join_template.disk and all(peer.disk for peer in peers):
                 break
             self.step(10)
 
