@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes about 35 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes about 45 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. An experiment that records nothing keeps its previous results.
 
@@ -29,7 +29,7 @@ Script = tuple[str, int]
 """A script in experiments/ with its arguments, and its timeout in seconds, which is well above its usual duration."""
 
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
-    "compare": [("speed/compare.py --secret", 300)],
+    "compare": [("speed/compare.py", 300)],
     "deployed": [("speed/deployed.py", 600)],
     "transactions": [("speed/transactions.py", 300)],
     "collections": [("speed/collection_costs.py", 600)],
@@ -42,7 +42,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "memory": [("memory/memory.py --part bytes", 120), ("memory/memory.py --part eviction --accesses 80000", 200)],
     "full_cache": [("memory/full_cache.py", 900)],
     "top": [("speed/top.py", 400)],
-    "idle": [("latency/idle.py --seconds 8 --gets 0", 60)],
+    "idle": [("latency/idle.py --gets 0", 60), ("latency/idle.py --gets 0 --wal --secret", 60)],
     "scale": [("elasticity/scale.py", 130)],
     "balance": [("elasticity/balance.py", 60)],
     "cleanup": [("memory/cleanup.py --seconds 2 --runs 1", 100)],

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from string import Template
@@ -23,6 +23,7 @@ README: Final = ROOT / "README.md"
 HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of headline figures -->)", re.DOTALL)
 USED: Final = (
     "compare",
+    "deployed",
     "transactions",
     "collections",
     "celery",
@@ -43,7 +44,28 @@ FAULTS: Final = {
     "SIGSTOP of a primary": "no response (SIGSTOP)",
     "partition of a primary": "network partition",
 }
-SECRET: Final = "zkv with a secret"
+DEPLOYMENTS: Final = {"memory": "memory", "secret": "secret", "wal": "WAL", "wal+secret": "WAL and secret"}
+SPEEDS: Final = {
+    "get": "`get` / GET",
+    "put": "`put` / SET",
+    "hash-get": "hash `get` / HGET",
+    "sorted-incr": "sorted set `incr` / ZINCRBY",
+    "coroutines": "256 coroutines / redis.asyncio",
+    "put-replicated": "`put` / SET with `WAIT 2`",
+    "put-secret": "`put` / the same without a secret",
+    "batches-16": "batches of 16-byte values / MSET and MGET",
+    "batches-100": "batches of 100-byte values / MSET and MGET",
+    "coroutines-replicated": "256 coroutines / batches of 256",
+}
+"""The rows of speed/deployed.py that are shown as a ratio of rates."""
+COSTS: Final = {"job": "a job (put, take, done)", "transfer": "a transfer between two shards"}
+"""Its rows that are shown as a ratio of times."""
+HEADLINE_ROWS: Final = {
+    "get": "single gets, one node",
+    "put": "single puts, one node",
+    "put-replicated": "single puts, three replicas (Redis: `WAIT 2`)",
+    "coroutines": "256 coroutines, one node (Redis: redis.asyncio)",
+}
 
 Line = dict[str, Any]
 
@@ -95,20 +117,25 @@ def comparison() -> str:
     for line in recorded("compare"):
         ours = line["medians"]["zkv"]
         own = [call_of(line), line["nodes"], line["replicas"], line["durability"], number(ours)]
-        peers = [(side, rate) for side, rate in line["medians"].items() if not side.startswith("zkv")]
+        peers = [(side, rate) for side, rate in line["medians"].items() if side != "zkv"]
         for columns in [(side, number(rate), f"{ours / rate:.2f}") for side, rate in peers] or [("", "", "")]:
             rows.append([*own, *columns])
             own = [""] * len(own)
     return table(["call", "nodes", "replicas", "durability", "zkv, keys/s", "peer", "peer, keys/s", "zkv / peer"], rows)
 
 
-def secret() -> str:
-    rows = [
-        (call_of(line), line["nodes"], line["replicas"], f"{line['medians'][SECRET] / line['medians']['zkv']:.2f}")
-        for line in lines_of("compare", durability="memory")
-        if SECRET in line["medians"]
-    ]
-    return table(["call", "nodes", "replicas", "with / without a secret"], rows)
+def deployed() -> str:
+    def rows(names: dict[str, str], ratio: Callable[[float, float], str]) -> Iterator[list[object]]:
+        for row, name in names.items():
+            if lines := {line["deployment"]: line for line in lines_of("deployed", row=row)}:
+                first = next(iter(lines.values()))
+                cells = (ratio(*lines[key]["medians"].values()) if key in lines else "" for key in DEPLOYMENTS)
+                yield [name, first["nodes"], first["replicas"], *cells]
+
+    head = ["nodes", "replicas", *DEPLOYMENTS.values()]
+    speeds = table(["rate / rate of the reference", *head], rows(SPEEDS, lambda ours, theirs: number(ours / theirs)))
+    costs = table(["time, in puts", *head], rows(COSTS, lambda ours, theirs: number(theirs / ours)))
+    return f"{speeds}\n\n{costs}"
 
 
 def transactions() -> str:
@@ -116,11 +143,11 @@ def transactions() -> str:
     for line in lines_of("transactions", part="cost"):
         us = line["median_us"]
         own = (number(us[name]) for name in ("get", "put", "one shard", "two shards"))
-        rows.append(["zkv", line["durability"], *own, f"{us['two shards'] / us['put']:.1f}"])
+        rows.append(["zkv", line["durability"], *own])
         if "etcd put" in us:
             put, transfer = us["etcd put"], us["etcd transfer"]
-            rows.append(["etcd", "disk", "", number(put), number(transfer), "", f"{transfer / put:.1f}"])
-    head = ["", "durability", "get, µs", "put, µs", "transfer in one shard, µs", "in two shards, µs", "transfer / put"]
+            rows.append(["etcd", "disk", "", number(put), number(transfer), ""])
+    head = ["", "durability", "get, µs", "put, µs", "transfer in one shard, µs", "in two shards, µs"]
     (calls,), (audit,), (ranges,) = (lines_of("transactions", part=part) for part in ("calls", "audit", "range"))
     few, many = calls["calls"]
     together_us, apart_us = (list(map(number, calls[side])) for side in ("one_hash_us", "many_hashes_us"))
@@ -139,9 +166,7 @@ def transactions() -> str:
 
 
 def collections() -> str:
-    (calls,), (sizes,), (jobs,), (crash,) = (
-        lines_of("collections", part=part) for part in ("calls", "sizes", "jobs", "failover")
-    )
+    (calls,), (sizes,), (crash,) = (lines_of("collections", part=part) for part in ("calls", "sizes", "failover"))
 
     def beside_redis(head: list[str], figures: Line) -> str:
         rows = (
@@ -166,9 +191,8 @@ def collections() -> str:
         table(["µs, on one node", *(f"{count:,} items" for count in sizes["items"])], by_size),
         f"The members of the larger sorted set are freed {number(sizes['collected_s'])} s after it is deleted. "
         f"The longest get of another key\nin that time takes {number(sizes['longest_get_ms'])} ms.",
-        f"With three replicas, a job takes as long as {jobs['median_us']['job'] / jobs['median_us']['put']:.1f} puts. "
-        f"After a crash of the queue's primary, a put in its\nshard returns after {crash['median_ms'][0]} ms, and "
-        f"after {crash['median_ms'][1]} ms while {crash['workers'][1]} workers of one process wait for jobs.",
+        f"After a crash of a queue's primary, a put in its shard returns after {crash['median_ms'][0]} ms, and after "
+        f"{crash['median_ms'][1]} ms while\n{crash['workers'][1]} workers of one process wait for jobs.",
     )
     return "\n\n".join(parts)
 
@@ -313,8 +337,16 @@ def top() -> str:
 
 
 def idle() -> str:
-    line = recorded("idle")[-1]
-    return f"An idle cluster of {line['nodes']} nodes uses {number(line['total_ms_per_s'] / 10)}% of one core in total."
+    rows = [
+        (
+            " and ".join(name for name, field in (("WAL", "wal"), ("secret", "secret")) if line[field]) or "memory",
+            line["nodes"],
+            number(line["total_ms_per_s"] / 10),
+            number(sum(line["wakeups_per_s"].values())),
+        )
+        for line in recorded("idle")
+    ]
+    return table(["", "nodes", "% of one core", "wake-ups per second"], rows)
 
 
 def scale() -> str:
@@ -347,7 +379,7 @@ def page() -> str:
     parts = (
         environment,
         comparison,
-        secret,
+        deployed,
         transactions,
         collections,
         celery,
@@ -367,25 +399,31 @@ def page() -> str:
 
 def headline() -> str:
     """Return the README's headline figures."""
-    rows = {line["row"]: line["medians"] for line in recorded("compare")}
-    items = [
-        f"{title}: {number(rows[row]['zkv'])} {unit} per second ({name}: {number(rows[row][peer])})."
-        for row, title, unit, peer, name in (
-            ("get", "Single gets from one node", "calls", "Redis", "Redis"),
-            ("put-replicated", "Single puts to three replicas", "calls", "Redis with WAIT 2", "Redis with `WAIT 2`"),
-            ("put-disk", "The same, synced to disk", "calls", "etcd", "etcd"),
+    rows = [
+        [name, *(number(rate) for line in lines for rate in line["medians"].values())]
+        for row, name in HEADLINE_ROWS.items()
+        if (
+            lines := lines_of("deployed", row=row, deployment="wal")
+            + lines_of("deployed", row=row, deployment="wal+secret")
         )
-        if peer in rows.get(row, ())
+    ]
+    rates = table(["operations per second", "zkv", "Redis", "zkv with a secret", "Redis with TLS"], rows)
+    items = [
+        f"Single puts to three replicas, synced to disk, without a secret: {number(line['medians']['zkv'])} per second "
+        f"(etcd: {number(line['medians']['etcd'])})."
+        for line in lines_of("compare", row="put-disk")
+        if "etcd" in line["medians"]
     ]
     items += [
-        f"Batches on seven nodes with three replicas: {number(line['medians']['zkv'])} operations per second."
+        f"Batches on seven nodes with three replicas, in memory, without a secret: {number(line['medians']['zkv'])} "
+        "operations per second."
         for line in lines_of("throughput", client="batched", replicas=3)
     ]
     gaps = {line["fault"]: number(line["p50_ms"]) for line in lines_of("failover", part="trials")}
     crash, stop, _ = FAULTS
     if crash in gaps and stop in gaps:
         items.append(f"Failover: {gaps[crash]} ms after a crash, and {gaps[stop]} ms if a node stops responding.")
-    return "".join(f"- {item}\n" for item in items)
+    return f"\n{rates}\n\n" + "".join(f"- {item}\n" for item in items)
 
 
 def main() -> None:

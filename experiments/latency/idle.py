@@ -106,6 +106,7 @@ def main(nodes: int, copies: int, seconds: float, pause: float, gets: int, wal: 
         print(f"  a get after {pause:g} s of silence takes {first:.2f} ms, those after it {following:.2f} ms (medians)")
     record(
         "idle",
+        key=("wal", "secret"),
         nodes=nodes,
         copies=copies,
         seconds=seconds,

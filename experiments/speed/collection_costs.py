@@ -4,7 +4,6 @@
 calls      Single calls on one node and on one Redis server, in turn, and the memory of an item.
 sizes      The top ten and a rank, and a new worker's first job, with few and with many items, in turn. Then the longest
            get of another key while the large sorted set is deleted.
-jobs       A job (put, take, done) in turn with single puts, on three nodes with three replicas.
 failover   The time of a put whose primary has just been killed, without and with 100 waiting workers.
 """
 
@@ -154,14 +153,6 @@ def sizes(items: int, rounds: int) -> None:
     report("sizes", items=[SMALL, items], leaders_us=leaders_us, first_job_us=first_job_us, **deletion)
 
 
-def jobs(rounds: int) -> None:
-    with LocalCluster(3, 3) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
-        report(
-            "jobs",
-            median_us=median_us({"put": timed(lambda key: kv.put(key, VALUE)), "job": timed(run_job(kv))}, rounds),
-        )
-
-
 async def failover_ms(workers: int) -> float:
     with LocalCluster(3, 3) as cluster:
         async with AsyncClient(cluster.manager) as theirs:
@@ -196,12 +187,12 @@ def failover() -> None:
 
 
 @experiment(__doc__)
-@click.option("--part", "parts", type=click.Choice(["calls", "sizes", "jobs", "failover"]), multiple=True)
+@click.option("--part", "parts", type=click.Choice(["calls", "sizes", "failover"]), multiple=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=11, show_default=True, help="Turns of each side.")
 @click.option("--items", type=click.IntRange(min=SMALL), default=1_000_000, show_default=True, help="The large size.")
 def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
-    runs = {"calls": lambda: calls(rounds), "sizes": lambda: sizes(items, rounds), "jobs": lambda: jobs(rounds)}
-    for part, run in (runs | {"failover": failover}).items():
+    runs = {"calls": lambda: calls(rounds), "sizes": lambda: sizes(items, rounds), "failover": failover}
+    for part, run in runs.items():
         if not parts or part in parts:
             run()
 

@@ -8,7 +8,7 @@ zkv keeps its data in memory where Redis does, and syncs it to disk where etcd d
 has two replicas, and each write is followed by WAIT 2 in the same round trip. A peer that is not installed is skipped.
 
 \b
-    python experiments/speed/compare.py --secret
+    python experiments/speed/compare.py
     python experiments/speed/compare.py --rows get,put --rounds 10 --no-record
 """
 
@@ -44,7 +44,6 @@ KEYS: Final = [key_of(number) for number in range(BATCH)]
 ITEMS: Final[dict[Any, bytes]] = dict.fromkeys(KEYS, VALUE)
 
 ZKV: Final = "zkv"
-SECRET: Final = "zkv with a secret"
 REDIS: Final = "Redis"
 REDIS_POOL: Final = "Redis, pooled"
 REDIS_WAIT: Final = "Redis with WAIT 2"
@@ -118,18 +117,18 @@ def batch_turns(mput: Callable[[Any], object], mget: Callable[[Any], Any]) -> di
     return {"mput": timed(lambda _: mput(ITEMS), BATCH), "mget": timed(lambda _: mget(KEYS), BATCH)}
 
 
-def zkv_turns(stack: ExitStack, setup: Setup, *, secure: bool) -> dict[str, Turn]:
+def zkv_turns(stack: ExitStack, setup: Setup) -> dict[str, Turn]:
     """Start a zkv cluster and return its turns by call."""
     home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zkv-compare-")))
     options: dict[str, Any] = {}
     if setup.durability != "memory":
         options = {"data_dir": home / "data", "durability": setup.durability}
-    cluster = stack.enter_context(LocalCluster(setup.nodes, setup.replicas, secure=secure, **options))
+    cluster = stack.enter_context(LocalCluster(setup.nodes, setup.replicas, **options))
     kv = stack.enter_context(cluster.client(timeout_s=TIMEOUT_S))
     turns = batch_turns(kv.mput, kv.mget) | {"get": timed(kv.get), "put": timed(lambda key: kv.put(key, VALUE))}
     if setup == SINGLE:
         runner = stack.enter_context(asyncio.Runner())
-        async_kv = AsyncClient(cluster.manager, timeout_s=TIMEOUT_S, secret=cluster.secret)
+        async_kv = AsyncClient(cluster.manager, timeout_s=TIMEOUT_S)
         stack.callback(lambda: runner.run(async_kv.close()))
         turns["async get"] = awaited(runner, async_kv.get)
     return turns
@@ -219,8 +218,7 @@ def installed_peers() -> tuple[set[str], dict[str, str]]:
 @experiment(__doc__)
 @click.option("--rows", default=",".join(ROWS), help=f"Rows to measure, separated by commas: {', '.join(ROWS)}.")
 @click.option("--rounds", type=click.IntRange(min=1), default=25, show_default=True, help="Turns of each side.")
-@click.option("--secret", is_flag=True, help="Also measure a zkv cluster that has a secret, and so encrypts.")
-def main(rows: str, rounds: int, secret: bool) -> None:
+def main(rows: str, rounds: int) -> None:
     chosen = rows.split(",")
     if unknown := [name for name in chosen if name not in ROWS]:
         raise click.BadParameter(f"{unknown[0]!r} is not one of {', '.join(ROWS)}", param_hint="--rows")
@@ -228,9 +226,7 @@ def main(rows: str, rounds: int, secret: bool) -> None:
     click.echo(f"{'row':17}{'nodes':>5}{'replicas':>10}  {'durability':12}{'side':19}{'keys/s':>10}{'zkv / side':>12}")
     for setup, names in itertools.groupby((name for name in ROWS if name in chosen), lambda name: ROWS[name][0]):
         with ExitStack() as stack:
-            sides = {ZKV: zkv_turns(stack, setup, secure=False)}
-            if secret:
-                sides[SECRET] = zkv_turns(stack, setup, secure=True)
+            sides = {ZKV: zkv_turns(stack, setup)}
             sides |= {peer: PEERS[peer](stack) for peer in setup.peers if peer in peers}
             for name in names:
                 call = ROWS[name][1]
