@@ -49,6 +49,8 @@ class MapInstaller:
         self.watches = watches
         self.held: dict[int, Shard] = {}
         """The shards of which this node is a replica or learner. It saves a pass over all shards on each map change."""
+        self._held_since = 0
+        """The version of the last map that changed `held`."""
 
     def install(self, new: ShardMap, delta: Delta | None = None) -> None:
         """Install a newer map and update this node's role in each changed shard.
@@ -75,6 +77,11 @@ class MapInstaller:
         candidates = everything if delta is None else sorted(delta.shards)
         # Compare whole entries: a manager that has missed changes may have reused an epoch for a different entry.
         changed = [s for s in candidates if old.shards[s] != new.shards[s]] if old.shards else everything
+        if old.version and not new.follows(old) and new.descends_from(self._held_since):
+            # Peers drop a batch from an abandoned timeline, which would block its stream forever. This node's shards
+            # have been the same since `_held_since`, so it would have sent the same batches under that map (SAFETY 30).
+            for stream in state.peers.outgoing.values():
+                stream.backdate(self._held_since, new.descends_from)
         state.storage.orphan_tails(shard for shard in changed if shard in self.held)
         state.map = new
         if state.wal.exists:
@@ -150,9 +157,9 @@ class MapInstaller:
         for shard in changed:
             entry = new.shards[shard]
             if boot in entry.replicas or boot in entry.learners:
-                self.held[shard] = entry
-            else:
-                self.held.pop(shard, None)
+                self.held[shard], self._held_since = entry, new.version
+            elif self.held.pop(shard, None) is not None:
+                self._held_since = new.version
         peers = state.peers
         peers.assign_roles(self.held.values())
         self.backup.distrusted &= peers.primaries

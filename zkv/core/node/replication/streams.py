@@ -12,11 +12,13 @@ refusal could be lost, and the next cumulative one would cover the refused entry
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
 from zkv.core.node.replication.flow_control import SendWindow
 from zkv.core.protocol.addresses import DirectPeer
+from zkv.core.protocol.wire import HEADER
 from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_WINDOW_BYTES
 from zkv.core.transport.rtt import RoundTrip
 
@@ -164,6 +166,16 @@ class OutStream:
             self.dealer_seq = self.sent_seq = self.sent_seq + 1
             self.window.record_sent(self.sent_seq, len(frames[-1]), now_ms)
         return frames
+
+    def backdate(self, version: int, is_known: Callable[[int], bool]) -> None:
+        """Give the unacknowledged batches whose map version is not known to their receiver this earlier version."""
+
+        def dated(frame: bytes) -> bytes:
+            *fields, own_version = HEADER.unpack_from(frame)
+            return frame if is_known(own_version) else HEADER.pack(*fields, version) + frame[HEADER.size :]
+
+        self.unacked = deque((seq, dated(frame)) for seq, frame in self.unacked)
+        self.waiting = deque(map(dated, self.waiting))
 
     def next_seq(self) -> int:
         """Allocate the sequence number of the next batch."""
