@@ -99,9 +99,11 @@ def test_deadlines_and_cancellations_end_only_their_own_operations(run, cluster)
     async def test(kv):
         cluster.pause(*cluster.names)
         try:
-            patient = [kv.incr(key) for key in KEYS[:32]]
-            hurried = [kv.incr(key, timeout_s=0.05) for key in KEYS[32:40]]
-            tasks = await start([*patient, *hurried, with_timeout(kv.incr("a")), in_scope(kv.incr("b")), kv.incr("c")])
+            default_timeout = [kv.incr(key) for key in KEYS[:32]]
+            short_timeout = [kv.incr(key, timeout_s=0.05) for key in KEYS[32:40]]
+            tasks = await start(
+                [*default_timeout, *short_timeout, with_timeout(kv.incr("a")), in_scope(kv.incr("b")), kv.incr("c")]
+            )
             tasks[-1].cancel()
             ended = await asyncio.gather(*tasks[32:], return_exceptions=True)
             assert list(map(type, ended)) == [TimedOut] * 8 + [TimeoutError, str, asyncio.CancelledError]

@@ -110,12 +110,12 @@ def test_operations_of_another_kind_get_their_own_request_and_do_not_wait(other)
 
 def test_earliest_deadline_fails_only_its_own_operation():
     loop = Loop()
-    others, (hurried,) = loop.puts(ON_A[:5], 250.0), loop.puts(ON_A[5:], 130.0)
+    others, (short_timeout,) = loop.puts(ON_A[:5], 250.0), loop.puts(ON_A[5:], 130.0)
     loop.step()
     request = loop.request()
     assert loop.core.next_wake_ms <= 130.0
     loop.wait(130.0)
-    assert (loop.outcome(hurried).kind, loop.outcome(hurried).unknown) == (calls.TIMED_OUT, True)
+    assert (loop.outcome(short_timeout).kind, loop.outcome(short_timeout).unknown) == (calls.TIMED_OUT, True)
     loop.answer(request)
     assert [loop.outcome(number).value for number in others] == ON_A[:5]
 

@@ -56,7 +56,7 @@ class Ends:
         self.until(lambda: links.ready or not links.by_fd)
         return links.ready.get(PEER)
 
-    def stranger(self, data=b""):
+    def connect_raw(self, data=b""):
         connection = self.stack.enter_context(socket.create_connection(self.address, WAIT_MS / 1000))
         connection.sendall(data)
         self.listener.accept(self.now_ms, has_room=True)
@@ -177,47 +177,47 @@ def test_port_is_offered_only_for_tls_and_only_on_curve(ends):
 
 def test_revocation_closes_connections_and_handshakes(ends):
     link, _ = ends.connect(ends.offer()), ends.offer()
-    stranger = ends.stranger()
+    raw_socket = ends.connect_raw()
     ends.listener.close()
-    assert is_closed(stranger)
+    assert is_closed(raw_socket)
     assert link.wait(WAIT_MS)
     assert link.read() is None
 
 
 def test_port_does_no_handshake_while_no_token_is_valid(ends):
-    assert ends.stranger().recv(100) == b""
+    assert ends.connect_raw().recv(100) == b""
     ends.offer()
-    assert ends.stranger().recv(100) == tls.BANNER
+    assert ends.connect_raw().recv(100) == tls.BANNER
     ends.now_ms += DIRECT_HANDSHAKE_MS
-    assert ends.stranger().recv(100) == b""
+    assert ends.connect_raw().recv(100) == b""
 
 
 def test_silent_handshake_is_closed_in_time(ends):
     ends.offer()
-    stranger = ends.stranger(b"\x16\x03")
+    raw_socket = ends.connect_raw(b"\x16\x03")
     ends.listener.tick(ends.rejections, DIRECT_HANDSHAKE_MS)
-    assert is_closed(stranger)
+    assert is_closed(raw_socket)
 
 
 @pytest.mark.parametrize("data", [HELLO, b"\x16\x03\x01\x40\x00" + bytes(UNAUTHENTICATED_BYTES)], ids=["plain", "long"])
 def test_invalid_handshake_is_closed_and_counted(ends, data):
     ends.offer()
-    stranger = ends.stranger(data)
+    raw_socket = ends.connect_raw(data)
     ends.until(lambda: ends.rejections.counts["handshake"])
-    assert is_closed(stranger)
+    assert is_closed(raw_socket)
 
 
 def test_silent_connections_count_against_the_limit_and_lock_nobody_out(ends):
     offer = ends.offer()
-    strangers = [ends.stranger() for _ in range(DIRECT_CONNECTIONS)]
+    raw_sockets = [ends.connect_raw() for _ in range(DIRECT_CONNECTIONS)]
     assert ends.connect(offer)
-    assert is_closed(strangers[0])
+    assert is_closed(raw_sockets[0])
 
 
 def test_step_continues_few_handshakes(ends):
     ends.offer()
     for _ in range(STEP_HANDSHAKES + 1):
-        ends.stranger(HELLO)
+        ends.connect_raw(HELLO)
     while len(ready := ends.poller.poll(WAIT_MS)) <= STEP_HANDSHAKES:
         pass
     for fd, _ in ready:

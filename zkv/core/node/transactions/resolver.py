@@ -83,7 +83,7 @@ class Resolver:
                     self.state.timer.request()
                 if not self._finishes_at_once:
                     continue
-                if home != shard:  # answer the home's APPLY, whoever has finished the intent
+                if home != shard:  # report it also if a client has finished the intent
                     self.on_message(Resolve(APPLY, split_internal(key)[1], home, shard))
                 elif (record := locks.find(shard, key)) and record.intent.state == COMMITTED:
                     self._resolve(shard, key, record)
@@ -112,7 +112,7 @@ class Resolver:
                 if own.is_finished:
                     self._resolve(shard, key, own)
 
-    def _patience_ms(self, own: OpenTransaction) -> float:
+    def _timeout_ms(self, own: OpenTransaction) -> float:
         """Return how long a record or intent may stay unchanged before its primary acts."""
         if own.intent.state == COMMITTED and not own.is_finished and self._finishes_at_once:
             return RETRY_MS + 2 * self.state.settings.round_trip_ms
@@ -128,7 +128,7 @@ class Resolver:
                     own.seen_ms = now_ms
                 if shard not in self.primary.active:
                     continue
-                abandoned_ms = min(own.seen_ms + self._patience_ms(own), own.aborted_ms)
+                abandoned_ms = min(own.seen_ms + self._timeout_ms(own), own.aborted_ms)
                 if now_ms >= abandoned_ms:
                     abandoned.append((abandoned_ms, shard, key, own))
                 else:
