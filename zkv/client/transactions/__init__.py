@@ -2,6 +2,7 @@
 
     function           runs the application's function for each attempt
     interface          `Transaction` and `AsyncTransaction`, which that function receives
+    view               the keys as the function sees them: its reads, and then its buffered writes
     collection_writes  the results of calls on a collection that the attempt has changed
     footprint          what one attempt has read and wants to write, and its division into steps
     coordinator        runs attempts until one commits, and takes locks first after several conflicts

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zkv.client.transactions.interface import TransactionOperations
+from zkv.client.transactions.view import TransactionView
 from zkv.core.node.collections import queues
 from zkv.core.node.collections.drafts import Drafts
 from zkv.core.node.collections.executor import CollectionExecutor
@@ -50,7 +50,7 @@ def rule_50_fast_path_reads_uncommitted_call(patch: Patch) -> None:
 @transaction_mutation
 def rule_50_concurrent_calls_not_ordered(patch: Patch) -> None:
     """A call of a transaction does not see one that was buffered during its evaluation."""
-    patch.edit(TransactionOperations, "_call_collection", "before == self._write_counts[op.key]", "True")
+    patch.edit(TransactionView, "_call_collection", "before == self._write_counts[op.key]", "True")
 
 
 @transaction_mutation
