@@ -9,7 +9,7 @@ import pytest
 from tests.compat import releases
 from tests.compat.test_upgrade import launch
 from tests.process.support import STEADY, WAIT_S, as_flags, environment
-from zkv import Client, LocalCluster
+from zkv import Client, LocalCluster, Unsupported
 
 OLD = "e55a988b"
 pytestmark = [
@@ -70,5 +70,12 @@ def test_old_cluster_keeps_interrupted_transactions_whole_and_serves_many_calls_
         assert writes_after_interruptions(releases.ROOT, manager) == [0, 4]
         with Client(manager, WAIT_S) as kv:
             assert kv.transact(lambda tx: [tx.hash("h").incr("n") for _ in range(50)]) == list(range(1, 51))
+            touched = kv.transact(lambda tx: (tx.touch("h", 600), tx.hash("h").incr("n"), tx.append("log", "a")))
+            assert (touched, kv.ttl("h") <= 600) == ((True, 51, 1), True)
+            for call in (lambda owner: owner.kind("h"), lambda owner: owner.put("log", "b", keep_ttl=True)):
+                with pytest.raises(Unsupported):
+                    call(kv)
+                with pytest.raises(Unsupported):
+                    kv.transact(call)
     finally:
         launch(old, "stop", "--yes", run_dir)

@@ -16,12 +16,18 @@ from zkv.core.namespaces import MARKER, MARKER_BYTES, is_reserved
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import TooLarge, UsageError
-from zkv.values import check_keys
+from zkv.values import check_keys, plain
 from zkv.values.codes import short
 
 TTL_LIMIT_S: Final = 100 * 366 * 86400
 """The longest time to live: 100 years."""
 READ_OPS: Final = {"primary": operations.GET, "any": operations.GET_ANY, "stale": operations.GET_STALE}
+_KEEPING_TTL: Final = {
+    operations.PUT: operations.PUT_VALUE,
+    operations.PUT_IF_ABSENT: operations.PUT_IF_ABSENT,
+    operations.PUT_IF_PRESENT: operations.PUT_VALUE_IF_PRESENT,
+    operations.PUT_IF_VERSION: operations.PUT_KEEPING_TTL,
+}
 
 
 def read_op(read: str) -> int:
@@ -157,3 +163,17 @@ def put_condition(if_absent: bool, if_present: bool, if_version: int | None) -> 
     if if_present:
         return operations.PUT_IF_PRESENT, None
     return (operations.PUT, None) if if_version is None else (operations.PUT_IF_VERSION, checked_version(if_version))
+
+
+def keeping_ttl(put_op: int, ttl_s: Duration | None) -> int:
+    """Return the operation code of the same put with `keep_ttl=True`. Raise UsageError if `ttl_s` is given too."""
+    if ttl_s is not None:
+        raise UsageError("cannot combine keep_ttl and ttl_s: either keep the key's expiry or set a new one")
+    return _KEEPING_TTL[put_op]
+
+
+def checked_piece(piece: str | bytes) -> Any:
+    """Return what is to be appended as a plain str or bytes. Raise UsageError if it is neither."""
+    if not isinstance(piece, str | bytes):
+        raise UsageError(f"piece must be str or bytes, not {type(piece).__name__}")
+    return plain(piece)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from itertools import repeat
-from math import inf, isfinite
+from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import (
@@ -17,8 +17,10 @@ from zkv.client.arguments import (
     check_atomic_options,
     checked_key,
     checked_keys,
+    checked_piece,
     checked_ttl_ms,
     checked_version,
+    keeping_ttl,
     put_condition,
     read_op,
 )
@@ -28,7 +30,7 @@ from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.interface import read_atomically
-from zkv.client.translate import call_error, check_status, error_of, rejection_of
+from zkv.client.translate import call_error, check_status, error_of, kind_name, rejection_of, seconds_left
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.columns import picker
@@ -36,7 +38,7 @@ from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, WrongType, ZkvError
-from zkv.values import Encoding, plain
+from zkv.values import Encoding
 
 
 class _MisnamedMethod:
@@ -137,6 +139,22 @@ class KeyOperations(_MethodHints):
 
         return One(operations.EXISTS, checked_key(key), finish, timeout_s=timeout_s)
 
+    @operation
+    def kind(self, key: Key, *, timeout_s: Duration | None = None) -> One[str | None]:
+        """Return "value", the kind of collection that `key` holds, or None if it does not exist.
+
+        The value is not transferred.
+
+        >>> done = kv.put("color", "green"), kv.deque("recent").append(1)
+        >>> kv.kind("color"), kv.kind("recent"), kv.kind("no such key")
+        ('value', 'deque', None)
+        """
+
+        def finish(reply: OpResult, _: ShardMap) -> str | None:
+            return None if reply.value is None else kind_name(reply.value)
+
+        return One(operations.KIND, checked_key(key), finish, timeout_s=timeout_s)
+
     def _put(
         self,
         key: Key,
@@ -146,13 +164,14 @@ class KeyOperations(_MethodHints):
         if_present: bool = False,
         if_version: int | None = None,
         ttl_s: Duration | None = None,
+        keep_ttl: bool = False,
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[PutResult | None]:
         """Store `value` under `key` and return a `PutResult`.
 
         By default the call returns once every in-sync replica has the value; see the client's `ack` option. The key
-        expires after `ttl_s` seconds. Without `ttl_s` it does not expire, even if it had an expiry before.
+        expires after `ttl_s` seconds. Without `ttl_s` it loses any expiry that it had, unless `keep_ttl` is true.
 
         At most one condition may be given: `if_absent` requires that the key does not exist, `if_present` that it
         exists, and `if_version` that it has this version (0 means that it does not exist, and None sets no condition).
@@ -172,6 +191,8 @@ class KeyOperations(_MethodHints):
         (True, True)
         """
         op, operand = put_condition(if_absent, if_present, if_version)
+        if keep_ttl:
+            op = keeping_ttl(op, ttl_s)
 
         def finish(reply: OpResult, shard_map: ShardMap) -> PutResult | None:
             return _write_result(reply, key, shard_map)
@@ -357,14 +378,12 @@ class KeyOperations(_MethodHints):
         >>> kv.append("log", "one "), kv.append("log", "two"), kv.get("log")
         (4, 7, 'one two')
         """
-        if not isinstance(piece, str | bytes):
-            raise UsageError(f"piece must be str or bytes, not {type(piece).__name__}")
+        value = self._codec.encode(checked_piece(piece))
 
         def finish(reply: OpResult, shard_map: ShardMap) -> int:
             check_status(reply, key, shard_map)
             return int(reply.value)
 
-        value = self._codec.encode(plain(piece))
         return One(
             operations.APPEND, checked_key(key), finish, value=value, timeout_s=timeout_s, ack=self._ack_level(ack)
         )
@@ -407,8 +426,7 @@ class KeyOperations(_MethodHints):
         """
 
         def finish(reply: OpResult, _: ShardMap) -> float | None:
-            left_ms = reply.value
-            return None if left_ms is None else inf if left_ms < 0 else left_ms / 1000
+            return seconds_left(reply.value)
 
         return One(operations.TTL, checked_key(key), finish, timeout_s=timeout_s)
 

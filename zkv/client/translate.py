@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any
 
 from msgpack import ExtType
@@ -118,14 +119,22 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
     return plan.finish(call.results[0] if call.results else call.single_result(), shard_map)
 
 
+def kind_name(kind: int) -> str:
+    """Return the name of a kind of key. A later release may have kinds of collections that this one does not know."""
+    return "value" if kind == operations.PLAIN_VALUE else KIND_NAMES.get(kind, "collection")
+
+
+def seconds_left(left_ms: int | None) -> float | None:
+    """Return the result of a TTL operation in seconds, `inf` for no expiry, or None for a missing key."""
+    return None if left_ms is None else inf if left_ms < 0 else left_ms / 1000
+
+
 def listed_values(codec: Encoding, values: Sequence[Any]) -> list[Any]:
     """Decode the values of listed entries, with a `CollectionInfo` for each header."""
     if ExtType not in map(type, values) or not any(map(is_header, values)):
         return codec.decode_column(values, None)
     return [
-        CollectionInfo(KIND_NAMES.get(header.kind, "collection"), header.length)
-        if (header := header_of(value))
-        else codec.decode(value)
+        CollectionInfo(kind_name(header.kind), header.length) if (header := header_of(value)) else codec.decode(value)
         for value in values
     ]
 

@@ -20,6 +20,8 @@ INCR_OPTIONS: Final = "incr-options"
 """Nodes execute the operations INCR_WITH_TTL and INCR_IF_PRESENT."""
 KEEP_TTL: Final = "keep-ttl"
 """Nodes execute the operation PUT_KEEPING_TTL."""
+KIND_AND_VALUE: Final = "kind-and-value"
+"""Nodes execute the operations KIND, PUT_VALUE and PUT_VALUE_IF_PRESENT."""
 APPEND_SUFFIX: Final = "append-suffix"
 """Primaries send `SuffixesPart`, and nodes write it to a WAL of format 3."""
 TRANSACTIONS: Final = "transactions"
@@ -42,6 +44,7 @@ SUPPORTED: Final = frozenset(
         DRAFTS,
         HOME_FINISHES,
         KEEP_TTL,
+        KIND_AND_VALUE,
         INCR_OPTIONS,
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,

@@ -18,7 +18,7 @@ from msgpack import ExtType
 
 from zkv.core import features
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import is_header
+from zkv.core.protocol.collections import header_of, is_header
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**64 - 1
@@ -64,6 +64,8 @@ Evaluation = Callable[[int, Any, int, Arguments], Outcome]
 """A function of the entry's version, value (None if missing) and expiry, and of the operation's arguments."""
 NO_EXPIRY: Final = -1
 """The result of `TTL` for an entry that does not expire."""
+PLAIN_VALUE: Final = 0
+"""The result of `KIND` for an entry that is not a collection."""
 RENEWED: Final = ExtType(19, b"")
 """The result of `RENEW`. It is replicated with the write, and tells every replica that this is no event."""
 
@@ -78,6 +80,17 @@ def _get(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
 
 def _exists(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     return Outcome(result=value is not None)
+
+
+def kind_of(value: Any) -> int | None:
+    """Return the kind of collection that an encoded value is, `PLAIN_VALUE` for any other, or None if it is missing."""
+    if value is None:
+        return None
+    return header.kind if (header := header_of(value)) else PLAIN_VALUE
+
+
+def _kind(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    return Outcome(result=kind_of(value))  # a header is too small to be spilled
 
 
 def _put(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -104,8 +117,16 @@ def _put_if_version(version: int, value: Any, expires_ms: int, args: Arguments) 
     return _write(args) if matches_version(version, value, args.operand) else UNMET
 
 
+def _put_value(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    return Outcome(changes=True, value=args.value, expires_ms=0 if value is None else expires_ms)
+
+
+def _put_value_if_present(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    return UNMET if value is None else _put_value(version, value, expires_ms, args)
+
+
 def _put_keeping_ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
-    return _put_if_version(version, value, expires_ms, args._replace(expires_ms=0 if value is None else expires_ms))
+    return _put_value(version, value, expires_ms, args) if matches_version(version, value, args.operand) else UNMET
 
 
 def _delete(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -469,6 +490,23 @@ DRAFT: Final = add(
 """EVALUATE whose primary keeps the operations before the last, so that a transaction need not send them again."""
 QUEUES: Final = add(36, "queues", kind="queue list", result="a page of queues", feature=features.QUEUE_VIEWS)
 """List a shard's work queues with their sizes, for monitoring. The operand is a cursor."""
+KIND: Final = add(37, "kind", _kind, reads="metadata", result="the kind", feature=features.KIND_AND_VALUE)
+"""Read whether the entry is a plain value or a collection, and of which kind."""
+PUT_VALUE: Final = add(
+    38, "put value", _put_value, effect="put", reads="metadata", value=True, fast=True, feature=features.KIND_AND_VALUE
+)
+"""PUT that leaves the entry's expiry as it is."""
+PUT_VALUE_IF_PRESENT: Final = add(
+    39,
+    "put value if present",
+    _put_value_if_present,
+    effect="put",
+    reads="metadata",
+    value=True,
+    fast=True,
+    feature=features.KIND_AND_VALUE,
+)
+"""PUT_IF_PRESENT that leaves the entry's expiry as it is."""
 PACKED: Final = STEPS | {COLLECTION, EVALUATE, DRAFT}
 """Operations whose values hold further operations."""
 LONG_POLLS: Final = frozenset((WATCH, AWAIT))

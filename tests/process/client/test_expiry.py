@@ -115,3 +115,16 @@ def test_invalid_ttl_is_rejected(kv: Client, ttl_s: Any) -> None:
     with pytest.raises(UsageError, match="persist"):
         kv.touch("key", None)  # type: ignore[arg-type]
     assert not kv.exists("key")
+
+
+@pytest.mark.parametrize("condition", ["none", "if_present", "if_version"])
+def test_put_keeps_ttl_on_request(kv: Client, condition: str) -> None:
+    version = kv.put("key", 1, ttl_s=LONG_S).version
+    options = {"none": {}, "if_present": {"if_present": True}, "if_version": {"if_version": version}}[condition]
+    assert kv.put("key", 2, keep_ttl=True, **options).version > version
+    assert kv.put("key", 3, keep_ttl=True, if_absent=True) is None
+    assert (kv.get("key"), has_ttl(kv, "key")) == (2, True)
+    kv.put("new", 1, keep_ttl=True, **options)
+    assert kv.ttl("new") == (None if options else inf)
+    with pytest.raises(UsageError, match="keep_ttl"):
+        kv.put("key", 4, keep_ttl=True, ttl_s=1, **options)

@@ -58,6 +58,11 @@ def in_task(make):
 
 FORGOTTEN = {
     "incr": lambda tx: tx.incr("total"),
+    "append": lambda tx: tx.append("log", "line"),
+    "touch": lambda tx: tx.touch("order", 60),
+    "put whose condition holds": lambda tx: tx.put("other", 1, if_absent=True),
+    "put whose condition fails": lambda tx: tx.put("other", 1, if_present=True),
+    "delete with a condition": lambda tx: tx.delete("other", if_version=1),
     "queue": lambda tx: tx.queue("jobs").put(1),
     "hash": lambda tx: tx.hash("hash").put("field", 1),
     "pop": lambda tx: tx.deque("deque").popleft(),
@@ -472,3 +477,14 @@ def test_error_inside_a_transaction_names_the_same_limit_as_outside(cluster, nam
         with pytest.raises(TooLarge) as inside:
             kv.transact(BEYOND_LIMITS[name])
     assert str(inside.value) == str(outside.value)
+
+
+def test_only_one_of_several_tasks_meets_a_condition(cluster, kv):
+    async def function(tx):
+        stored = await asyncio.gather(*(tx.put("owner", number, if_absent=True) for number in range(3)))
+        await asyncio.gather(tx.touch("owner", 600), tx.hash("hash").put("field", 1), tx.append("log", "a"))
+        tx.put("owner", stored.count(True), keep_ttl=True)
+        return await asyncio.gather(tx.ttl("owner"), tx.ttl("hash"), tx.kind("hash"), tx.append("log", "b"))
+
+    assert transact_async(cluster, function) == [600, float("inf"), "hash", 2]
+    assert (kv.get("owner"), kv.ttl("owner") <= 600) == (1, True)

@@ -331,3 +331,17 @@ def test_child_of_a_fork_inside_the_function_does_not_commit(kv, monkeypatch):
     with pytest.raises(ClosedError):
         kv.transact(fork)
     assert not kv.exists("a")
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_pipeline_reads_kinds_and_keeps_a_ttl(cluster, atomic):
+    with cluster.client(namespace=f"kinds{atomic}", timeout_s=60) as kv:
+        kv.transact(lambda tx: (tx.hash(("cart", 1)).put("tea", 1), tx.touch(("cart", 1), 600)))
+        with kv.pipeline(atomic=atomic) as p:
+            kinds = [p.kind(("cart", 1)), p.kind("missing")]
+            p.put(("cart", 1), None, keep_ttl=True)
+            kinds.append(p.kind(("cart", 1)))
+        assert [kind.result() for kind in kinds] == ["hash", None, "value"]
+        assert kv.ttl(("cart", 1)) <= 600
+        _, entries = kv.transact(lambda tx: (tx.persist(("cart", 1)), tx.range(("cart",))))
+        assert [entry[:3] for entry in entries] == [(("cart", 1), None, 0)]

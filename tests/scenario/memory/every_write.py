@@ -77,6 +77,7 @@ def _subject(setup):
 def _plain_writes(size):
     old, new = b"o" * size.item_bytes, b"n" * size.item_bytes
     replacing = [operations.PUT, operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL, operations.GETSET]
+    replacing.append(operations.PUT_VALUE)
     increments = [operations.INCR, operations.INCR_WITH_TTL]
     yield from _writes(
         [],
@@ -89,7 +90,7 @@ def _plain_writes(size):
         [plain(operations.PUT, old)],
         growing=[plain(operations.APPEND, new), plain(operations.PUT, 2 * new)],
         steady=[
-            *(plain(op, new) for op in (*replacing, operations.PUT_IF_PRESENT)),
+            *(plain(op, new) for op in (*replacing, operations.PUT_IF_PRESENT, operations.PUT_VALUE_IF_PRESENT)),
             *(plain(op) for op in (operations.DELETE, operations.DELETE_IF_VERSION, operations.TOUCH)),
             plain(operations.RENEW, old),
         ],

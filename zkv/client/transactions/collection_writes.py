@@ -39,6 +39,8 @@ class CollectionWrites:
         """`key` is the checked key, without the namespace."""
         self.key = key
         self._footprint, self._attempt, self._left_s = footprint, attempt, left_s
+        self.has_calls = False
+        """Whether any write is a call on a collection."""
         self._rows: list[tuple[int, Any, int]] = []
         self._bytes = 0
         self._drafted = 0
@@ -53,6 +55,7 @@ class CollectionWrites:
     def append(self, write: Op) -> None:
         """Add a write that the footprint has accepted."""
         self._rows.append(_row(write))
+        self.has_calls |= write.op == operations.COLLECTION
         self._bytes += WRITE_BYTES + size_on_wire(write.value)
 
     def evaluate(self, op: Op) -> Generator[Step, Any, Any]:
@@ -89,5 +92,8 @@ class CollectionWrites:
 
 
 def _row(op: Op) -> tuple[int, Any, int]:
-    """Return an operation as it is evaluated. The condition of PUT_KEEPING_TTL is left to the commit."""
+    """Return an operation as it is evaluated. The condition of PUT_KEEPING_TTL is left to the commit.
+
+    The expiry that it keeps is lost here. No call can see that, since a collection begins only after a DELETE.
+    """
     return operations.PUT if op.op == operations.PUT_KEEPING_TTL else op.op, op.value, op.ttl_ms

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import AbstractContextManager
 from math import isfinite
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 
-from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms
+from zkv.client.arguments import (
+    checked_key,
+    checked_keys,
+    checked_piece,
+    checked_ttl_ms,
+    checked_version,
+    keeping_ttl,
+    put_condition,
+)
 from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
-from zkv.client.plans import Awaiting, Blocking, Invoke, PlanRunner, Step, bind_operations, operation
+from zkv.client.plans import Awaiting, Blocking, Invoke, PlanRunner, Procedure, Step, bind_operations, operation
 from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.view import TransactionView
+from zkv.client.translate import kind_name, seconds_left
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.keys import TupleKey, is_tuple
-from zkv.core.limits import TRANSACTION_KEYS
+from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op, RangeRead, range_digest
 from zkv.errors import TooLarge, UsageError, WrongType
@@ -63,6 +72,36 @@ class TransactionOperations(TransactionView):
         return value is not None
 
     @operation
+    def entry(self, key: Key) -> Generator[Step, Any, Entry | None]:
+        """Return the `Entry` of `key`, or None. Its version is 0 if `tx` has written the key.
+
+        >>> kv.transact(lambda tx: tx.entry("no such key"))
+        """
+        value, version, server = yield from self._read_entry(checked_key(key))
+        return None if value is None else Entry(key, self._codec.decode(value), version, server)
+
+    @operation
+    def kind(self, key: Key) -> Generator[Step, Any, str | None]:
+        """Return what `key` holds, or None.
+
+        >>> kv.transact(lambda tx: (tx.put("color", "green"), tx.kind("color")))
+        (None, 'value')
+        """
+        kind = yield from self._read_kind(checked_key(key))
+        return None if kind is None else kind_name(kind)
+
+    @operation
+    def ttl(self, key: Key) -> Generator[Step, Any, float | None]:
+        """Return the seconds until `key` expires, `math.inf`, or None.
+
+        A time to live that the transaction has set starts at the commit, so it is returned in full.
+
+        >>> kv.transact(lambda tx: (tx.put("session", "ada", ttl_s=60), tx.ttl("session")))
+        (None, 60.0)
+        """
+        return seconds_left((yield from self._read_ttl_ms(checked_key(key))))
+
+    @operation
     def range(
         self,
         prefix: TupleKey,
@@ -86,8 +125,8 @@ class TransactionOperations(TransactionView):
         low, high = partition + interval.low, partition + interval.high
         yield from self._renew()
         written: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
-        yield from self._evaluate_headers(written)
-        own = {key: RangeRow(key, self._seen[key], 0, "") for key in written}
+        values = yield from self._read([interval.partition + key[len(partition) :] for key in written])
+        own = {key: RangeRow(key, value, 0, "") for key, value in zip(written, values, strict=True)}
         wanted = min(count + len(own), TRANSACTION_KEYS + 1)
         rows, examined, requests = yield from read_range(interval, wanted, self._coordinator.left_s(), reverse=reverse)
         ascending = rows[::-1] if reverse else rows
@@ -112,29 +151,98 @@ class TransactionOperations(TransactionView):
             operations.INT_MIN <= by <= operations.INT_MAX if type(by) is int else isfinite(by)
         ):
             raise UsageError(f"by must be a 64-bit int or a finite float, not {short(by)}")
-        stored = self._stored(checked)
-        self._check_writable(stored)
-        (value,) = yield from self._read([checked])
-        outcome = operations.EVALUATIONS[operations.INCR](0, value, 0, operations.Arguments(by, 0, 0, 0, 0))
+        outcome = yield from self._update(operations.INCR, checked, by)
         if outcome.status == wire.WRONG_TYPE:
             raise WrongType(f"cannot increment {short(key)}: its value is not a 64-bit int or a float")
         if outcome.status:
             raise TooLarge(f"cannot increment {short(key)}: the sum does not fit into 64 bits or a finite float")
-        if stored not in self._written:
-            self._write(Op(operations.PUT_KEEPING_TTL, stored, outcome.value, self._footprint.reads[stored]))
-        elif (earlier := self._footprint.ops[self._written[stored]]).op in (operations.DELETE, operations.COLLECTION):
-            self._write(Op(operations.PUT, stored, outcome.value))
-        else:
-            self._write(earlier._replace(value=outcome.value))
-        return outcome.value
+        return outcome.result
 
-    def _put(self, key: Key, value: Any, ttl_s: Duration | None) -> None:
-        self._write(
-            Op(operations.PUT, self._stored(checked_key(key)), self._codec.encode(value), 0, checked_ttl_ms(ttl_s))
-        )
+    @operation
+    def append(self, key: Key, piece: str | bytes) -> Generator[Step, Any, int]:
+        """Append `piece` to the value and return the new length.
 
-    def _delete(self, key: Key) -> None:
-        self._write(Op(operations.DELETE, self._stored(checked_key(key))))
+        The errors are those of `Client.append`. The transaction reads and writes the whole value.
+
+        >>> kv.transact(lambda tx: (tx.append("log", "one "), tx.append("log", "two")))
+        (4, 7)
+        """
+        outcome = yield from self._update(operations.APPEND, checked_key(key), self._codec.encode(checked_piece(piece)))
+        if outcome.status == wire.WRONG_TYPE:
+            raise WrongType(f"cannot append to {short(key)}: its value does not have the type of the piece")
+        if outcome.status:
+            raise TooLarge(f"cannot append to {short(key)}: the value would be too large for a transaction")
+        return int(outcome.result)
+
+    @operation
+    def touch(self, key: Key, ttl_s: Duration) -> Generator[Step, Any, bool]:
+        """Set `key` to expire `ttl_s` seconds after the commit. Return whether it exists.
+
+        >>> kv.transact(lambda tx: (tx.incr("logins"), tx.touch("logins", 60), tx.touch("no such key", 60)))
+        (1, True, False)
+        """
+        return (yield from self._touch(checked_key(key), checked_ttl_ms(ttl_s, required=True)))
+
+    @operation
+    def persist(self, key: Key) -> Generator[Step, Any, bool]:
+        """Remove the expiry of `key`. Return whether it exists.
+
+        >>> kv.transact(lambda tx: tx.persist("no such key"))
+        False
+        """
+        return (yield from self._touch(checked_key(key), 0))
+
+    def _update(self, op: int, key: StoredKey, given: Any) -> Generator[Step, Any, operations.Outcome]:
+        """Evaluate INCR or APPEND as a node would, and buffer the new value unless that fails."""
+        self._check_writable(stored := self._stored(key))
+        (value,) = yield from self._read([key])
+        outcome = operations.EVALUATIONS[op](0, value, 0, operations.Arguments(given, 0, 0, TRANSACTION_BYTES, 0))
+        if outcome.changes:
+            self._write_plain(Op(operations.PUT_VALUE, stored, outcome.value))
+        return outcome
+
+    def _touch(self, key: StoredKey, ttl_ms: int) -> Generator[Step, Any, bool]:
+        return self._write_if(key, Op(operations.TOUCH, self._stored(key), None, 0, ttl_ms), _exists)
+
+    def _put(
+        self,
+        key: Key,
+        value: Any,
+        ttl_s: Duration | None,
+        *,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: int | None = None,
+    ) -> Procedure[bool] | None:
+        """Buffer a put. If it has a condition, return the procedure that does so instead."""
+        kind, expected = put_condition(if_absent, if_present, if_version)
+        code, checked = keeping_ttl(operations.PUT, ttl_s) if keep_ttl else operations.PUT, checked_key(key)
+        op = Op(code, self._stored(checked), self._codec.encode(value), 0, checked_ttl_ms(ttl_s))
+        if kind != operations.PUT:
+            return self._write_if(checked, op, _exists if if_present else lambda version: version == (expected or 0))
+        self._write_plain(op)
+        return None
+
+    def _delete(self, key: Key, if_version: int | None = None) -> Procedure[bool] | None:
+        """Buffer a delete. If it has a condition, return the procedure that does so instead."""
+        op = Op(operations.DELETE, self._stored(checked := checked_key(key)))
+        if if_version is not None:
+            expected = checked_version(if_version)
+            return self._write_if(checked, op, lambda version: _exists(version) and version == expected)
+        self._write_plain(op)
+        return None
+
+    def _write_if(self, key: StoredKey, op: Op, holds: Callable[[int | None], bool]) -> Generator[Step, Any, bool]:
+        """Buffer a write if a condition on the key's version holds (`_read_version`), and return whether it does."""
+        self._check_writable(op.key)
+        if is_met := holds((yield from self._read_version(key))):
+            self._write_plain(op)
+        return is_met
+
+
+def _exists(version: int | None) -> bool:
+    return version != 0
 
 
 class Transaction(TransactionOperations, BlockingCollections, Blocking):
@@ -149,19 +257,39 @@ class Transaction(TransactionOperations, BlockingCollections, Blocking):
     [None, 'text']
     """
 
-    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> None:
-        """Store `value` under `key` when the transaction commits. `ttl_s` is as for `Client.put`.
+    def put(
+        self,
+        key: Key,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: int | None = None,
+        ttl_s: Duration | None = None,
+        keep_ttl: bool = False,
+    ) -> bool | None:
+        """Store `value` under `key` when the transaction commits.
 
-        >>> kv.transact(lambda tx: tx.put("session", "ada", ttl_s=60))
+        The arguments are those of `Client.put`. With a condition, read the key and return whether the condition holds.
+        Without one, return None.
+
+        >>> kv.transact(lambda tx: (tx.put("session", "ada", ttl_s=60), tx.put("session", "bob", if_absent=True)))
+        (None, False)
         """
-        self._put(key, value, ttl_s)
+        plan = self._put(
+            key, value, ttl_s, keep_ttl=keep_ttl, if_absent=if_absent, if_present=if_present, if_version=if_version
+        )
+        return None if plan is None else bool(self._run(plan))
 
-    def delete(self, key: Key) -> None:
+    def delete(self, key: Key, *, if_version: int | None = None) -> bool | None:
         """Delete `key`, if it exists, when the transaction commits.
+
+        With `if_version`, read the key and return whether it exists with this version. Without it, return None.
 
         >>> kv.transact(lambda tx: tx.delete("session"))
         """
-        self._delete(key)
+        plan = self._delete(key, if_version)
+        return None if plan is None else bool(self._run(plan))
 
     def queue(self, name: str) -> TransactionQueue:
         """Return the work queue called `name`, to put and complete jobs when the transaction commits.
@@ -210,15 +338,45 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         super().__init__(client, coordinator, footprint, attempt)
         self._async_calls = AsyncCalls(super()._run)
 
-    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = None) -> Done:
-        """Store `value` under `key` when the transaction commits. This does not wait, so `await` is optional."""
-        self._put(key, value, ttl_s)
-        return Done()
+    @overload
+    def put(self, key: Key, value: Any, *, ttl_s: Duration | None = ..., keep_ttl: bool = ...) -> Done: ...
+    @overload
+    def put(
+        self,
+        key: Key,
+        value: Any,
+        *,
+        if_absent: bool = ...,
+        if_present: bool = ...,
+        if_version: int | None = ...,
+        ttl_s: Duration | None = ...,
+        keep_ttl: bool = ...,
+    ) -> Coroutine[Any, Any, bool | None]: ...
+    def put(
+        self,
+        key: Key,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: int | None = None,
+        ttl_s: Duration | None = None,
+        keep_ttl: bool = False,
+    ) -> Any:
+        """Store `value` under `key` when the transaction commits. Without a condition, `await` is optional."""
+        plan = self._put(
+            key, value, ttl_s, keep_ttl=keep_ttl, if_absent=if_absent, if_present=if_present, if_version=if_version
+        )
+        return Done() if plan is None else self._run(plan)
 
-    def delete(self, key: Key) -> Done:
-        """Delete `key`, if it exists, when the transaction commits. This does not wait, so `await` is optional."""
-        self._delete(key)
-        return Done()
+    @overload
+    def delete(self, key: Key) -> Done: ...
+    @overload
+    def delete(self, key: Key, *, if_version: int | None) -> Coroutine[Any, Any, bool | None]: ...
+    def delete(self, key: Key, *, if_version: int | None = None) -> Any:
+        """Delete `key`, if it exists, when the transaction commits. Without a condition, `await` is optional."""
+        plan = self._delete(key, if_version)
+        return Done() if plan is None else self._run(plan)
 
     def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
         return self._async_calls.take_turn(stored)

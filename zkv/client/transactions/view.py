@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, Final
 
 from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import Many, One, PlanRunner, Procedure, Step
@@ -27,6 +27,8 @@ from zkv.errors import TooLarge, UsageError, ZkvError
 from zkv.values import Encoding
 from zkv.values.codes import short
 
+_KEEP_TTL: Final = (operations.PUT_VALUE, operations.PUT_KEEPING_TTL)
+
 
 class TransactionView:
     """The reads and writes of one attempt. Reads go to the primaries, and writes are buffered until the commit."""
@@ -42,7 +44,9 @@ class TransactionView:
         self._seen: dict[StoredKey, Any] = {}
         """Stored key -> its encoded value as the function must see it, or None if it is missing."""
         self._written: dict[StoredKey, int] = {}
-        """Stored key -> the index of its write in the footprint."""
+        """Stored key -> the index of its last write in the footprint. That is its only one unless it is in `_calls`."""
+        self._sources: dict[StoredKey, tuple[int, ShardMap]] = {}
+        """Stored key whose value was fetched -> the node that replied, and the map that has its name."""
         self._calls: dict[StoredKey, CollectionWrites] = {}
         """Stored key that this attempt has written and used as a collection -> all its writes."""
         self._write_counts: Counter[StoredKey] = Counter()
@@ -55,6 +59,21 @@ class TransactionView:
     def __repr__(self) -> str:
         state = f"{len(self._footprint.reads)} reads, {len(self._written)} writes" if self._is_open else "ended"
         return f"<{type(self).__name__}: {state}>"
+
+    def _write_plain(self, op: Op) -> None:
+        """Buffer a PUT, DELETE, PUT_VALUE or TOUCH, in a form that also has the effect of the key's last such write.
+
+        The last write therefore tells the key's expiry, unless it keeps that expiry or is a call on a collection.
+        """
+        stored = op.key
+        if stored in self._written:
+            op = _combined(self._footprint.ops[self._written[stored]], op)
+        if op.op == operations.PUT_VALUE:  # prefer the equivalent operations that older nodes have
+            if stored in self._seen and self._seen[stored] is None:
+                op = op._replace(op=operations.PUT)
+            elif stored in self._footprint.reads and stored not in self._calls:
+                op = op._replace(op=operations.PUT_KEEPING_TTL, operand=self._footprint.reads[stored])
+        self._write(op)
 
     def _write(self, op: Op, calls: CollectionWrites | None = None) -> None:
         """Buffer a write. For a call on a collection, `calls` has the earlier writes to its key."""
@@ -77,7 +96,7 @@ class TransactionView:
         self._write_counts[op.key] += 1
         if op.op == operations.COLLECTION:
             self._seen.pop(op.key, None)  # only the primary knows the new header
-        else:
+        elif op.op != operations.TOUCH:
             self._seen[op.key] = op.value
 
     def _call_collection(
@@ -156,27 +175,86 @@ class TransactionView:
         if lacking := {name: key for name, key in unknown if name not in self._calls}:
             self._footprint.check_room(sum(name not in self._footprint.reads for name in lacking))
             yield from self._renew()
-            found = yield self._read_plan(list(lacking.values()))
+            found, shard_map = yield self._read_plan(list(lacking.values()))
             self._check_open()
-            for name, (version, value) in zip(lacking, found, strict=True):
+            for name, (version, value, source) in zip(lacking, found, strict=True):
                 if name not in self._seen and name not in self._calls:  # another task may have been faster
                     self._footprint.add_read(name, 0 if value is None else version)
-                    self._seen[name] = value
+                    self._seen[name], self._sources[name] = value, (source, shard_map)
         if self._calls:
             yield from self._evaluate_headers(stored)
         return [self._seen[name] for name in stored]
 
-    def _read_plan(self, keys: Sequence[StoredKey]) -> Step:
-        """Return a plan whose result is the version and the encoded value of each key."""
+    def _read_entry(self, key: StoredKey) -> Generator[Step, Any, tuple[Any, int, str]]:
+        """Return the encoded value, version and server of a checked key. One that is written has only a value."""
+        (value,) = yield from self._read([key])
+        stored = self._stored(key)
+        if value is None or stored in self._written:
+            return value, 0, ""
+        source, shard_map = self._sources[stored]
+        return value, self._footprint.reads[stored], shard_map.name_of(source)
 
-        def finish_many(call: Call, _: ShardMap) -> list[tuple[int, Any]]:
+    def _read_version(self, key: StoredKey) -> Generator[Step, Any, int | None]:
+        """Return the version of a checked key, 0 if it is missing, or else None if this attempt has written it.
+
+        No value is fetched. The result holds until the caller next waits, even if other tasks write to the key.
+        """
+        self._check_open()
+        stored, reads = self._stored(key), self._footprint.reads
+        if stored not in reads and stored not in self._written:
+            yield from self._read_metadata(operations.EXISTS, key)
+        if stored not in self._written:
+            return reads[stored]
+        yield from self._evaluate_headers([stored])
+        return 0 if stored in self._seen and self._seen[stored] is None else None  # only a TOUCH leaves it unseen
+
+    def _read_kind(self, key: StoredKey) -> Generator[Step, Any, int | None]:
+        """Return what a KIND operation would for a checked key, after the buffered writes."""
+        self._check_open()
+        yield from self._evaluate_headers([stored := self._stored(key)])
+        if stored in self._seen:
+            return operations.kind_of(self._seen[stored])
+        return (yield from self._read_metadata(operations.KIND, key))
+
+    def _read_ttl_ms(self, key: StoredKey) -> Generator[Step, Any, int | None]:
+        """Return what a TTL operation would for a checked key, after the buffered writes."""
+        self._check_open()
+        if (stored := self._stored(key)) not in self._written:
+            return (yield from self._read_metadata(operations.TTL, key))
+        last = self._footprint.ops[self._written[stored]]
+        if last.op == operations.DELETE:
+            return None
+        if last.op in (operations.PUT, operations.TOUCH):
+            return last.ttl_ms or operations.NO_EXPIRY
+        if stored in self._calls and self._calls[stored].has_calls:
+            with (yield from self._take_turn(stored)):
+                left_ms: int | None = yield from self._evaluate(key, Op(operations.TTL, stored))
+            return left_ms
+        left_ms = yield from self._read_metadata(operations.TTL, key)  # every write has kept the stored expiry
+        return operations.NO_EXPIRY if left_ms is None else left_ms
+
+    def _read_metadata(self, op: int, key: StoredKey) -> Generator[Step, Any, int | None]:
+        """Return the result of EXISTS, KIND or TTL on a key as it is stored, and record the read."""
+        stored = self._stored(key)
+        yield from self._renew()
+        reply = yield One(op, key, lambda reply, _: reply, timeout_s=self._coordinator.left_s())
+        self._check_open()
+        result: int | None = reply.value
+        self._footprint.add_read(stored, 0 if result is None or result is False else reply.version)
+        return result
+
+    def _read_plan(self, keys: Sequence[StoredKey]) -> Step:
+        """Return a plan whose result is the version, the encoded value and the source of each key, and the map."""
+
+        def finish_many(call: Call, shard_map: ShardMap) -> tuple[list[tuple[int, Any, int]], ShardMap]:
             if call.failures:
                 raise call_error(call, self._coordinator.manager)
-            return list(zip(*call.columns()[:2], strict=True))
+            versions, values, _, sources = call.columns()
+            return list(zip(versions, values, sources, strict=True)), shard_map
 
         timeout_s = self._coordinator.left_s()
         if len(keys) == 1:
-            return One(operations.GET, keys[0], _version_and_value, timeout_s=timeout_s)
+            return One(operations.GET, keys[0], _finish_one, timeout_s=timeout_s)
         return Many(operations.GET, keys, finish_many, timeout_s=timeout_s)
 
     def _renew(self) -> Generator[Step, Any, None]:
@@ -206,5 +284,14 @@ class TransactionView:
             )
 
 
-def _version_and_value(reply: OpResult, _: ShardMap) -> list[tuple[int, Any]]:
-    return [(reply.version, reply.value)]
+def _finish_one(reply: OpResult, shard_map: ShardMap) -> tuple[list[tuple[int, Any, int]], ShardMap]:
+    return [(reply.version, reply.value, reply.source)], shard_map
+
+
+def _combined(earlier: Op, later: Op) -> Op:
+    """Return a write that leaves the same entry as `later` after `earlier`. A TOUCH is only ever of an existing key."""
+    if later.op == operations.TOUCH and earlier.op in (operations.PUT, *_KEEP_TTL):
+        return Op(operations.PUT, later.key, earlier.value, 0, later.ttl_ms)
+    if later.op == operations.PUT_VALUE and earlier.op in (operations.PUT, operations.TOUCH, operations.DELETE):
+        return Op(operations.PUT, later.key, later.value, 0, earlier.ttl_ms)
+    return later

@@ -95,11 +95,11 @@ class CollectionActions:
             options = {"start": start, "stop": stop, "reverse": rng.random() < 0.5, "limit": rng.choice((None, 1, 2))}
             return ModelCall(name.key, RANGE, "range", (name.key[:1],), options)
         if chance < 0.1:
-            return self._on_key(name, "exists")
+            return self._on_key(name, "exists", "kind")
         if chance < 0.11:
             name = name._replace(kind=rng.choice((*KINDS, VALUE)))
-        elif chance < 0.2 and is_plain:
-            return self._on_key(name, "touch", "touch", "ttl")
+        elif chance < 0.2:
+            return self._on_key(name, "touch", "touch", "ttl" if is_plain else "expires")
         if rng.random() < self._adding_share:
             return self._draw(name, BLIND[name.kind])
         if name.kind == QUEUE and not is_plain:

@@ -320,7 +320,7 @@ COLLECTIONS: Final = {model.KIND: model for model in (ModelHash, ModelDeque, Mod
 
 
 class ModelEntry(NamedTuple):
-    """What a key holds: a number, a collection that is not empty, or None. Calls never change an entry in place."""
+    """What a key holds: a number, text, a collection that is not empty, or None. Calls never change it in place."""
 
     value: Any = None
     expires_ms: int = 0
@@ -370,8 +370,24 @@ def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[M
     exists = entry.value is not None
     words: tuple[Any, ...] = call.method, *call.arguments
     match words:
-        case ("get",):
-            return entry, _number(entry.value) if exists else None
+        case ("get",) | ("entry",):
+            if isinstance(entry.value, ModelCollection):
+                raise WrongType("a collection")
+            return entry, entry.value
+        case ("kind",):
+            return entry, getattr(entry.value, "KIND", VALUE) if exists else None
+        case ("expires",):
+            return entry, bool(entry.expires_ms) if exists else None
+        case "append", piece:
+            if exists and not isinstance(entry.value, str):
+                raise WrongType("not text")
+            text = (entry.value or "") + piece
+            return ModelEntry(text, entry.expires_ms), len(text)
+        case "store", value, ttl_ms, condition:  # a put with options; `ttl_ms` is None to keep the expiry
+            if condition and exists != (condition == "if_present"):  # "if_version" is given the version 0
+                return entry, False
+            expires_ms = entry.expires_ms if ttl_ms is None else ttl_ms and context.now_ms + ttl_ms
+            return ModelEntry(value, expires_ms), True
         case ("exists",):
             return entry, exists
         case ("ttl",):

@@ -6,9 +6,10 @@ import random
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from itertools import count
+from math import inf
 from typing import Any, Final
 
-from zkv.client.arguments import checked_key
+from zkv.client.arguments import checked_key, keeping_ttl, put_condition
 from zkv.client.collections.calls import CollectionCalls
 from zkv.client.collections.deques import DequeOperations
 from zkv.client.collections.hashes import HashOperations
@@ -16,7 +17,7 @@ from zkv.client.collections.sorted_sets import SortedSetOperations
 from zkv.client.plans import One, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.transactions.interface import TransactionOperations
-from zkv.client.translate import check_status
+from zkv.client.translate import check_status, kind_name
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.node.collections import queues
@@ -41,7 +42,7 @@ CHANGING: Final = {
     DEQUE: ("put", "pop", "popleft"),
     SORTED_SET: ("incr", "incr", "remove", "remove_by_rank", "remove_by_score"),
     QUEUE: ("take", "take", "take", "take", "release", "release", "extend", "extend", "revive", "done"),
-    VALUE: ("incr", "incr", "incr", "put", "delete"),
+    VALUE: (*("incr",) * 5, "put", "put", "delete", "delete", "store", "store", "store", "append"),
 }
 READING: Final = {
     HASH: ("get", "contains", "copy", "copy", "length"),
@@ -51,7 +52,7 @@ READING: Final = {
         *("rank", "range_by_rank", "range_by_rank", "range_by_score") * 2,
     ),
     QUEUE: ("counts", "counts", "dead", "dead", "page", "jobs", "length"),
-    VALUE: ("get", "exists"),
+    VALUE: ("get", "get", "entry", "exists", "kind", "expires"),
 }
 HIDE_MS: Final = (0, 5, 20, 20, 400)
 """How long a job is hidden or delayed. Most times are short, so that workers lose claims."""
@@ -65,6 +66,10 @@ _PLAIN_OPS: Final = {
     "delete": operations.DELETE,
     "touch": operations.TOUCH,
     "incr": operations.INCR,
+    "append": operations.APPEND,
+    "entry": operations.GET,
+    "expires": operations.TTL,
+    "kind": operations.KIND,
 }
 
 
@@ -217,6 +222,11 @@ class RandomCalls:
         match method:
             case "put":
                 return next(self._numbers), self._rng.choice(self._ttls_ms)
+            case "store":
+                ttl_ms = self._rng.choice((None, None, self._rng.choice(self._ttls_ms)))
+                return next(self._numbers), ttl_ms, self._rng.choice(("", "", "if_absent", "if_present", "if_version"))
+            case "append":
+                return [f"{self._padding}{next(self._numbers)}"]
             case "touch":
                 return [self._rng.choice(self._ttls_ms)]
             case "incr":
@@ -250,24 +260,57 @@ def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[An
 
 
 def _on_key(call: ModelCall, tx: TransactionOperations) -> Procedure[Any]:
-    if call.method == "put":
-        tx._put(call.key, call.arguments[0], call.arguments[1] / 1000 or None)
-    elif call.method == "delete":
-        tx._delete(call.key)
-    else:
-        return (yield from getattr(TransactionOperations, call.method).plan(tx, call.key, *call.arguments))
-    return None
+    def run(method: str, *arguments: Any) -> Procedure[Any]:
+        return (yield from getattr(TransactionOperations, method).plan(tx, call.key, *arguments))
+
+    words: tuple[Any, ...] = call.method, *call.arguments
+    match words:
+        case "put", value, ttl_ms:
+            return tx._put(call.key, value, ttl_ms / 1000 or None)
+        case ("delete",):
+            return tx._delete(call.key)
+        case "store", value, ttl_ms, condition:
+            ttl_s = ttl_ms / 1000 if ttl_ms else None
+            plan = tx._put(call.key, value, ttl_s, keep_ttl=ttl_ms is None, **_conditions(condition))
+            return plan is None or (yield from plan)
+        case "touch", ttl_ms:
+            return (yield from run("touch", ttl_ms / 1000) if ttl_ms else run("persist"))
+        case ("expires",):  # the time that is left depends on when it is read, and not on the moment of the commit
+            left_s = yield from run("ttl")
+            return None if left_s is None else left_s < inf
+        case ("entry",):
+            entry = yield from run("entry")
+            return entry and entry.value
+    return (yield from run(*words))
+
+
+def _conditions(name: str) -> dict[str, Any]:
+    """Return the arguments of a put that has the condition `name`."""
+    return {
+        "if_absent": name == "if_absent",
+        "if_present": name == "if_present",
+        "if_version": 0 if name == "if_version" else None,
+    }
 
 
 def _plain_plan(call: ModelCall) -> One[Any]:
     def finish(reply: OpResult, shard_map: ShardMap) -> Any:
         check_status(reply, call.key, shard_map)
-        if call.method == "touch":
+        if call.method in ("touch", "store"):
             return not reply.status
-        return None if call.method in ("put", "delete") else TYPED.decode(reply.value)
+        if call.method in ("put", "delete") or reply.value is None:
+            return None
+        if call.method == "expires":
+            return reply.value != operations.NO_EXPIRY
+        return kind_name(reply.value) if call.method == "kind" else TYPED.decode(reply.value)
 
+    if call.method == "store":
+        value, ttl_ms, condition = call.arguments
+        op, operand = put_condition(**_conditions(condition))
+        op = keeping_ttl(op, None) if ttl_ms is None else op
+        return One(op, checked_key(call.key), finish, value=value, operand=operand, ttl_ms=ttl_ms or 0)
     plan = One(_PLAIN_OPS[call.method], checked_key(call.key), finish)
-    if call.method in ("put", "incr"):
+    if call.method in ("put", "incr", "append"):
         plan.value = call.arguments[0]
     if call.method in ("put", "touch"):
         plan.ttl_ms = call.arguments[-1]

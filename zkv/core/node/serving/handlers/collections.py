@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from zkv.core import operations
 from zkv.core.node.collections.executor import CollectionExecutor
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving import validation
@@ -13,7 +14,7 @@ from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.transactions.lock_queue import Blocker
-from zkv.core.protocol.steps import read_collection_ops
+from zkv.core.protocol.steps import DraftCall, read_collection_ops
 
 
 class CollectionHandler(PrimaryHandler):
@@ -30,6 +31,21 @@ class CollectionHandler(PrimaryHandler):
         validation.check_values(request)
         calls = map(partial(read_collection_ops, request.op), request.keys, request.values or ())
         return request._replace(values=list(calls))
+
+    def serve(self, request: ClientRequest, reply: PendingReply) -> None:
+        """Execute a request, unless it must wait for the disk, a takeover or a lock."""
+        if not (self.state.storage.store.spilled_bytes and self._waits_for_values(request)):
+            super().serve(request, reply)
+
+    def _waits_for_values(self, request: ClientRequest) -> bool:
+        """Queue a request in which a transaction's earlier write, such as a TOUCH, needs a value that is on disk."""
+        names = (
+            (shard, op.key)
+            for shard, call in zip(request.shards, request.values or (), strict=True)
+            for op in (call.ops if isinstance(call, DraftCall) else call)
+            if op.op in operations.NEEDS_VALUE
+        )
+        return self.state.storage.overflow.wait(names, request.arrival)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks on the collections."""
