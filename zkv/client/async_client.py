@@ -107,6 +107,7 @@ class AsyncClient(
             value: Any,
             *,
             ttl_s: Duration | None = None,
+            keep_ttl: bool = False,
             timeout_s: Duration | None = None,
             ack: str | None = None,
         ) -> Coroutine[Any, Any, PutResult]: ...
@@ -120,6 +121,7 @@ class AsyncClient(
             if_present: bool = False,
             if_version: int | None = None,
             ttl_s: Duration | None = None,
+            keep_ttl: bool = False,
             timeout_s: Duration | None = None,
             ack: str | None = None,
         ) -> Coroutine[Any, Any, PutResult | None]: ...

@@ -99,6 +99,7 @@ class Client(
             value: Any,
             *,
             ttl_s: Duration | None = None,
+            keep_ttl: bool = False,
             timeout_s: Duration | None = None,
             ack: str | None = None,
         ) -> PutResult: ...
@@ -112,6 +113,7 @@ class Client(
             if_present: bool = False,
             if_version: int | None = None,
             ttl_s: Duration | None = None,
+            keep_ttl: bool = False,
             timeout_s: Duration | None = None,
             ack: str | None = None,
         ) -> PutResult | None: ...
