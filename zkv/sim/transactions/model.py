@@ -320,7 +320,7 @@ COLLECTIONS: Final = {model.KIND: model for model in (ModelHash, ModelDeque, Mod
 
 
 class ModelEntry(NamedTuple):
-    """What a key holds: a number, text, a collection that is not empty, or None. Calls never change it in place."""
+    """What a key holds: a number, bytes, a collection that is not empty, or None. Calls never change it in place."""
 
     value: Any = None
     expires_ms: int = 0
@@ -379,10 +379,10 @@ def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[M
         case ("expires",):
             return entry, bool(entry.expires_ms) if exists else None
         case "append", piece:
-            if exists and not isinstance(entry.value, str):
-                raise WrongType("not text")
-            text = (entry.value or "") + piece
-            return ModelEntry(text, entry.expires_ms), len(text)
+            if exists and not isinstance(entry.value, bytes):
+                raise WrongType("not bytes")
+            joined = (entry.value or b"") + piece
+            return ModelEntry(joined, entry.expires_ms), len(joined)
         case "store", value, ttl_ms, condition:  # a put with options; `ttl_ms` is None to keep the expiry
             if condition and exists != (condition == "if_present"):  # "if_version" is given the version 0
                 return entry, False

@@ -226,7 +226,7 @@ class RandomCalls:
                 ttl_ms = self._rng.choice((None, None, self._rng.choice(self._ttls_ms)))
                 return next(self._numbers), ttl_ms, self._rng.choice(("", "", "if_absent", "if_present", "if_version"))
             case "append":
-                return [f"{self._padding}{next(self._numbers)}"]
+                return [f"{self._padding}{next(self._numbers)}".encode()]  # a str would count as a token
             case "touch":
                 return [self._rng.choice(self._ttls_ms)]
             case "incr":
