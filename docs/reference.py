@@ -81,6 +81,10 @@ A pipeline has the methods of [`Client`](#client) for one key. They take the sam
 
 TRANSACTION: Final = "It has `hash`, `deque` and `sorted_set` as in [`Client`](#client), and these methods:"
 
+LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
+"""The methods of a transaction that return what the client's do."""
+TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's, without the keyword-only arguments."
+
 LOCAL_CLUSTER: Final = """\
 The arguments work like the [flags of `zkv start`](settings.md), but the default `port` is any free one, and the data is
 in memory only unless `data_dir` is given. `settings` are cluster settings by name, such as `shards=64` or
@@ -135,8 +139,11 @@ def to_markdown() -> str:
         "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute"])],
         "Handle": [*_class(Handle, _doc(Handle), signature=False), *_methods(Handle, _public(Handle))],
         "Transaction": [
-            *_class(Transaction, _doc(Transaction), [TRANSACTION], signature=False),
-            *_methods(Transaction, [name for name in _public(Transaction) if name not in vars(BlockingCollections)]),
+            *_class(Transaction, _doc(Transaction), [TRANSACTION_KEYS, TRANSACTION], signature=False),
+            *_methods(
+                Transaction,
+                [name for name in _public(Transaction) if name not in (*vars(BlockingCollections), *LIKE_CLIENT)],
+            ),
         ],
         **{
             cls.__name__: [
