@@ -27,6 +27,7 @@ from zkv import (
     Lock,
     Map,
     PutResult,
+    Set,
     SortedSet,
     Transaction,
     Watch,
@@ -64,8 +65,8 @@ to the loop in which it is first used. Its methods return coroutines, except for
 - `scan()`: iterate with `async for`.
 - `lock()`, `watch()` and `queue()` return an `AsyncLock`, `AsyncWatch` and `AsyncWorkQueue`. Await their methods, and
   use `async with` and `async for`. A watch starts when its block is entered or the first event is requested.
-- `hash()`, `deque()` and `sorted_set()` return an `AsyncHash`, `AsyncDeque` and `AsyncSortedSet`, whose
-  [methods are coroutines](../guide/collections.md#asyncio) too.
+- `hash()`, `deque()`, `set()` and `sorted_set()` return an `AsyncHash`, `AsyncDeque`, `AsyncSet` and `AsyncSortedSet`,
+  whose [methods are coroutines](../guide/collections.md#asyncio) too.
 - `ephemeral()` and `mirror()`: use the result, such as an `AsyncMirror`, with `async with`.
 - In a transaction, `queue()` returns an `AsyncTransactionQueue`.
 - `stats()`.
@@ -75,11 +76,11 @@ has no asynchronous version.
 """
 
 PIPELINE: Final = """\
-A pipeline has the methods of [`Client`](#client) for one key. They take the same arguments, except for
-`read`, `timeout_s` and `ack`. Each returns a [`Handle`](#handle) for its result.
+A pipeline has the methods of [`Client`](#client) for one key and for collections. They take the same arguments,
+except for `read`, `timeout_s` and `ack`. Each returns a [`Handle`](#handle) for its result.
 """
 
-TRANSACTION: Final = "It has `hash`, `deque` and `sorted_set` as in [`Client`](#client), and these methods:"
+TRANSACTION: Final = "It has the collections of [`Client`](#client), and these methods:"
 
 LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
 """The methods of a transaction that return what the client's do."""
@@ -150,7 +151,7 @@ def to_markdown() -> str:
                 *_class(cls, _doc(cls), signature=False),
                 *_methods(cls, [name for name in _public(cls) if hasattr(cls.__bases__[0], name)]),
             ]
-            for cls in (Hash, Deque, SortedSet)
+            for cls in (Hash, Deque, Set, SortedSet)
         },
         **{
             cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, _public(cls))]

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from zkv.client import AsyncClient, CallReport, Client, CollectionInfo, DeleteResult, Entry, Event, Map, PutResult
     from zkv.client.collections.deques import AsyncDeque, Deque
     from zkv.client.collections.hashes import AsyncHash, Hash
+    from zkv.client.collections.sets import AsyncSet, Set
     from zkv.client.collections.sorted_sets import AsyncSortedSet, SortedSet
     from zkv.client.pipelines import AsyncPipeline, Pipeline
     from zkv.client.plans import Handle
@@ -83,6 +84,8 @@ __all__ = [
     "AsyncHash",
     "Deque",
     "AsyncDeque",
+    "Set",
+    "AsyncSet",
     "SortedSet",
     "AsyncSortedSet",
     "Lock",
@@ -132,6 +135,7 @@ _MODULES = {
     ),
     **dict.fromkeys(("AsyncTransaction", "Transaction"), "zkv.client.transactions.interface"),
     **dict.fromkeys(("AsyncDeque", "Deque"), "zkv.client.collections.deques"),
+    **dict.fromkeys(("AsyncSet", "Set"), "zkv.client.collections.sets"),
     **dict.fromkeys(("AsyncHash", "Hash"), "zkv.client.collections.hashes"),
     **dict.fromkeys(("AsyncSortedSet", "SortedSet"), "zkv.client.collections.sorted_sets"),
     **dict.fromkeys(("AsyncLock", "Lock"), "zkv.client.recipes.locks"),

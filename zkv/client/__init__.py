@@ -16,7 +16,7 @@
     events          the `Event` type, and the watch requests that fetch events
     locks           the public import path of the lock classes
     transactions/   transactions, and the atomic forms of batches and pipelines
-    collections/    hashes, deques and sorted sets
+    collections/    hashes, deques, sets and sorted sets
     recipes/        locks, queues, caches and other tools built on the operations
 
 The client protocol is in `zkv.core.client`, and its sockets are in `zkv.runtime.client`.

@@ -48,9 +48,9 @@ class _MisnamedMethod:
 
     Unlike `__getattr__`, a descriptor does not slow down the lookup of other attributes.
 
-    >>> kv.set("color", "green")
+    >>> kv.expire("color", 60)
     Traceback (most recent call last):
-    AttributeError: 'Client' object has no attribute 'set': use put(key, value, ttl_s=…)
+    AttributeError: 'Client' object has no attribute 'expire': use touch(key, ttl_s)
     """
 
     def __init__(self, advice: str) -> None:
@@ -72,7 +72,6 @@ class _MethodHints:
     """Points users of other stores to the equivalent methods of zkv."""
 
     if not TYPE_CHECKING:
-        set = _MisnamedMethod("put(key, value, ttl_s=…)")
         expire = _MisnamedMethod("touch(key, ttl_s)")
 
     def __dir__(self) -> list[str]:

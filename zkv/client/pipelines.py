@@ -8,29 +8,34 @@ it is a transaction only with `atomic=True`.
 from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Iterable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, cast
 
 from zkv.client.arguments import ack_level, check_atomic_options
+from zkv.client.collections.calls import too_large_for_pipeline
+from zkv.client.collections.factories import QueuedCollections
+from zkv.client.collections.series import effect_of, execute_series
 from zkv.client.operations import KeyOperations
-from zkv.client.plans import FullClient, Handle, Many, One, Plan, Queueing, Step, bind_operations
+from zkv.client.plans import FullClient, Handle, Many, One, Plan, Procedure, Protected, Queueing, Step, bind_operations
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.translate import replies_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import POPS
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 
 _Queued = list[tuple[One[Any], Handle[Any]]]
 
 
-class PipelineOperations(KeyOperations, Queueing):
+class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
     """The base class of both pipelines.
 
     It has a client's single-key methods, without `timeout_s` and `ack`. Each queues an operation and returns a
-    `Handle`.
+    `Handle`, as do the methods of its collections.
     """
 
     def __init__(
@@ -51,6 +56,8 @@ class PipelineOperations(KeyOperations, Queueing):
         self._pipeline_ack = client._ack if ack is None else ack_level(ack)
         self._return_exceptions = return_exceptions
         self._queued: _Queued = []
+        self._undos: list[Procedure[Any]] = []
+        """For each pop whose result is being delivered, the procedure that puts its items back."""
         self.results: list[Any] = []
         """The results of the last execution, in order, with an exception for each operation that failed."""
 
@@ -72,14 +79,39 @@ class PipelineOperations(KeyOperations, Queueing):
         self._queued.append((plan, handle))
         return handle
 
+    def _run(self, steps: Procedure[Any]) -> Handle[Any]:
+        """Queue the first call of a method of a collection. The method continues when the reply is there."""
+        plan = next(steps)
+        assert type(plan) is One
+        result_of = plan.finish
+
+        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+            try:
+                steps.send(result_of(reply, shard_map))
+            except StopIteration as end:
+                return end.value
+            raise too_large_for_pipeline(plan.key)
+
+        plan.finish = finish
+        return self._enqueue(plan)
+
+    def _on_popped(self, undo: Procedure[Any]) -> None:
+        self._undos.append(undo)
+
+    def _on_partial_failure(self, error: ZkvError) -> None:
+        error.outcome_unknown = True
+
     def _take_plan(self) -> Plan[list[Any]]:
         """Empty the queue and return one plan for all its operations."""
         queued, self._queued = self._queued, []
         if self._is_atomic:
             return self._run_atomically(queued)
+        if any(plan.op == operations.COLLECTION for plan, _ in queued):
+            return self._run_in_series(queued)
 
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
-            return self._finish(replies_of(call, self._client.manager), shard_map, queued)
+            self._deliver(replies_of(call, self._client.manager), shard_map, queued)
+            return self._results_of(queued)
 
         plans = [plan for plan, _ in queued]
         ttls = [plan.ttl_ms for plan in plans]
@@ -102,26 +134,51 @@ class PipelineOperations(KeyOperations, Queueing):
             _, replies, shard_map = yield from execute_atomically(self._client, [plan for plan, _ in queued], limit_ms)
         except ZkvError as error:
             replies, shard_map = [error] * len(queued), ShardMap.empty()
-        return self._finish(replies, shard_map, queued)
+        self._deliver(replies, shard_map, queued)
+        return self._results_of(queued)
 
-    def _finish(self, replies: Iterable[OpResult | ZkvError], shard_map: ShardMap, queued: _Queued) -> list[Any]:
-        """Set the result or exception of each handle. Raise the first exception unless `return_exceptions` is true."""
-        self.results = results = []
-        first: ZkvError | None = None
+    def _run_in_series(self, queued: _Queued) -> Generator[Step, Any, list[Any]]:
+        plans, limit_ms = [plan for plan, _ in queued], self._client._timeout_ms(self._timeout_s)
+
+        def execute() -> Procedure[list[Procedure[Any]]]:
+            return self._deliver(*(yield from execute_series(self._client, plans, limit_ms)), queued)
+
+        yield Protected(execute(), _put_back) if POPS in map(effect_of, plans) else execute()
+        return self._results_of(queued)
+
+    def _deliver(
+        self, replies: Iterable[OpResult | ZkvError], shard_map: ShardMap, queued: _Queued
+    ) -> list[Procedure[Any]]:
+        """Set the result or exception of each handle. Return the procedures that would undo the pops."""
         for reply, (plan, handle) in zip(replies, queued, strict=True):
             try:
                 if isinstance(reply, ZkvError):
                     raise reply
                 handle._result = plan.finish(reply, shard_map)
-                results.append(handle._result)
-            except ZkvError as error:
+            except (
+                ZkvError,
+                LookupError,
+                ValueError,
+            ) as error:  # collections raise the built-in ones for missing items
                 handle._error = error
-                first = first or error
-                results.append(error)
             handle._sent = True
-        if first is not None and not self._return_exceptions:
-            raise first
-        return results
+        undos, self._undos = self._undos, []
+        return undos
+
+    def _results_of(self, queued: _Queued) -> list[Any]:
+        """Return the results of the handles. Raise the first exception unless `return_exceptions` is true."""
+        self.results = [handle._result if handle._error is None else handle._error for _, handle in queued]
+        if not self._return_exceptions:
+            for _, handle in queued:
+                if handle._error is not None:
+                    raise handle._error
+        return self.results
+
+
+def _put_back(undos: list[Procedure[Any]]) -> Procedure[None]:
+    for undo in reversed(undos):
+        with suppress(ZkvError):  # the items of other collections can still be saved
+            yield from undo
 
 
 class Pipeline(PipelineOperations):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import UsageError
 
 if TYPE_CHECKING:
     from zkv.client.results import StoredKey
@@ -49,7 +49,7 @@ class Handle(Generic[T]):
     def __init__(self) -> None:
         self._sent = False
         self._result: Any = None
-        self._error: ZkvError | None = None
+        self._error: Exception | None = None
 
     def result(self) -> T:
         """Return the operation's result, or raise its error. Raises UsageError if the pipeline has not been executed.

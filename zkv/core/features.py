@@ -36,12 +36,15 @@ QUEUE_VIEWS: Final = "queue-views"
 """Nodes execute the operation QUEUES, and the verbs `queue.summary` and `queue.jobs`."""
 HOME_FINISHES: Final = "home-finishes"
 """The home finishes the participants of a transaction as soon as it is committed, and a PREPARE may name `decided`."""
+FULL_COLLECTIONS: Final = "full-collections"
+"""Nodes store sets and deques with gaps, and execute SERIES, READ_SERIES, and calls with a TTL or an operand."""
 
 SUPPORTED: Final = frozenset(
     (
         APPEND_SUFFIX,
         COLLECTIONS,
         DRAFTS,
+        FULL_COLLECTIONS,
         HOME_FINISHES,
         KEEP_TTL,
         KIND_AND_VALUE,

@@ -456,6 +456,7 @@ COLLECTION: Final = add(
     effect="transact",
     reads="metadata",
     value=True,
+    ttl=True,
     result="the call's result",
     feature=features.COLLECTIONS,
 )
@@ -507,7 +508,29 @@ PUT_VALUE_IF_PRESENT: Final = add(
     feature=features.KIND_AND_VALUE,
 )
 """PUT_IF_PRESENT that leaves the entry's expiry as it is."""
-PACKED: Final = STEPS | {COLLECTION, EVALUATE, DRAFT}
+SERIES: Final = add(
+    40,
+    "series",
+    kind="collection",
+    effect="transact",
+    reads="metadata",
+    value=True,
+    result="the first results",
+    feature=features.FULL_COLLECTIONS,
+)
+"""Execute the first operations of a pipeline on the key, each with a status of its own. UNMET if nothing changes."""
+READ_SERIES: Final = add(
+    41,
+    "read series",
+    kind="collection",
+    reads="metadata",
+    value=True,
+    result="the first results",
+    feature=features.FULL_COLLECTIONS,
+)
+"""SERIES whose operations are evaluated but not applied."""
+ALL_SERIES: Final = frozenset((SERIES, READ_SERIES))
+PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT}
 """Operations whose values hold further operations."""
 LONG_POLLS: Final = frozenset((WATCH, AWAIT))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zkv.client.collections.base import checked_number, packed_element, unpacked_element
+from zkv.client.collections.elements import checked_number, packed_element, unpacked_element
 from zkv.client.collections.stored_items import Item
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SORTED_SET

@@ -14,7 +14,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import TTL_LIMIT_S
-from zkv.client.collections.base import packed_element, parts_of
+from zkv.client.collections.base import parts_of
+from zkv.client.collections.elements import packed_element
 from zkv.client.collections.stored_items import Item
 from zkv.core.key_names import KeyName
 from zkv.core.protocol.collections import DEQUE, HASH, SORTED_SET

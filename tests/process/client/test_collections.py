@@ -216,7 +216,7 @@ def test_operations_of_another_kind_are_refused(kv):
     [
         (lambda kv: kv.hash("c").update({"a": 1, None: 1}), UsageError),
         (lambda kv: kv.hash("c").update(5), UsageError),
-        (lambda kv: kv.hash("c").update({"a": 1, "f" * 5000: 1}), TooLarge),
+        (lambda kv: kv.hash("c").update({"a": 1, "f" * 70_000: 1}), TooLarge),
         (lambda kv: kv.sorted_set("c").add("a", math.nan), UsageError),
         (lambda kv: kv.sorted_set("c").add("a", "1"), UsageError),
         (lambda kv: kv.sorted_set("c").top(-1), UsageError),

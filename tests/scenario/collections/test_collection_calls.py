@@ -55,7 +55,7 @@ def test_rule_50_call_is_acknowledged_after_its_commit_whatever_the_client_asks(
     asks = [push(bench, 1, ack="primary"), send(bench, "deque.length"), send(bench, "deque.replace", 5, 1)]
     assert {ask.status for ask in asks} == {"UNANSWERED"}
     bench.heal()
-    assert list(map(result, asks)) == [None, 1, False]
+    assert list(map(result, asks)) == [1, 1, False]
 
 
 def test_rule_50_failed_call_and_evaluation_change_nothing():

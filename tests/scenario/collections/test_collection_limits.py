@@ -33,7 +33,7 @@ def test_evaluation_with_too_much_work_is_refused(calls):
 
 
 def test_step_with_too_much_work_is_refused_although_it_writes_nothing():
-    assert Steps(cluster()).atomic("s", *[op(*TRIMMED)] * 40).status == "TOO_LARGE"
+    assert Steps(cluster()).atomic("s", *[op(*TRIMMED)] * 80).status == "TOO_LARGE"
 
 
 def test_work_of_failed_evaluations_counts_against_their_request():

@@ -107,16 +107,18 @@ def _collection_writes(size):
     whole_key = [plain(operations.DELETE), plain(operations.TOUCH), plain(operations.PUT, new)]
     hash_ = verb("hash.update", [*((name, old) for name in names), (b"count", 1000)])
     deque = verb("deque.push", [old] * size.items, False, None)
+    set_ = verb("set.add", members)
     scores = verb("sorted.update", [(member, 1000) for member in members])
     queue = verb("queue.put", [(name, old, 0, 0, 0, False) for name in names])
     claims = [(name, 0) for name in names]
 
-    yield from _writes([], growing=[hash_, deque, scores, queue])
+    yield from _writes([], growing=[hash_, deque, set_, scores, queue])
     yield from _writes(
         [hash_],
         growing=[
             verb("hash.update", [(name, new) for name in more]),
             verb("hash.setdefault", more[0], new),
+            verb("hash.add", more[0], new),
             verb("hash.incr", more[0], 1),
         ],
         steady=[
@@ -130,22 +132,40 @@ def _collection_writes(size):
     )
     yield from _writes(
         [deque],
-        growing=[verb("deque.push", [new] * size.items, True, None), verb("deque.replace", 0, 2 * new)],
+        growing=[
+            verb("deque.push", [new] * size.items, True, None),
+            verb("deque.replace", 0, 2 * new),
+            verb("deque.insert", 1, new, None),
+        ],
         steady=[
             verb("deque.push", [new], False, size.items),
             verb("deque.replace", 0, new),
             verb("deque.pop", True),
+            verb("deque.pop_many", True, 2),
+            verb("deque.remove", old, 2, False, None),
+            verb("deque.trim", 1, -1, None),
             verb("deque.clear"),
         ],
     )
     yield from _writes(
+        [set_],
+        growing=[verb("set.add", joining)],
+        steady=[verb("set.discard", members[:2]), verb("set.pop", 2), verb("set.clear")],
+    )
+    yield from _writes(
         [scores],
-        growing=[verb("sorted.update", [(member, 1) for member in joining]), verb("sorted.incr", joining[0], 1)],
+        growing=[
+            verb("sorted.update", [(member, 1) for member in joining]),
+            verb("sorted.incr", joining[0], 1),
+            verb("sorted.add", [(member, 1) for member in joining], 1),
+        ],
         steady=[
             verb("sorted.update", [(member, 2000) for member in members]),
             verb("sorted.incr", members[0], 1),
             verb("sorted.remove", members[:2]),
             verb("sorted.remove_page", b"", END, None, 2, False),
+            verb("sorted.remove_members", b"", END, None, 2, False),
+            verb("sorted.pop", 2, False),
             verb("sorted.clear"),
         ],
     )

@@ -22,7 +22,7 @@ from zkv.core.node.fast_path import FastPath
 from zkv.core.node.node import Node
 from zkv.core.node.storage.locks import Claim
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SORTED_SET, VERBS
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SET, SORTED_SET, VERBS
 from zkv.core.protocol.messages import Request, read
 
 APART = frozenset(
@@ -151,6 +151,7 @@ ARGUMENTS = [
 FILLS = {
     HASH: ["hash.update", [(b"a", 1), (b"b", LONG), (b"c", LONG)]],
     DEQUE: ["deque.push", [1, LONG, LONG], False, None],
+    SET: ["set.add", [b"a", b"c"]],
     SORTED_SET: ["sorted.update", [(b"a", 1), (b"b", 2.5)]],
     QUEUE: ["queue.put", [(name, LONG, 0, 0, 0, False) for name in (b"a", b"c")]],
 }

@@ -1,30 +1,32 @@
-"""What all collections share: their name, the way to their primary, and the encoding of fields and members."""
+"""What all collections share: their name and TTL, the way to their primary, and how they pop and iterate."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from math import isfinite, isnan
-from numbers import Integral, Real
+from math import inf
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from msgpack import ExtType
 
-from zkv.client.arguments import checked_key
+from zkv.client.arguments import checked_key, checked_ttl_ms
 from zkv.client.collections.calls import CollectionCalls, call_plan
-from zkv.client.plans import Plan, Procedure, Step, bind_operations, operation
+from zkv.client.plans import Awaiting, Plan, Procedure, Step, bind_operations, operation
 from zkv.client.results import Key, StoredKey
-from zkv.core.keys import Element, pack_element, unpack_elements
+from zkv.core.durations import Duration, seconds
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
 from zkv.errors import UsageError, ZkvError
+from zkv.runtime.clock import now_s
 from zkv.values import Encoding
 from zkv.values.codes import short
 
 T = TypeVar("T")
 MISSING: Final[Any] = object()
 """The default of an argument for which None is a valid value."""
-Page = tuple[list[Any], Any]
-"""Items, and the cursor of the next page or None."""
+_NOTHING: Final[tuple[Any, ...]] = None, []
+"""The results of a pop that finds no item."""
+Undo = Callable[[Any], Procedure[Any]]
+"""Puts back what a pop has returned."""
 
 
 class CollectionOwner(Protocol):
@@ -33,7 +35,9 @@ class CollectionOwner(Protocol):
     _codec: Encoding
 
     def _run(self, plan: Any, /) -> Any: ...
-    def _call_collection(self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ...) -> Procedure[Any]: ...
+    def _call_collection(
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ..., ttl_ms: int = ...
+    ) -> Procedure[Any]: ...
     def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]: ...
     def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...
     def _on_partial_failure(self, error: ZkvError) -> None: ...
@@ -45,8 +49,9 @@ class CollectionOperations:
     _PREFIX: ClassVar[str]
     """The prefix of its verbs."""
 
-    def __init__(self, owner: CollectionOwner, name: Key) -> None:
+    def __init__(self, owner: CollectionOwner, name: Key, *, ttl_s: Duration | None = None) -> None:
         self.name = name
+        self._ttl_ms = checked_ttl_ms(ttl_s)
         self._owner = owner
         self._key = checked_key(name)
         self._codec = owner._codec
@@ -71,60 +76,90 @@ class CollectionOperations:
         """
         yield from self._call("clear", is_blind=True)
 
-    def _call(self, verb: str, *arguments: Any, is_blind: bool = False) -> Generator[Step, Any, Any]:
+    def _call(self, verb: str, *arguments: Any, is_blind: bool = False, is_required: bool = False) -> Procedure[Any]:
+        """Make one call. `is_blind` allows a transaction to buffer it and return None.
+
+        `is_required` means that an atomic pipeline must fail if the call finds no item, or its condition does not hold.
+        """
         call = f"{self._PREFIX}.{verb}", *arguments
-        return self._owner._call_collection(self._key, call, is_blind=is_blind)
+        return self._owner._call_collection(self._key, call, is_blind=is_blind, ttl_ms=self._ttl_ms)
 
     def _plan(self, verb: str, *arguments: Any, convert: Callable[[Any], Any] | None = None) -> Plan[Any]:
-        """Return the plan of an operation that is one call. Outside a transaction, it is faster than a procedure."""
+        """Return the plan of an operation that is one call. For a client, it is faster than a procedure."""
         if isinstance(self._owner, CollectionCalls):
-            return call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), convert=convert)
+            return call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), convert=convert, ttl_ms=self._ttl_ms)
         steps = self._call(verb, *arguments)
         return steps if convert is None else _converted(steps, convert)
+
+    def _parts(self, items: Sequence[T]) -> Iterable[Sequence[T]]:
+        return parts_of(items)
 
     def _call_in_parts(
         self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False
     ) -> Generator[Step, Any, list[Any]]:
         """Make a call for each part of `items` that fits into one, and return their results."""
         results: list[Any] = []
-        for part in parts_of(items):
-            try:
-                results.append((yield from self._call(verb, part, *arguments, is_blind=is_blind)))
-            except ZkvError as error:
-                if results:
-                    self._owner._on_partial_failure(error)
-                raise
+        for part in self._parts(items):
+            call = self._call(verb, part, *arguments, is_blind=is_blind)
+            results.append((yield from self._continuing(call) if results else call))
         return results
 
-    def _decode_popped(self, value: Any) -> Any:
-        """Decode a value that a call has removed. If that fails, the error holds the value, as after `getset`."""
+    def _continuing(self, call: Procedure[T]) -> Procedure[T]:
+        """Make a call of an operation whose earlier calls have changed something."""
         try:
-            return self._codec.decode(value)
+            return (yield from call)
         except ZkvError as error:
             self._owner._on_partial_failure(error)
-            error.former = partial(self._codec.decode, value)
+            raise
+
+    def _pop(self, verb: str, *arguments: Any, undo: Undo, is_required: bool = False) -> Procedure[Any]:
+        """Make a call that removes what it returns. If its task is cancelled, pass what it has removed to `undo`."""
+        pop = self._call(verb, *arguments, is_required=is_required)
+        return self._owner._pop_or_undo(pop, unless_empty(undo)) if isinstance(self, Awaiting) else pop
+
+    def _pop_within(self, timeout_s: Duration | None, pop: Callable[[], Procedure[T]]) -> Procedure[T]:
+        """Repeat a pop until it removes something, or `timeout_s` has passed."""
+        wait_s = inf if timeout_s is None else seconds(timeout_s)
+        if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not wait_s >= 0:
+            raise UsageError(f"timeout_s must be None or a number of seconds of at least 0, not {short(timeout_s)}")
+        until_s = now_s() + wait_s
+        while (found := (yield from pop())) in _NOTHING and (left_s := until_s - now_s()) > 0:
+            yield from self._owner._await_item(self._key, left_s)
+        return found
+
+    def _decode_popped(self, found: Any, decode: Callable[[Any], Any] | None = None) -> Any:
+        """Decode what a call has removed. If that fails, the error holds it, as after `getset`."""
+        decode = decode or self._codec.decode
+        try:
+            return decode(found)
+        except ZkvError as error:
+            self._owner._on_partial_failure(error)
+            error.former = partial(decode, found)
             error.add_note("The item was removed. Call error.former() to try decoding it again.")
             raise
 
-    def _next_page(self, cursor: Any) -> Generator[Step, Any, Page]:
-        """Return the page of an iteration at `cursor`, which is None for the first."""
-        raise NotImplementedError
+    def _iterate(self, read: Callable[[], Procedure[Iterable[T]]]) -> Iterator[T]:
+        """Read all items before the first is yielded, so that the body of a loop cannot affect what it visits."""
+        yield from self._owner._run(read())
 
-    def _iterate(self) -> Iterator[Any]:
-        items, cursor = self._owner._run(self._next_page(None))
-        yield from items
-        while cursor is not None:
-            items, cursor = self._owner._run(self._next_page(cursor))
-            yield from items
+    async def _iterate_async(self, read: Callable[[], Procedure[Iterable[T]]]) -> AsyncIterator[T]:
+        for item in await self._owner._run(read()):
+            yield item
 
-    async def _iterate_async(self) -> AsyncIterator[Any]:
-        cursor = None
-        while True:
-            items, cursor = await self._owner._run(self._next_page(cursor))
-            for item in items:
-                yield item
-            if cursor is None:
-                return
+
+def unless_empty(undo: Undo) -> Undo:
+    """Return a procedure that runs `undo` only if a pop has removed something."""
+
+    def steps(found: Any) -> Procedure[None]:
+        if found not in _NOTHING:
+            yield from undo(found)
+
+    return steps
+
+
+def total_of(counts: Sequence[int | None]) -> int | None:
+    """Return the sum of the results of an operation's calls, or None if a transaction or zkv 0.2 has given none."""
+    return None if None in counts else sum(filter(None, counts))
 
 
 def _converted(steps: Procedure[Any], convert: Callable[[Any], T]) -> Procedure[T]:
@@ -152,49 +187,3 @@ def parts_of(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def _size(item: Any) -> int:
     return len(item.data) if type(item) is ExtType else len(item) if isinstance(item, str | bytes) else 0
-
-
-def packed_element(element: Element, role: str) -> bytes:
-    """Return a field, member or score in packed form. Raise UsageError if it is invalid."""
-    try:
-        return pack_element(element)
-    except ValueError as error:
-        raise UsageError(f"{short(element)} is not a valid {role}: {error}") from None
-
-
-def unpacked_element(packed: bytes) -> Any:
-    """Return the field or member that `packed_element` has packed."""
-    return unpack_elements(packed)[0]
-
-
-def checked_number(number: Any, name: str, *, finite: bool) -> float:
-    """Return a score or an increment as a plain int or float. Raise UsageError if it is invalid."""
-    if isinstance(number, bool):
-        pass
-    elif isinstance(number, (int, Integral)):  # the check for an abstract class is slow
-        if -(2**63) <= int(number) < 2**64:
-            return int(number)
-    elif isinstance(number, Real) and (isfinite(number) if finite else not isnan(number)):
-        return float(number)
-    kind = "a finite float" if finite else "a float other than NaN"
-    raise UsageError(f"{name} must be a 64-bit int or {kind}, not {short(number)}")
-
-
-def checked_index(index: Any, name: str) -> int | None:
-    """Return an index or None, clamped to 64 bits. Raise UsageError if it is no integer."""
-    if index is None:
-        return None
-    if not hasattr(index, "__index__"):
-        raise UsageError(f"{name} must be an integer, not {short(index)}")
-    return max(-(2**62), min(int(index), 2**62))
-
-
-def pairs_of(items: Any) -> Iterable[tuple[Any, Any]]:
-    """Return the pairs of a mapping or of an iterable of pairs, as `dict.update` takes them."""
-    if hasattr(items, "keys"):
-        pairs: Iterable[tuple[Any, Any]] = items.items() if hasattr(items, "items") else dict(items).items()
-        return pairs
-    try:
-        return [(first, second) for first, second in items]
-    except (TypeError, ValueError):
-        raise UsageError(f"expected a mapping or an iterable of pairs, not {short(items)}") from None

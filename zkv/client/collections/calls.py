@@ -17,7 +17,8 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.key_names import name_of
 from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES, READS, VERBS
+from zkv.core.protocol.steps import StepResult
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.core.units import exact_size
 from zkv.errors import LockLost, TimedOut, TooLarge, WrongType, ZkvError
@@ -27,9 +28,30 @@ from zkv.runtime.clock import now_s
 def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
     """Return the result in the reply to a COLLECTION or an EVALUATE, or raise its error."""
     if type(reply.value) is not list:  # a failure is [index, details]
-        return wire.unpack(reply.value.data if type(reply.value) is ExtType else reply.value)
+        return _unpacked(reply.value)
     raise call_failure(reply, key, shard_map) or LockLost(
         "a job of this transaction is no longer held: it was completed, released, or taken by another worker"
+    )
+
+
+def _unpacked(result: bytes | ExtType) -> Any:
+    return wire.unpack(result.data if isinstance(result, ExtType) else result)
+
+
+def step_replies(reply: OpResult, first_version: int | None = None) -> list[OpResult]:
+    """Return the reply to each operation of a step or a series. A prepared step learns its `first_version` later."""
+    step = StepResult(*_unpacked(reply.value))
+    step = step._replace(first_version=first_version or step.first_version)
+    return [
+        OpResult(status, step.version_of(version), result, reply.source) for status, version, result in step.results
+    ]
+
+
+def too_large_for_pipeline(key: StoredKey) -> TooLarge:
+    """Return the error for an operation of a pipeline that would take several requests."""
+    return TooLarge(
+        f"a queued operation on {name_of(key).describe()} covers more than {MAX_ITEMS:,} items or "
+        f"{exact_size(PAGE_BYTES)}: split it, or call it outside the pipeline"
     )
 
 
@@ -43,16 +65,23 @@ def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvErr
             f"the transaction changes too many items of collections, or copies more than "
             f"{exact_size(TRANSACTION_BYTES)}, in the shard of {name}: split it into several"
         )
+    if reply.status == wire.TOO_LARGE and details == [MAX_ITEMS]:
+        return too_large_for_pipeline(key)
     if reply.status == wire.TOO_LARGE:
         return TooLarge(
-            f"the name of {name}, an item or a sum is too large: it exceeds --key-limit-bytes ({details[0]:,}), "
-            f"--value-limit-bytes ({exact_size(details[1])}) or 64 bits"
+            f"the name of {name}, an item or a sum is too large: the limits are --key-limit-bytes ({details[0]:,}) for "
+            f"the name, {exact_size(MEMBER_BYTES)} for a field or member (on zkv 0.2, that of the name), "
+            f"--value-limit-bytes ({exact_size(details[1])}) for a value, and 64 bits for a sum"
         )
     return rejection_of(reply.status, details, reply.source, key, shard_map)
 
 
 def call_plan(
-    key: StoredKey, call: Sequence[Any], ack: int = wire.ACK_DEFAULT, convert: Callable[[Any], Any] | None = None
+    key: StoredKey,
+    call: Sequence[Any],
+    ack: int = wire.ACK_DEFAULT,
+    convert: Callable[[Any], Any] | None = None,
+    ttl_ms: int = 0,
 ) -> One[Any]:
     """Return the plan that executes `[verb, argument, …]` on a collection. `convert` is applied to its result."""
 
@@ -62,8 +91,8 @@ def call_plan(
 
     op, value = operations.COLLECTION, wire.pack(call)
     if VERBS[call[0]].effect == READS:
-        op, value = operations.EVALUATE, wire.pack(((operations.COLLECTION, value, 0),))
-    return One(op, key, finish, value=value, ack=ack)
+        op, value, ttl_ms = operations.EVALUATE, wire.pack(((operations.COLLECTION, value, 0),)), 0
+    return One(op, key, finish, value=value, ack=ack, ttl_ms=ttl_ms)
 
 
 def has_item(poll: Call) -> bool:
@@ -101,10 +130,13 @@ class CollectionCalls:
         error.outcome_unknown = True
 
     def _call_collection(
-        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False, ttl_ms: int = 0
     ) -> Generator[Step, Any, Any]:
-        """Execute `[verb, argument, …]` on a collection, and return its result. `is_blind` means that it is unused."""
-        return (yield call_plan(key, call))
+        """Execute `[verb, argument, …]` on a collection, and return its result.
+
+        `is_blind` allows a transaction to return None instead. A call that writes sets `ttl_ms`, unless that is 0.
+        """
+        return (yield call_plan(key, call, ttl_ms=ttl_ms))
 
     def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]:
         """Run a pop, and `undo` it if a cancellation keeps its result from the caller."""

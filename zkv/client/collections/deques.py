@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Generator, Iterable, Iterator
-from functools import partial
-from math import inf
+import warnings
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from contextlib import suppress
+from functools import partial, wraps
 from typing import Any
 
-from zkv.client.collections.base import CollectionOperations, CollectionOwner, Page, bind, checked_index
-from zkv.client.plans import Awaiting, Blocking, Step, operation
+from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind
+from zkv.client.collections.elements import checked_count, checked_index
+from zkv.client.plans import Awaiting, Blocking, Procedure, Step, operation
 from zkv.client.results import Key
-from zkv.core.durations import Duration, seconds
-from zkv.errors import UsageError
-from zkv.runtime.clock import now_s
+from zkv.core.durations import Duration
+from zkv.errors import Unsupported, UsageError
 from zkv.values.codes import short
+
+_Slice = tuple[int | None, int | None, int]
+_Page = tuple[list[Any], Any]
+"""Values, and the *rest* with which the next call continues, or None."""
 
 
 class DequeOperations(CollectionOperations):
@@ -21,45 +26,62 @@ class DequeOperations(CollectionOperations):
 
     _PREFIX = "deque"
 
-    def __init__(self, owner: CollectionOwner, name: Key, maxlen: int | None = None) -> None:
-        super().__init__(owner, name)
+    def __init__(
+        self, owner: CollectionOwner, name: Key, maxlen: int | None = None, *, ttl_s: Duration | None = None
+    ) -> None:
+        super().__init__(owner, name, ttl_s=ttl_s)
         if maxlen is not None and (type(maxlen) is not int or not 0 <= maxlen < 2**62):
             raise UsageError(f"maxlen must be None or an integer of at least 0, not {short(maxlen)}")
         self.maxlen = maxlen
 
     @operation
-    def append(self, value: Any) -> Generator[Step, Any, None]:
-        """Add `value` at the right end. Items beyond `maxlen` are discarded at the left.
+    def append(self, value: Any) -> Generator[Step, Any, int | None]:
+        """Add `value` at the right end and return the new length. Items beyond `maxlen` are discarded at the left.
 
         >>> kv.deque("recent").append("page 1")
+        1
         """
         return self._push([value], left=False)
 
     @operation
-    def appendleft(self, value: Any) -> Generator[Step, Any, None]:
-        """Add `value` at the left end. Items beyond `maxlen` are discarded at the right.
+    def appendleft(self, value: Any) -> Generator[Step, Any, int | None]:
+        """Do what `append` does at the left end.
 
         >>> kv.deque("recent").appendleft("page 0")
+        1
         """
         return self._push([value], left=True)
 
     @operation
-    def extend(self, values: Iterable[Any]) -> Generator[Step, Any, None]:
-        """Add each of `values` at the right end.
+    def extend(self, values: Iterable[Any]) -> Generator[Step, Any, int | None]:
+        """Add each of `values` at the right end, and return the new length.
 
-        >>> kv.deque("recent", maxlen=2).extend([1, 2, 3])
-        >>> list(kv.deque("recent"))
-        [2, 3]
+        >>> kv.deque("recent", maxlen=2).extend([1, 2, 3]), list(kv.deque("recent"))
+        (2, [2, 3])
         """
         return self._push(list(values), left=False)
 
     @operation
-    def extendleft(self, values: Iterable[Any]) -> Generator[Step, Any, None]:
-        """Add each of `values` at the left end, which reverses their order.
+    def extendleft(self, values: Iterable[Any]) -> Generator[Step, Any, int | None]:
+        """Do what `extend` does at the left end, which reverses the order of `values`.
 
-        >>> kv.deque("recent").extendleft([1, 2])
+        >>> kv.deque("recent").extendleft([1, 2]), list(kv.deque("recent"))
+        (2, [2, 1])
         """
         return self._push(list(values), left=True)
+
+    @operation
+    def insert(self, index: int, value: Any) -> Generator[Step, Any, int]:
+        """Add `value` before an index, and return the new length. Raises IndexError if there are `maxlen` items.
+
+        >>> kv.deque("recent").extend("ac"), kv.deque("recent").insert(1, "b"), list(kv.deque("recent"))
+        (2, 3, ['a', 'b', 'c'])
+        """
+        item = self._checked(index), self._codec.encode(value)
+        length: int | None = yield from self._call("insert", *item, self.maxlen, is_required=True)
+        if length is None:
+            raise IndexError(f"the deque {short(self.name)} already has its maximum of {self.maxlen} items")
+        return length
 
     @operation
     def pop(self, timeout_s: Duration | None = 0) -> Generator[Step, Any, Any]:
@@ -68,11 +90,11 @@ class DequeOperations(CollectionOperations):
         If the deque is empty, wait up to `timeout_s` seconds for an item, or indefinitely if it is None. Raises
         IndexError if there is none by then.
 
-        >>> kv.deque("recent").extend([1, 2])
+        >>> length = kv.deque("recent").extend([1, 2])
         >>> kv.deque("recent").pop()
         2
         """
-        return self._pop(timeout_s, left=False)
+        return self._pop_one(timeout_s, left=False)
 
     @operation
     def popleft(self, timeout_s: Duration | None = 0) -> Generator[Step, Any, Any]:
@@ -82,69 +104,184 @@ class DequeOperations(CollectionOperations):
         Traceback (most recent call last):
         IndexError: the deque 'recent' is empty
         """
-        return self._pop(timeout_s, left=True)
+        return self._pop_one(timeout_s, left=True)
+
+    @operation
+    def pop_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Any]]:
+        """Remove and return up to `n` items from the right end, the last first. `timeout_s` is as for `pop`.
+
+        It is one request, so it returns at most one page. The list is empty if the deque is.
+
+        >>> kv.deque("recent").extend("abc"), kv.deque("recent").pop_many(2)
+        (3, ['c', 'b'])
+        """
+        return self._pop_many(n, timeout_s, left=False)
+
+    @operation
+    def popleft_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Any]]:
+        """Do what `pop_many` does at the left end.
+
+        >>> kv.deque("recent").extend("abc"), kv.deque("recent").popleft_many(2)
+        (3, ['a', 'b'])
+        """
+        return self._pop_many(n, timeout_s, left=True)
 
     @operation
     def get(self, index: int | slice) -> Generator[Step, Any, Any]:
         """Return the item at an index, or a list of the items of a slice, as `deque[index]` does. Raises IndexError.
 
-        >>> kv.deque("recent").extend("abc")
+        >>> length = kv.deque("recent").extend("abc")
         >>> kv.deque("recent").get(-1), kv.deque("recent").get(slice(2))
         ('c', ['a', 'b'])
         """
         if isinstance(index, slice):
-            return (yield from self._slice(index))
+            wanted = _checked_slice(index)
+            values, rest = yield from self._first_page(wanted)
+            while rest is not None:
+                more, rest = yield from self._scan(wanted, rest)
+                values += more
+            return values
         at = self._checked(index)
-        for value in (yield from self._slice(slice(at, at + 1 or None))):
-            return value
+        for value in (yield from self._call("page", at, at + 1 or None, 1, is_required=True))[0]:
+            return self._codec.decode(value)
         raise IndexError(f"the deque {short(self.name)} has no index {at}")
 
     @operation
     def put(self, index: int, value: Any) -> Generator[Step, Any, None]:
         """Replace the item at an index, as `deque[index] = value` does. Raises IndexError.
 
-        >>> kv.deque("recent").extend("abc")
+        >>> length = kv.deque("recent").extend("abc")
         >>> kv.deque("recent").put(0, "z")
         """
-        if not (yield from self._call("replace", self._checked(index), self._codec.encode(value))):
+        if not (yield from self._call("replace", self._checked(index), self._codec.encode(value), is_required=True)):
             raise IndexError(f"the deque {short(self.name)} has no index {index}")
+
+    @operation
+    def index(self, value: Any, start: int | None = None, stop: int | None = None) -> Generator[Step, Any, int]:
+        """Return the first index of `value` within the slice `start:stop`. Raises ValueError.
+
+        >>> kv.deque("recent").extend("abca"), kv.deque("recent").index("a", 1)
+        (4, 3)
+        """
+        search = self._codec.encode(value), checked_index(start, "start"), checked_index(stop, "stop")
+        found, rest = yield from self._call("index", *search, None, is_required=True)
+        while rest is not None:
+            found, rest = yield from self._call("index", *search, rest)
+        if found is None:
+            raise self._not_found(value)
+        return int(found)
+
+    @operation
+    def count(self, value: Any) -> Generator[Step, Any, int]:
+        """Return the number of items that equal `value`.
+
+        >>> kv.deque("recent").extend("abca"), kv.deque("recent").count("a")
+        (4, 2)
+        """
+        encoded = self._codec.encode(value)
+        total, rest = yield from self._call("count", encoded, None)
+        while rest is not None:
+            found, rest = yield from self._call("count", encoded, rest)
+            total += found
+        return int(total)
+
+    @operation
+    def remove(self, value: Any) -> Generator[Step, Any, None]:
+        """Remove the first item that equals `value`. Raises ValueError.
+
+        >>> length = kv.deque("recent").extend("abca")
+        >>> kv.deque("recent").remove("a")
+        """
+        if not (yield from self._remove(value, 1, False, is_required=True)):
+            raise self._not_found(value)
+
+    @operation
+    def discard(self, value: Any, n: int | None = None, *, reverse: bool = False) -> Generator[Step, Any, int]:
+        """Remove the items that equal `value`, or the first `n`, or with `reverse` the last `n`. Return their number.
+
+        >>> kv.deque("recent").extend("abca"), kv.deque("recent").discard("a")
+        (4, 2)
+        """
+        return self._remove(value, None if n is None else checked_count(n, "n"), bool(reverse))
+
+    @operation
+    def trim(self, start: int | None = None, stop: int | None = None) -> Generator[Step, Any, int]:
+        """Keep only the slice `start:stop`, and return the number of items removed.
+
+        >>> kv.deque("recent").extend("abc"), kv.deque("recent").trim(-2), list(kv.deque("recent"))
+        (3, 1, ['b', 'c'])
+        """
+        kept = checked_index(start, "start"), checked_index(stop, "stop")
+        total, rests = yield from self._call("trim", *kept, None)
+        while rests is not None:
+            removed, rests = yield from self._continuing(self._call("trim", *kept, rests))
+            total += removed
+        return int(total)
+
+    def _not_found(self, value: Any) -> ValueError:
+        return ValueError(f"{short(value)} is not in the deque {short(self.name)}")
 
     def _checked(self, index: Any) -> int:
         if (at := checked_index(index, "index")) is None:
             raise UsageError("index must be an integer, not None")
         return at
 
-    def _push(self, values: list[Any], *, left: bool) -> Generator[Step, Any, None]:
-        yield from self._call_in_parts("push", self._codec.encode_column(values), left, self.maxlen, is_blind=True)
+    def _push(self, values: list[Any], *, left: bool) -> Procedure[int | None]:
+        encoded = self._codec.encode_column(values)
+        if len(encoded) < 2:  # without any value, the call still returns the length
+            lengths = [(yield from self._call("push", encoded, left, self.maxlen, is_blind=True))]
+        else:
+            lengths = yield from self._call_in_parts("push", encoded, left, self.maxlen, is_blind=True)
+        length: int | None = lengths[-1]
+        return length
 
-    def _pop(self, timeout_s: Duration | None, *, left: bool) -> Generator[Step, Any, Any]:
-        wait_s = inf if timeout_s is None else seconds(timeout_s)
-        if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not wait_s >= 0:
-            raise UsageError(f"timeout_s must be None or a number of seconds of at least 0, not {short(timeout_s)}")
-        until_s = now_s() + wait_s
-        while (value := (yield from self._pop_once(left))) is None:
-            if (left_s := until_s - now_s()) <= 0:
-                raise IndexError(f"the deque {short(self.name)} is empty")
-            yield from self._owner._await_item(self._key, left_s)
+    def _pop_one(self, timeout_s: Duration | None, *, left: bool) -> Procedure[Any]:
+        pop = partial(self._pop, "pop", left, undo=lambda value: self._put_back([value], left), is_required=True)
+        if (value := (yield from self._pop_within(timeout_s, pop))) is None:
+            raise IndexError(f"the deque {short(self.name)} is empty")
         return self._decode_popped(value)
 
-    def _pop_once(self, left: bool) -> Generator[Step, Any, Any]:
-        return self._call("pop", left)
+    def _pop_many(self, n: int, timeout_s: Duration | None, *, left: bool) -> Procedure[list[Any]]:
+        pop = partial(self._pop, "pop_many", left, checked_count(n, "n", 1), undo=partial(self._put_back, left=left))
+        values: list[Any] = self._decode_popped((yield from self._pop_within(timeout_s, pop)), self._decoded)
+        return values
 
-    def _slice(self, indices: slice) -> Generator[Step, Any, list[Any]]:
-        start, stop, step = (checked_index(bound, "an index") for bound in (indices.start, indices.stop, indices.step))
-        if step == 0:
-            raise UsageError("the step of a slice must not be 0")
-        found: list[Any] = []
-        while True:
-            values, start = yield from self._call("page", start, stop, step or 1)
-            found += self._codec.decode_column(values, None)
-            if start is None:
-                return found
+    def _put_back(self, values: list[Any], left: bool) -> Procedure[Any]:
+        return self._call("push", values[::-1], left, None, is_blind=True)
 
-    def _next_page(self, cursor: int | None) -> Generator[Step, Any, Page]:
-        values, cursor = yield from self._call("page", cursor, None, 1)
-        return self._codec.decode_column(values, None), cursor
+    def _remove(self, value: Any, most: int | None, reverse: bool, *, is_required: bool = False) -> Procedure[int]:
+        encoded = self._codec.encode(value)
+        total, rest = yield from self._call("remove", encoded, most, reverse, None, is_required=is_required)
+        while rest is not None:
+            call = self._call("remove", encoded, most and most - total, reverse, rest)
+            removed, rest = yield from self._continuing(call) if total else call
+            total += removed
+        return int(total)
+
+    def _decoded(self, values: list[Any]) -> list[Any]:
+        return self._codec.decode_column(values, None)
+
+    def _first_page(self, wanted: _Slice) -> Procedure[_Page]:
+        """Return the first page of a slice. Nodes of zkv 0.2 continue at an index, so from them read all pages."""
+        values, start = yield from self._call("page", *wanted)
+        if start is not None:
+            with suppress(Unsupported):
+                return (yield from self._scan(wanted, None))
+        while start is not None:
+            more, start = yield from self._call("page", start, *wanted[1:])
+            values += more
+        return self._decoded(values), None
+
+    def _scan(self, wanted: _Slice, rest: Any) -> Procedure[_Page]:
+        values, rest = yield from self._call("scan", *wanted, rest)
+        return self._decoded(values), rest
+
+
+def _checked_slice(indices: slice) -> _Slice:
+    start, stop, step = (checked_index(bound, "an index") for bound in (indices.start, indices.stop, indices.step))
+    if step == 0:
+        raise UsageError("the step of a slice must not be 0")
+    return start, stop, step or 1
 
 
 class Deque(DequeOperations, Blocking):
@@ -152,6 +289,7 @@ class Deque(DequeOperations, Blocking):
 
     >>> recent = kv.deque("recent", maxlen=3)
     >>> recent.extend("abcd")
+    3
     >>> recent.popleft(), recent[-1], recent[:], len(recent)
     ('b', 'd', ['c', 'd'], 2)
     """
@@ -166,10 +304,18 @@ class Deque(DequeOperations, Blocking):
         return self.length()
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate()
+        return self._values((None, None, 1))
 
     def __reversed__(self) -> Iterator[Any]:
-        yield from self[::-1]
+        return self._values((None, None, -1))
+
+    def _values(self, wanted: _Slice) -> Iterator[Any]:
+        """Read page by page, because the values of a deque may overflow to disk, and so exceed the client's memory."""
+        values, rest = self._owner._run(self._first_page(wanted))
+        yield from values
+        while rest is not None:
+            values, rest = self._owner._run(self._scan(wanted, rest))
+            yield from values
 
 
 class AsyncDeque(DequeOperations, Awaiting):
@@ -178,20 +324,42 @@ class AsyncDeque(DequeOperations, Awaiting):
     A pop that is cancelled lets its request finish, and puts the item back.
     """
 
-    def _pop_once(self, left: bool) -> Generator[Step, Any, Any]:
-        return (yield from self._owner._pop_or_undo(self._call("pop", left), partial(self._put_back, left=left)))
-
-    def _put_back(self, value: Any, *, left: bool) -> Generator[Step, Any, None]:
-        if value is not None:
-            yield from self._call("push", [value], left, None, is_blind=True)
-
     def __getitem__(self, index: int | slice) -> Any:
         return self.get(index)
 
-    def __aiter__(self) -> AsyncIterator[Any]:
-        return self._iterate_async()
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        values, rest = await self._owner._run(self._first_page((None, None, 1)))
+        while True:
+            for value in values:
+                yield value
+            if rest is None:
+                return
+            values, rest = await self._owner._run(self._scan((None, None, 1), rest))
 
     __iter__ = None  # otherwise `__getitem__` would make it iterable without end
 
 
-bind(Deque, AsyncDeque)
+def _warning_about_index(pop: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(pop)
+    def method(self: Any, /, *arguments: Any, **options: Any) -> Any:
+        if arguments:
+            warnings.warn(
+                f"{pop.__name__}({short(arguments[0])}) takes its argument as a timeout, not as an index or a count: "
+                "write timeout_s=…, or use popleft() for the first item and pop_many(n) for several",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        return pop(self, *arguments, **options)
+
+    return method
+
+
+def bind_deques(*front_ends: type) -> None:
+    """Do what `bind` does, and make the pops warn about a positional timeout, which a list would take as an index."""
+    bind(*front_ends)
+    for front_end in front_ends:
+        for name in ("pop", "popleft"):
+            setattr(front_end, name, _warning_about_index(getattr(front_end, name)))
+
+
+bind_deques(Deque, AsyncDeque)

@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Generator, ItemsView, Iterator, MutableMapping, ValuesView
+from collections.abc import AsyncIterator, Generator, ItemsView, Iterable, Iterator, MutableMapping, ValuesView
 from typing import Any
 
-from zkv.client.collections.base import (
-    MISSING,
-    CollectionOperations,
-    Page,
-    bind,
-    checked_number,
-    packed_element,
-    pairs_of,
-    unpacked_element,
-)
-from zkv.client.plans import Awaiting, Blocking, Plan, Step, operation
+from zkv.client.collections.base import MISSING, CollectionOperations, bind, total_of
+from zkv.client.collections.elements import checked_number, packed_element, packed_elements, pairs_of, unpacked_element
+from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.keys import Element
 
 
@@ -38,12 +30,31 @@ class HashOperations(CollectionOperations):
         return self._plan("get", _field(field), convert=lambda value: self._codec.decode(value, default))
 
     @operation
-    def put(self, field: Element, value: Any) -> Generator[Step, Any, None]:
-        """Store `value` in `field`, as `hash[field] = value` does.
+    def mget(self, fields: Iterable[Element], default: Any = None) -> Generator[Step, Any, list[Any]]:
+        """Return a list of the values of `fields`, with `default` for each missing field.
 
-        >>> kv.hash("user:1").put("name", "Ada")
+        >>> new = kv.hash("user:1").put("name", "Ada")
+        >>> kv.hash("user:1").mget(["name", "city"])
+        ['Ada', None]
         """
-        yield from self._call("update", [(_field(field), self._codec.encode(value))], is_blind=True)
+        values: list[Any] = []
+        for part in self._parts(packed_elements(fields, "field")):
+            start = len(values)
+            values += yield from self._call("mget", part)
+            while lacking := part[len(values) - start :]:
+                values += yield from self._call("mget", lacking)
+        return self._codec.decode_column(values, default)
+
+    @operation
+    def put(self, field: Element, value: Any, *, if_absent: bool = False) -> Generator[Step, Any, bool | None]:
+        """Store `value` in `field`, and return whether the field is new. With `if_absent`, keep an existing value.
+
+        >>> kv.hash("user:1").put("name", "Ada"), kv.hash("user:1").put("name", "Bob", if_absent=True)
+        (True, False)
+        """
+        item = _field(field), self._codec.encode(value)
+        call = self._call("add", *item, is_required=True) if if_absent else self._call("update", [item], is_blind=True)
+        return None if (new := (yield from call)) is None else bool(new)
 
     @operation
     def delete(self, *fields: Element) -> Generator[Step, Any, int]:
@@ -64,13 +75,14 @@ class HashOperations(CollectionOperations):
         return self._plan("contains", _field(field))
 
     @operation
-    def update(self, items: Any = (), /, **more: Any) -> Generator[Step, Any, None]:
-        """Store the items of a mapping or of an iterable of pairs, and the keyword arguments.
+    def update(self, items: Any = (), /, **more: Any) -> Generator[Step, Any, int | None]:
+        """Store a mapping or an iterable of pairs, and the keyword arguments. Return how many fields are new.
 
         >>> kv.hash("user:1").update({"name": "Ada"}, city="London")
+        2
         """
         rows = [(_field(field), self._codec.encode(value)) for field, value in (*pairs_of(items), *more.items())]
-        yield from self._call_in_parts("update", rows, is_blind=True)
+        return total_of((yield from self._call_in_parts("update", rows, is_blind=True)))
 
     @operation
     def incr(self, field: Element, by: float = 1) -> Plan[Any]:
@@ -97,7 +109,7 @@ class HashOperations(CollectionOperations):
 
         >>> kv.hash("user:1").pop("token", None)
         """
-        found = yield from self._pop(_field(field))
+        found = yield from self._pop("pop", _field(field), undo=self._put_back, is_required=default is MISSING)
         if found is None and default is MISSING:
             raise KeyError(field)
         return default if found is None else self._decode_popped(found[1])
@@ -106,11 +118,11 @@ class HashOperations(CollectionOperations):
     def popitem(self) -> Generator[Step, Any, tuple[Any, Any]]:
         """Delete the last field, and return it with its value. Raises KeyError if the hash is empty.
 
-        >>> kv.hash("user:1").update(a=1, b=2)
+        >>> new = kv.hash("user:1").update(a=1, b=2)
         >>> kv.hash("user:1").popitem()
         ('b', 2)
         """
-        if (found := (yield from self._pop(None))) is None:
+        if (found := (yield from self._pop("pop", None, undo=self._put_back, is_required=True))) is None:
             raise KeyError("the hash is empty")
         return unpacked_element(found[0]), self._decode_popped(found[1])
 
@@ -118,28 +130,29 @@ class HashOperations(CollectionOperations):
     def copy(self) -> Generator[Step, Any, dict[Any, Any]]:
         """Return all items as a dict. This is much faster than `dict(hash)`, which reads each value separately.
 
-        >>> kv.hash("user:1").update(name="Ada")
+        >>> new = kv.hash("user:1").update(name="Ada")
         >>> kv.hash("user:1").copy()
         {'name': 'Ada'}
         """
-        found: dict[Any, Any] = {}
-        after, has_more = b"", True
+        fields, values = yield from self._read(with_values=True)
+        return dict(zip(fields, self._codec.decode_column(values, None), strict=True))
+
+    def _read(self, *, with_values: bool) -> Procedure[tuple[list[Any], list[Any]]]:
+        fields, values, has_more = yield from self._call("page", b"", with_values)
         while has_more:
-            fields, values, has_more = yield from self._call("page", after, True)
-            found.update(zip(map(unpacked_element, fields), self._codec.decode_column(values, None), strict=True))
-            after = fields[-1] if fields else after
-        return found
+            more_fields, more_values, has_more = yield from self._call("page", fields[-1], with_values)
+            fields += more_fields
+            values += more_values
+        return list(map(unpacked_element, fields)), values
 
-    def _pop(self, field: bytes | None) -> Generator[Step, Any, Any]:
-        """Remove a field, by default the last. Return it with its encoded value, or None if it does not exist."""
-        return self._call("pop", field)
+    def _all_fields(self) -> Procedure[list[Any]]:
+        return (yield from self._read(with_values=False))[0]
 
-    def _next_page(self, cursor: bytes | None) -> Generator[Step, Any, Page]:
-        fields, _, has_more = yield from self._call("page", cursor or b"", False)
-        return list(map(unpacked_element, fields)), fields[-1] if has_more else None
+    def _put_back(self, found: tuple[bytes, Any]) -> Procedure[Any]:
+        return self._call("setdefault", *found)
 
 
-class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):
+class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[misc]  # `update` returns a count
     """A mutable mapping that is stored under one key. Fields are str, bytes or numbers, and are iterated in order.
 
     >>> user = kv.hash("user:1")
@@ -167,7 +180,7 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):
         return self.length()
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate()
+        return self._iterate(self._all_fields)
 
     def items(self) -> ItemsView[Any, Any]:
         """Return the items of a `copy`."""
@@ -184,15 +197,8 @@ class AsyncHash(HashOperations, Awaiting):
     A pop that is cancelled lets its request finish, and puts the field back unless it has been set again.
     """
 
-    def _pop(self, field: bytes | None) -> Generator[Step, Any, Any]:
-        return (yield from self._owner._pop_or_undo(self._call("pop", field), self._put_back))
-
-    def _put_back(self, found: Any) -> Generator[Step, Any, None]:
-        if found is not None:
-            yield from self._call("setdefault", *found)
-
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self._iterate_async()
+        return self._iterate_async(self._all_fields)
 
 
 bind(Hash, AsyncHash)

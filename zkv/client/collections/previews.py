@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import checked_key
-from zkv.client.collections.base import unpacked_element
+from zkv.client.collections.elements import unpacked_element
 from zkv.client.collections.stored_items import ItemPages
 from zkv.client.results import Key
 from zkv.core.protocol.collections import HASH, SORTED_SET

@@ -3,60 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterator
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
-from zkv.client.collections.base import (
-    CollectionOperations,
-    Page,
-    bind,
-    checked_index,
-    checked_number,
-    packed_element,
-    pairs_of,
-)
-from zkv.client.plans import Awaiting, Blocking, Plan, Step, operation
-from zkv.core.keys import END, Element, pack_elements, unpack_elements
-from zkv.errors import UsageError, ZkvError
-from zkv.values.codes import short
+from zkv.client.collections.base import CollectionOperations, bind, total_of
+from zkv.client.collections.elements import checked_count, checked_number, packed_element, pairs_of
+from zkv.client.collections.selections import Selection, by_member, by_rank, by_score
+from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.core.durations import Duration
+from zkv.core.keys import NUMBER_BYTES, Element, unpack_elements
+from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT
+from zkv.errors import Unsupported, UsageError
 
 Scored = tuple[Any, Any]
 """(member, score)"""
-
-
-class _Selection(NamedTuple):
-    """A slice of the items between two places, as the verbs `page` and `remove_page` take it."""
-
-    low: bytes = b""
-    high: bytes = END
-    start: int | None = None
-    stop: int | None = None
-    reverse: bool = False
-
-    def after(self, place: bytes, remaining: int) -> _Selection:
-        """Return the selection of the `remaining` items that follow `place`."""
-        bounds = (self.low, place) if self.reverse else (place + b"\0", self.high)
-        return _Selection(*bounds, 0, remaining, self.reverse)
-
-
-def _by_rank(start: int | None, stop: int | None, reverse: bool) -> _Selection:
-    return _Selection(start=checked_index(start, "start"), stop=checked_index(stop, "stop"), reverse=bool(reverse))
-
-
-def _by_score(low: float | None, high: float | None) -> _Selection:
-    return _Selection(
-        b"" if low is None else pack_elements([checked_number(low, "low", finite=False)]),
-        END if high is None else pack_elements([checked_number(high, "high", finite=False)]) + END,
-    )
 
 
 def _member(member: Element) -> bytes:
     return packed_element(member, "member")
 
 
-def _count(number: Any, name: str) -> int:
-    if (count := checked_index(number, name)) is None or count < 0:
-        raise UsageError(f"{name} must be an integer of at least 0, not {short(number)}")
-    return count
+def _item(member: Element, score: float) -> tuple[bytes, float]:
+    return _member(member), checked_number(score, "a score", finite=False)
+
+
+def _scored(places: list[bytes]) -> list[Scored]:
+    return [(member, score) for score, member in map(unpack_elements, places)]
+
+
+def _conditions(if_absent: bool, if_present: bool, if_greater: bool, if_less: bool) -> int:
+    if (if_absent and (if_present or if_greater or if_less)) or (if_greater and if_less):
+        raise UsageError("cannot combine if_absent with another condition, or if_greater with if_less")
+    flags = {IF_ABSENT: if_absent, IF_PRESENT: if_present, IF_GREATER: if_greater, IF_LESS: if_less}
+    return sum(bit for bit, is_set in flags.items() if is_set)
 
 
 class SortedSetOperations(CollectionOperations):
@@ -65,20 +44,52 @@ class SortedSetOperations(CollectionOperations):
     _PREFIX = "sorted"
 
     @operation
-    def add(self, member: Element, score: float = 0) -> Generator[Step, Any, None]:
-        """Add `member` with `score`, or change its score.
+    def add(
+        self,
+        member: Element,
+        score: float = 0,
+        *,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_greater: bool = False,
+        if_less: bool = False,
+    ) -> Generator[Step, Any, bool | None]:
+        """Add `member` or change its score. Return whether it is new, or if there is a condition, whether that held.
 
-        >>> kv.sorted_set("scores").add("ada", 30)
+        `if_absent` only adds, and `if_present` never does. With `if_greater` or `if_less`, a score only rises or falls.
+
+        >>> kv.sorted_set("scores").add("ada", 30), kv.sorted_set("scores").add("ada", 20, if_greater=True)
+        (True, False)
         """
-        return self._update([(member, score)])
+        if conditions := _conditions(if_absent, if_present, if_greater, if_less):
+            *_, skipped = yield from self._call("add", [_item(member, score)], conditions, is_required=True)
+            return not skipped
+        new = yield from self._call("update", [_item(member, score)], is_blind=True)
+        return None if new is None else bool(new)
 
     @operation
-    def update(self, scores: Any) -> Generator[Step, Any, None]:
-        """Add the members of a mapping from members to scores, or of an iterable of such pairs.
+    def update(
+        self,
+        scores: Any,
+        *,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_greater: bool = False,
+        if_less: bool = False,
+        count_changed: bool = False,
+    ) -> Generator[Step, Any, int | None]:
+        """Do what `add` does for a mapping from members to scores, or for pairs. Return how many members are new.
+
+        With `count_changed`, also count those whose score has changed.
 
         >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20})
+        2
         """
-        return self._update(pairs_of(scores))
+        items = [_item(member, score) for member, score in pairs_of(scores)]
+        if (conditions := _conditions(if_absent, if_present, if_greater, if_less)) or count_changed:
+            counts = yield from self._call_in_parts("add", items, conditions)
+            return sum(new + moved * bool(count_changed) for new, moved, _ in counts)
+        return total_of((yield from self._call_in_parts("update", items, is_blind=True)))
 
     @operation
     def incr(self, member: Element, by: float = 1) -> Plan[Any]:
@@ -97,6 +108,27 @@ class SortedSetOperations(CollectionOperations):
         0
         """
         return sum((yield from self._call_in_parts("remove", list(map(_member, members)))))
+
+    @operation
+    def pop_min(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored]]:
+        """Remove and return (member, score) for up to `n` members with the lowest scores, lowest first.
+
+        It is one request, so it returns at most one page. If the set is empty, wait up to `timeout_s` seconds for a
+        member, or indefinitely if it is None. The list is empty if there is none by then.
+
+        >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20}), kv.sorted_set("scores").pop_min()
+        (2, [('bob', 20)])
+        """
+        return self._pop_end(n, timeout_s, reverse=False)
+
+    @operation
+    def pop_max(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored]]:
+        """Do what `pop_min` does with the highest scores.
+
+        >>> kv.sorted_set("scores").pop_max(timeout_s=0.01)
+        []
+        """
+        return self._pop_end(n, timeout_s, reverse=True)
 
     @operation
     def score(self, member: Element) -> Plan[Any]:
@@ -119,11 +151,11 @@ class SortedSetOperations(CollectionOperations):
     def top(self, n: int) -> Generator[Step, Any, list[Scored]]:
         """Return (member, score) for the `n` members with the highest scores, highest first.
 
-        >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
+        >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
         >>> kv.sorted_set("scores").top(2)
         [('ada', 30), ('eve', 25)]
         """
-        return self._read(_by_rank(0, _count(n, "n"), True))
+        return self._read(by_rank(0, checked_count(n, "n"), True))
 
     @operation
     def rank(self, member: Element, *, reverse: bool = False) -> Plan[int | None]:
@@ -131,7 +163,7 @@ class SortedSetOperations(CollectionOperations):
 
         The lowest score has rank 0, as in Redis. With `reverse`, the highest has, which is the index in `top`.
 
-        >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
+        >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
         >>> kv.sorted_set("scores").rank("ada"), kv.sorted_set("scores").rank("ada", reverse=True)
         (2, 0)
         """
@@ -143,33 +175,85 @@ class SortedSetOperations(CollectionOperations):
     ) -> Generator[Step, Any, list[Scored]]:
         """Return (member, score) for the ranks of the slice `start:stop`. `reverse` is as for `rank`.
 
-        >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
+        >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
         >>> kv.sorted_set("scores").range_by_rank(1, 3, reverse=True)
         [('eve', 25), ('bob', 20)]
         """
-        return self._read(_by_rank(start, stop, reverse))
+        return self._read(by_rank(start, stop, reverse))
 
     @operation
     def range_by_score(
-        self, low: float | None = None, high: float | None = None, *, reverse: bool = False, limit: int | None = None
+        self,
+        low: float | None = None,
+        high: float | None = None,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        offset: int = 0,
+        exclude_low: bool = False,
+        exclude_high: bool = False,
     ) -> Generator[Step, Any, list[Scored]]:
-        """Return (member, score) for up to `limit` members with `low <= score <= high`, lowest first unless `reverse`.
+        """Return (member, score) for the members with `low <= score <= high`, lowest first unless `reverse`.
 
-        >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
-        >>> kv.sorted_set("scores").range_by_score(20, 25)
+        Skip the first `offset`, and return at most `limit`. `exclude_low` and `exclude_high` turn `<=` into `<`.
+
+        >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
+        >>> kv.sorted_set("scores").range_by_score(20, 30, exclude_high=True)
         [('bob', 20), ('eve', 25)]
         """
-        stop = None if limit is None else _count(limit, "limit")
-        return self._read(_by_score(low, high)._replace(stop=stop, reverse=bool(reverse)))
+        return self._read(by_score(low, high, exclude_low, exclude_high).sliced(offset, limit, reverse))
 
     @operation
-    def count(self, low: float | None = None, high: float | None = None) -> Plan[int]:
-        """Return the number of members with `low <= score <= high`.
+    def range_by_member(
+        self,
+        low: Element | None = None,
+        high: Element | None = None,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        offset: int = 0,
+        exclude_low: bool = False,
+        exclude_high: bool = False,
+    ) -> Generator[Step, Any, list[Scored]]:
+        """Do what `range_by_score` does, but compare and order by the members, whatever their scores.
+
+        >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
+        >>> kv.sorted_set("scores").range_by_member("a", "c")
+        [('ada', 30), ('bob', 20)]
+        """
+        return self._read(by_member(low, high, exclude_low, exclude_high).sliced(offset, limit, reverse))
+
+    @operation
+    def count(
+        self,
+        low: float | None = None,
+        high: float | None = None,
+        *,
+        exclude_low: bool = False,
+        exclude_high: bool = False,
+    ) -> Plan[int]:
+        """Return the number of members in `range_by_score`.
 
         >>> kv.sorted_set("scores").count(high=0)
         0
         """
-        return self._plan("count", *_by_score(low, high)[:2])
+        return self._plan("count", *by_score(low, high, exclude_low, exclude_high)[:2])
+
+    @operation
+    def count_by_member(
+        self,
+        low: Element | None = None,
+        high: Element | None = None,
+        *,
+        exclude_low: bool = False,
+        exclude_high: bool = False,
+    ) -> Plan[int]:
+        """Return the number of members in `range_by_member`.
+
+        >>> kv.sorted_set("scores").count_by_member("a", "c")
+        0
+        """
+        return self._plan("count_members", *by_member(low, high, exclude_low, exclude_high)[:2])
 
     @operation
     def remove_by_rank(
@@ -177,54 +261,87 @@ class SortedSetOperations(CollectionOperations):
     ) -> Generator[Step, Any, int]:
         """Remove what `range_by_rank` returns, and return the number of members removed.
 
-        >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
+        >>> new = kv.sorted_set("scores").update({"ada": 30, "bob": 20, "eve": 25})
         >>> kv.sorted_set("scores").remove_by_rank(2, reverse=True)  # keep the top two
         1
         """
-        return self._remove(_by_rank(start, stop, reverse))
+        return self._remove(by_rank(start, stop, reverse))
 
     @operation
-    def remove_by_score(self, low: float | None = None, high: float | None = None) -> Generator[Step, Any, int]:
-        """Remove the members with `low <= score <= high`, and return their number.
+    def remove_by_score(
+        self,
+        low: float | None = None,
+        high: float | None = None,
+        *,
+        exclude_low: bool = False,
+        exclude_high: bool = False,
+    ) -> Generator[Step, Any, int]:
+        """Remove what `range_by_score` returns, and return the number of members removed.
 
         >>> kv.sorted_set("scores").remove_by_score(high=0)
         0
         """
-        return self._remove(_by_score(low, high))
+        return self._remove(by_score(low, high, exclude_low, exclude_high))
 
-    def _update(self, pairs: Any) -> Generator[Step, Any, None]:
-        rows = [(_member(member), checked_number(score, "a score", finite=False)) for member, score in pairs]
-        yield from self._call_in_parts("update", rows, is_blind=True)
+    @operation
+    def remove_by_member(
+        self,
+        low: Element | None = None,
+        high: Element | None = None,
+        *,
+        exclude_low: bool = False,
+        exclude_high: bool = False,
+    ) -> Generator[Step, Any, int]:
+        """Remove what `range_by_member` returns, and return the number of members removed.
 
-    def _read_page(self, selection: _Selection) -> Generator[Step, Any, Page]:
-        places, remaining = yield from self._call("page", *selection)
-        items = [unpack_elements(place)[::-1] for place in places]
-        return items, selection.after(places[-1], remaining) if remaining else None
+        >>> kv.sorted_set("scores").remove_by_member("a", "c")
+        0
+        """
+        return self._remove(by_member(low, high, exclude_low, exclude_high))
 
-    def _read(self, selection: _Selection | None) -> Generator[Step, Any, list[Scored]]:
-        found: list[Scored] = []
-        while selection is not None:
-            items, selection = yield from self._read_page(selection)
-            found += items
+    def _pop_end(self, n: int, timeout_s: Duration | None, *, reverse: bool) -> Procedure[list[Scored]]:
+        pop = partial(self._pop, "pop", checked_count(n, "n", 1), reverse, undo=self._put_back)
+        return _scored((yield from self._pop_within(timeout_s, pop)))
+
+    def _put_back(self, places: list[bytes]) -> Procedure[Any]:
+        items = [(place[NUMBER_BYTES:], unpack_elements(place[:NUMBER_BYTES])[0]) for place in places]
+        return self._call("add", items, IF_ABSENT)
+
+    def _places(self, selection: Selection) -> Procedure[list[bytes]]:
+        verb = "members" if selection.is_by_member else "page"
+        places, remaining = yield from self._call(verb, *selection.arguments)
+        found: list[bytes] = places
+        while remaining:
+            selection = selection.after(found[-1], remaining)
+            places, remaining = yield from self._call(verb, *selection.arguments)
+            found += places
         return found
 
-    def _remove(self, selection: _Selection) -> Generator[Step, Any, int]:
-        total: int = 0
-        while True:
-            try:
-                removed, place, remaining = yield from self._call("remove_page", *selection)
-            except ZkvError as error:
-                if total:
-                    self._owner._on_partial_failure(error)
-                raise
-            total += int(removed)
-            if not remaining:
-                return total
-            selection = selection.after(place, remaining)
+    def _read(self, selection: Selection) -> Procedure[list[Scored]]:
+        """Return the items of a selection. One whose score changes between two pages is returned at most once."""
+        items: dict[Any, Any] = {}
+        for member, score in _scored((yield from self._places(selection))):
+            items.setdefault(member, score)
+        return list(items.items())
 
-    def _next_page(self, cursor: _Selection | None) -> Generator[Step, Any, Page]:
-        items, cursor = yield from self._read_page(cursor or _Selection())
-        return [member for member, _ in items], cursor and cursor._replace(stop=None)
+    def _members(self) -> Procedure[list[Any]]:
+        """Return all members by score. Several pages are read by member, because a change of score moves none there."""
+        places, remaining = yield from self._call("page", *Selection().arguments)
+        if remaining:
+            try:
+                places = sorted((yield from self._places(Selection(is_by_member=True))))
+            except Unsupported:
+                return [member for member, _ in (yield from self._read(Selection()))]
+        return [member for member, _ in _scored(places)]
+
+    def _remove(self, selection: Selection) -> Procedure[int]:
+        verb = "remove_members" if selection.is_by_member else "remove_page"
+        total, place, remaining = yield from self._call(verb, *selection.arguments)
+        while remaining:
+            selection = selection.after(place, remaining)
+            removed, place, remaining = yield from self._continuing(self._call(verb, *selection.arguments))
+            total += removed
+        return int(total)
 
 
 class SortedSet(SortedSetOperations, Blocking):
@@ -234,6 +351,7 @@ class SortedSet(SortedSetOperations, Blocking):
 
     >>> scores = kv.sorted_set("scores")
     >>> scores.update({"ada": 30, "bob": 20})
+    2
     >>> "ada" in scores, len(scores), list(scores)
     (True, 2, ['bob', 'ada'])
     """
@@ -245,14 +363,17 @@ class SortedSet(SortedSetOperations, Blocking):
         return self.length()
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate()
+        return self._iterate(self._members)
 
 
 class AsyncSortedSet(SortedSetOperations, Awaiting):
-    """A `SortedSet` whose methods are coroutines. `async for` iterates over its members."""
+    """A `SortedSet` whose methods are coroutines. `async for` iterates over its members.
+
+    A pop that is cancelled lets its request finish, and puts back the members that have not been added again.
+    """
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self._iterate_async()
+        return self._iterate_async(self._members)
 
 
 bind(SortedSet, AsyncSortedSet)

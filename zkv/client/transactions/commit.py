@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Final
 
-from zkv.client.collections.calls import call_failure
+from zkv.client.collections.calls import call_failure, step_replies
 from zkv.client.namespaces import user_key
 from zkv.client.plans import Many, One, Step
 from zkv.client.transactions.decided import DecidedTransactions
@@ -223,6 +223,11 @@ class TransactionAttempt:
         index, details = reply.value
         op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
         namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
+        if op.op == operations.COLLECTION and op.operand and reply.status == wire.UNMET:
+            return ConditionFailed(
+                f"a call on {short(user_key(own_key))} has found no item, or its condition does not hold, so none of "
+                "the operations was executed"
+            )
         if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
             return call_failure(reply, own_key, self._map) or LockLost(
                 "the transaction has not committed, because its job was already completed, released or taken again"
@@ -240,25 +245,8 @@ def _lock_op(op: int) -> int:
     return operations.DELETE if op in operations.WRITES else operations.EXISTS
 
 
-def _final_version(reported: int, first_version: int) -> int:
-    """Return the version of an operation, given the version that its step has reported.
-
-    A write has no version until its step commits, so the step reports -n for its nth write. The writes of a step get
-    consecutive versions from `first_version` on. If that is 0, which means unknown, the result is 0 as well.
-    """
-    if reported >= 0:
-        return reported
-    write_number = -reported
-    return first_version + write_number - 1 if first_version else 0
-
-
 def _results(share: Share, reply: OpResult, first_version: int | None) -> dict[int, OpResult]:
     """Return the results of a share's operations. A write has the version 0 if `first_version` is unknown."""
     if not share.ops:
         return {}
-    step = steps.StepResult(*wire.unpack(reply.value))
-    first = first_version or step.first_version
-    return {
-        place: OpResult(status, _final_version(version, first), result, reply.source)
-        for place, (status, version, result) in zip(share.places, step.results, strict=True)
-    }
+    return dict(zip(share.places, step_replies(reply, first_version), strict=True))

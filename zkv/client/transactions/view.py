@@ -100,14 +100,15 @@ class TransactionView:
             self._seen[op.key] = op.value
 
     def _call_collection(
-        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False
+        self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = False, ttl_ms: int = 0
     ) -> Generator[Step, Any, Any]:
         """Return the result of a call on a collection, and buffer the call if it writes.
 
         The primary evaluates it after the buffered writes to that key, and evaluates all of them again at the commit.
         If the result is not needed, the call is only buffered, so that it conflicts with nothing.
         """
-        op, writes = Op(operations.COLLECTION, self._stored(key), wire.pack(call)), VERBS[call[0]].effect != READS
+        writes = VERBS[call[0]].effect != READS
+        op = Op(operations.COLLECTION, self._stored(key), wire.pack(call), 0, ttl_ms if writes else 0)
         if writes:
             self._check_writable(op.key)
         if not (writes or op.key in self._written):

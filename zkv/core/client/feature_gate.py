@@ -9,6 +9,8 @@ unpacks these values only while the cluster lacks a feature that one of them cou
 
 from __future__ import annotations
 
+from itertools import repeat
+
 from zkv.core import features, operations
 from zkv.core.client.calls import UNSUPPORTED, Call, Failure
 from zkv.core.keys import any_special
@@ -49,8 +51,8 @@ class FeatureGate:
         for op in sorted(self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)):
             if operations.FEATURE_OF[op] not in self._enabled:
                 return operations.FEATURE_OF[op]
-            for packed in call.values or ():
-                if lacking := features_within(op, packed) - self._enabled:
+            for packed, ttl_ms in zip(call.values or (), call.ttls or repeat(0), strict=False):
+                if lacking := features_within(op, packed, ttl_ms) - self._enabled:
                     return min(lacking)
         # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.
         return features.TRANSACTIONS if self.holds_tuples and call.shards is None and any_special(call.keys) else None

@@ -293,9 +293,11 @@ class FastPath:
     def try_call(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
         """Execute a COLLECTION that `try_write` has admitted, and reply when its shard has committed."""
         state = self.state
-        number, _, batch, watermark, deadline_ms, _, _, _, keys, (packed,), ack, _, _ = body
+        number, _, batch, watermark, deadline_ms, _, _, _, keys, (packed,), ack, _, ttls = body
         try:
-            calls = [[new_tuple(Op, (COLLECTION, keys[0], read_call(packed), 0, 0))]]
+            calls = [
+                [new_tuple(Op, (COLLECTION, keys[0], read_call(packed), 0, ONE_U64.unpack(ttls)[0] if ttls else 0))]
+            ]
         except wire.UNPARSABLE:
             return False
         if self.fragments.is_backlogged(source, state.now_ms):

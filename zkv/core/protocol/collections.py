@@ -29,12 +29,17 @@ HASH: Final = 1
 DEQUE: Final = 2
 SORTED_SET: Final = 3
 QUEUE: Final = 4
-KIND_NAMES: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted set", QUEUE: "queue"}
+SET: Final = 5
+KIND_NAMES: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted set", QUEUE: "queue", SET: "set"}
 
 MAX_ITEMS: Final = 4096
 """Maximum number of items that one call adds, removes or returns."""
 PAGE_BYTES: Final = 1024 * 1024
 """A call returns no further item once its result has this size."""
+MEMBER_BYTES: Final = 32 * 1024
+"""Any field or member of this size is allowed."""
+NAME_BYTES: Final = 2 * MEMBER_BYTES + 3
+"""Maximum size of a packed field or member. Packing doubles each NUL."""
 MAX_PRIORITY: Final = 100
 ID_BYTES: Final = 128
 """Maximum length of the id of a job, which is therefore never spilled to disk."""
@@ -87,6 +92,18 @@ def header_of(value: Any) -> Header | None:
 
 # --- calls ------------------------------------------------------------------------------------------------------------
 
+# The bits of the operand of a call in a step or a series
+ALONE: Final = 1
+"""The call is a whole operation of a pipeline. Its result is wanted, and it fails if it would need further calls."""
+REQUIRED: Final = 2
+"""The call fails with UNMET if it lacks the item that it needs, or if its condition does not hold."""
+
+# The bits of the conditions of `sorted.add`
+IF_ABSENT: Final = 1
+IF_PRESENT: Final = 2
+IF_GREATER: Final = 4
+IF_LESS: Final = 8
+
 Check = Callable[[Any], bool]
 
 
@@ -136,6 +153,14 @@ _MS: Final = _between(0, TTL_LIMIT_MS)
 _NAMES: Final = _many(_is_name)
 _CLAIMS: Final = _many(_row(_is_name, _COUNT))
 _END: Final = _optional(_INDEX)
+_REST: Final = _optional(_row(_between(0, 2**64 - 1), _is_bound, _is_bound))
+_SCORES: Final = _many(_row(_is_name, _is_score))
+_SELECTION: Final = _is_bound, _is_bound, _END, _END, _is_flag
+
+
+def _is_step(item: Any) -> bool:
+    return _INDEX(item) and item != 0
+
 
 READS: Final = 0
 CHANGES: Final = 1
@@ -155,27 +180,47 @@ class Verb(NamedTuple):
     """The feature that a client waits for before it sends the verb. The verbs of release 0.2 need none of their own."""
 
 
+_FULL: Final = features.FULL_COLLECTIONS
 VERBS: Final = {
     "hash.get": Verb(HASH, READS, (_is_name,)),
+    "hash.mget": Verb(HASH, READS, (_NAMES,), _FULL),
     "hash.contains": Verb(HASH, READS, (_is_name,)),
     "hash.page": Verb(HASH, READS, (_is_bound, _is_flag)),
     "hash.update": Verb(HASH, GROWS, (_many(_row(_is_name, _is_value)),)),
+    "hash.add": Verb(HASH, GROWS, (_is_name, _is_value), _FULL),
     "hash.setdefault": Verb(HASH, GROWS, (_is_name, _is_value)),
     "hash.incr": Verb(HASH, GROWS, (_is_name, _is_increment)),
     "hash.delete": Verb(HASH, CHANGES, (_NAMES,)),
     "hash.pop": Verb(HASH, POPS, (_optional(_is_name),)),
-    "deque.page": Verb(DEQUE, READS, (_END, _END, lambda step: _INDEX(step) and step != 0)),
+    "deque.page": Verb(DEQUE, READS, (_END, _END, _is_step)),
+    "deque.scan": Verb(DEQUE, READS, (_END, _END, _is_step, _REST), _FULL),
+    "deque.index": Verb(DEQUE, READS, (_is_value, _END, _END, _REST), _FULL),
+    "deque.count": Verb(DEQUE, READS, (_is_value, _REST), _FULL),
+    "deque.insert": Verb(DEQUE, GROWS, (_INDEX, _is_value, _optional(_COUNT)), _FULL),
     "deque.push": Verb(DEQUE, GROWS, (_many(_is_value), _is_flag, _optional(_COUNT))),
     "deque.replace": Verb(DEQUE, GROWS, (_INDEX, _is_value)),
     "deque.pop": Verb(DEQUE, POPS, (_is_flag,)),
+    "deque.pop_many": Verb(DEQUE, POPS, (_is_flag, _COUNT), _FULL),
+    "deque.remove": Verb(DEQUE, CHANGES, (_is_value, _optional(_COUNT), _is_flag, _REST), _FULL),
+    "deque.trim": Verb(DEQUE, CHANGES, (_END, _END, _optional(_row(_REST, _REST))), _FULL),
+    "set.contains": Verb(SET, READS, (_NAMES,), _FULL),
+    "set.page": Verb(SET, READS, (_is_bound,), _FULL),
+    "set.add": Verb(SET, GROWS, (_NAMES,), _FULL),
+    "set.discard": Verb(SET, CHANGES, (_NAMES,), _FULL),
+    "set.pop": Verb(SET, POPS, (_COUNT,), _FULL),
     "sorted.score": Verb(SORTED_SET, READS, (_is_name,)),
     "sorted.rank": Verb(SORTED_SET, READS, (_is_name, _is_flag)),
     "sorted.count": Verb(SORTED_SET, READS, (_is_bound, _is_bound)),
-    "sorted.page": Verb(SORTED_SET, READS, (_is_bound, _is_bound, _END, _END, _is_flag)),
-    "sorted.update": Verb(SORTED_SET, GROWS, (_many(_row(_is_name, _is_score)),)),
+    "sorted.page": Verb(SORTED_SET, READS, _SELECTION),
+    "sorted.count_members": Verb(SORTED_SET, READS, (_is_bound, _is_bound), _FULL),
+    "sorted.members": Verb(SORTED_SET, READS, _SELECTION, _FULL),
+    "sorted.add": Verb(SORTED_SET, GROWS, (_SCORES, _between(0, 15)), _FULL),
+    "sorted.update": Verb(SORTED_SET, GROWS, (_SCORES,)),
     "sorted.incr": Verb(SORTED_SET, GROWS, (_is_name, _is_increment)),
     "sorted.remove": Verb(SORTED_SET, CHANGES, (_NAMES,)),
-    "sorted.remove_page": Verb(SORTED_SET, CHANGES, (_is_bound, _is_bound, _END, _END, _is_flag)),
+    "sorted.remove_page": Verb(SORTED_SET, CHANGES, _SELECTION),
+    "sorted.remove_members": Verb(SORTED_SET, CHANGES, _SELECTION, _FULL),
+    "sorted.pop": Verb(SORTED_SET, POPS, (_COUNT, _is_flag), _FULL),
     "queue.counts": Verb(QUEUE, READS),
     "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),
     "queue.page": Verb(QUEUE, READS, (_is_bound,)),
@@ -192,9 +237,17 @@ VERBS: Final = {
     "queue.revive": Verb(QUEUE, CHANGES, (_CLAIMS,)),
     "queue.done": Verb(QUEUE, CHANGES, (_CLAIMS, _is_flag)),
 }
-PREFIX_OF: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted", QUEUE: "queue"}
-VERBS.update({f"{prefix}.length": Verb(kind, READS) for kind, prefix in PREFIX_OF.items()})
-VERBS.update({f"{prefix}.clear": Verb(kind, CHANGES) for kind, prefix in PREFIX_OF.items()})
+PREFIX_OF: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted", QUEUE: "queue", SET: "set"}
+VERBS.update(
+    (f"{prefix}.{name}", Verb(kind, effect, feature=_FULL if kind == SET else ""))
+    for name, effect in (("length", READS), ("clear", CHANGES))
+    for kind, prefix in PREFIX_OF.items()
+)
+
+
+def verb_of(packed: bytes) -> str:
+    """Return the verb of a call that this process has packed: a short array, which begins with a short str."""
+    return packed[2 : 2 + packed[1] % 32].decode()
 
 
 def read_call(packed: Any) -> list[Any]:

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import xxhash
 
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition_prefix
 from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
 from zkv.core.protocol import wire
@@ -25,13 +25,15 @@ from zkv.core.protocol.codegen import (
     number_up_to,
     with_optional_last,
 )
-from zkv.core.protocol.collections import FORGED_HEADER, VERBS, is_header, read_call
+from zkv.core.protocol.collections import FORGED_HEADER, VERBS, is_header, read_call, verb_of
 from zkv.core.protocol.messages import CODECS
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import shard_of
 
 STEP_BYTES: Final = 2 * TRANSACTION_BYTES
 """Maximum size of a packed step. The excess over the size of its keys and values covers their encoding."""
+SERIES_OPS: Final = 256
+"""Maximum number of operations in the value of a SERIES."""
 
 _Key = Annotated[str | bytes, FieldCodec(test="type({0}) in (str, bytes)")]
 
@@ -80,12 +82,22 @@ class TransactionStep(NamedTuple):
 
 
 class StepResult(NamedTuple):
-    """The result of ATOMIC and PREPARE. If an operation fails, the result is [its index, the details] instead."""
+    """The result of ATOMIC, PREPARE and a series. If a step fails, its result is [index of an operation, details]."""
 
     first_version: int
     """The version of the step's first write, which the others follow, or 0 if the writes are only prepared."""
     results: Sequence[tuple[int, int, Any]]
     """(status, version, result) of each operation. The version -n stands for that of the step's nth write."""
+
+    def version_of(self, reported: int) -> int:
+        """Return the version of an operation, or 0 for a write if `first_version` is unknown.
+
+        A write has no version until its step commits. The writes then get consecutive versions.
+        """
+        if reported >= 0:
+            return reported
+        write_number = -reported
+        return self.first_version + write_number - 1 if self.first_version else 0
 
 
 class DraftCall(NamedTuple):
@@ -155,25 +167,31 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
     return step._replace(ops=list(map(_checked, ops)))
 
 
-def features_within(op: int, packed: bytes) -> set[str]:
+def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:
     """Return the features of the operations and verbs in the value that this client has packed for `op`."""
-    rows: list[tuple[int, Any]]
+    ops: Sequence[Op]
     if op == operations.COLLECTION:
-        rows = [(op, packed)]
+        ops = [Op(op, "", packed, 0, ttl_ms)]
     elif op in operations.STEPS:
-        rows = [(inner.op, inner.value) for inner in CODECS[TransactionStep].decode(wire.unpack(packed)).ops]
+        ops = CODECS[TransactionStep].decode(wire.unpack(packed)).ops
+    elif op in operations.ALL_SERIES:
+        ops = [Op(inner, "", *arguments) for inner, *arguments in wire.unpack(packed)]
     else:
         value = wire.unpack(packed)
-        rows = [(inner, call) for inner, call, _ in (value[2] if op == operations.DRAFT else value)]
-    verbs = {wire.unpack(call)[0] for inner, call in rows if inner == operations.COLLECTION}
-    needed = {operations.FEATURE_OF.get(inner, "") for inner, _ in rows} | {VERBS[verb].feature for verb in verbs}
+        ops = [Op(inner, "", call, 0, ttl) for inner, call, ttl in (value[2] if op == operations.DRAFT else value)]
+    calls = [inner for inner in ops if inner.op == operations.COLLECTION]
+    needed = {operations.FEATURE_OF.get(inner.op, "") for inner in ops}
+    needed.update(VERBS[verb_of(call.value)].feature for call in calls)
+    needed.update(features.FULL_COLLECTIONS for call in calls if call.operand or call.ttl_ms)
     return needed - {""}
 
 
-def read_collection_ops(op: int | bytes, key: Any, packed: Any) -> list[Op] | DraftCall:
-    """Return the operations in the value of a COLLECTION, EVALUATE or DRAFT. Raises one of `wire.UNPARSABLE`."""
+def read_collection_ops(op: int | bytes, key: Any, packed: Any, ttl_ms: int = 0) -> list[Op] | DraftCall:
+    """Return the operations in the value of an operation of the kind "collection". Raises one of `wire.UNPARSABLE`."""
     if op == operations.COLLECTION:
-        return [Op(operations.COLLECTION, key, read_call(packed))]
+        return [Op(operations.COLLECTION, key, read_call(packed), 0, ttl_ms)]
+    if op in operations.ALL_SERIES:
+        return _read_series(key, packed)
     value = wire.unpack_foreign(packed) if type(packed) is bytes and len(packed) <= STEP_BYTES else None
     if op == operations.EVALUATE:
         return _read_rows(key, value, 0)
@@ -181,6 +199,13 @@ def read_collection_ops(op: int | bytes, key: Any, packed: Any) -> list[Op] | Dr
     if type(transaction) is not bytes or len(transaction) > TRANSACTION_ID_BYTES or type(start) is not int or start < 0:
         raise Malformed(f"invalid DRAFT: expected a transaction id, an index and operations in {STEP_BYTES} bytes")
     return DraftCall(transaction, start, _read_rows(key, rows, start), len(packed))
+
+
+def _read_series(key: Any, packed: Any) -> list[Op]:
+    rows = wire.unpack_foreign(packed) if type(packed) is bytes else None
+    if type(rows) is not list or not 0 < len(rows) <= SERIES_OPS:
+        raise Malformed(f"invalid series: expected 1 to {SERIES_OPS} operations")
+    return [_checked(CODECS[Op].decode([inner, key, value, operand, ttl_ms])) for inner, value, operand, ttl_ms in rows]
 
 
 def _read_rows(key: Any, rows: Any, start: int) -> list[Op]:

@@ -32,7 +32,7 @@ def rule_50_calls_ignore_locks(patch: Patch) -> None:
 @transaction_mutation
 def rule_50_empty_pop_reported_as_done(patch: Patch) -> None:
     """A call that changes nothing has the status OK, which a client accepts from an old attempt."""
-    patch.edit(CollectionExecutor, "_execute", "raise Failed(wire.UNMET, packed)", "return packed")
+    patch.edit(CollectionExecutor, "_stage_and_apply", "raise Failed(wire.UNMET, packed)", "return packed")
 
 
 @transaction_mutation
@@ -68,7 +68,8 @@ def rule_50_draft_keeps_the_last_call(patch: Patch) -> None:
 @transaction_mutation
 def rule_51_generation_repeats(patch: Patch) -> None:
     """A collection gets the same generation whenever it is created."""
-    patch.edit(Staging, "_call", "self._new_generation()", "int.from_bytes(repr(step_op.key).encode()) % (2**61 - 1)")
+    repeated = "Header(verb.kind, int.from_bytes(repr(step_op.key).encode()) % (2**61 - 1), 0, 0)"
+    patch.edit(Staging, "_call", "self._open(verb, header)", f"self._open(verb, header or {repeated})")
 
 
 @transaction_mutation
@@ -112,5 +113,5 @@ def rule_53_claims_not_compared(patch: Patch) -> None:
 @transaction_mutation
 def rule_53_claims_restart(patch: Patch) -> None:
     """Each generation of a queue numbers its claims from 1."""
-    patch.edit(Staging, "_call", "generation % 2**62", "0")
+    patch.edit(Staging, "_open", "generation % 2**62", "0")
     patch.set(queues, "_next_claim", queues._next_number)

@@ -58,7 +58,7 @@ def unseen_repeated_fields_counted_twice(patch: Patch) -> None:
 @transaction_mutation
 def unseen_wrong_end_trimmed(patch: Patch) -> None:
     """A full deque always discards its left end, even after `appendleft`."""
-    _edit_verb(patch, deques, "deque.push", "left=not left", "left=True")
+    _edit_verb(patch, deques, "deque.push", "reverse=left", "reverse=False")
 
 
 @transaction_mutation

@@ -5,19 +5,23 @@ Members are named here by their *suffix*: their key without the prefix that the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from zkv.core.keys import member_prefix
+from zkv.core.keys import END, member_prefix
 from zkv.core.node.collections.member_order import MemberOrder
-from zkv.core.node.serving.validation import is_too_large
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
+from zkv.core.operations import exceeds
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, Header
+from zkv.core.protocol.collections import MAX_ITEMS, NAME_BYTES, PAGE_BYTES, Header
 
 ITEM_WORK_BYTES: Final = 64
 """Handling one item counts as copying this many bytes."""
+FIRST: Final = b"\0"
+"""The lowest suffix after that of the anchor. Appended to a suffix, it gives the lowest one after that."""
+_RUN_ITEMS: Final = 128
+"""A page is selected in runs of this many suffixes, because a single suffix can be long."""
 _UNSTAGED: Final = object()
 
 
@@ -26,6 +30,16 @@ class CallFailed(Exception):
 
     def __init__(self, status: int) -> None:
         self.status = status
+
+
+def leading_page(suffixes: Iterable[bytes]) -> list[bytes]:
+    """Return the first suffixes that fit into a page, and at least one."""
+    found, size = [], 0
+    for suffix in suffixes:
+        found.append(suffix)
+        if (size := size + len(suffix)) >= PAGE_BYTES:
+            break
+    return found
 
 
 class Collection:
@@ -38,6 +52,10 @@ class Collection:
     """The size of the values that the current call has read."""
     is_cleared = False
     """Whether a call has discarded the whole generation."""
+    is_unmet = False
+    """Whether the current call lacks the item that it needs, or its condition does not hold (`REQUIRED`)."""
+    is_partial = False
+    """Whether the current call has left a part of its items to further calls (`ALONE`)."""
     _work_bytes = 0
     _order: MemberOrder | None = None
     """Created by the first search that needs it."""
@@ -72,6 +90,7 @@ class Collection:
         """Start a call. The items in its arguments count as work."""
         self._replaced, self._before = {}, (self.length, self.cursor)
         self.copied_bytes = self._work_bytes = 0
+        self.is_unmet = self.is_partial = False
         for argument in arguments:
             if type(argument) is list:
                 self._work_bytes += ITEM_WORK_BYTES * len(argument)
@@ -97,6 +116,11 @@ class Collection:
                 self._staged[suffix] = value
         self._unordered += self._replaced
         self._replaced, (self.length, self.cursor), self.is_cleared = {}, self._before, False
+
+    def clear(self) -> int:
+        """Discard the whole generation, and return its number of items."""
+        self.is_cleared = self.length > 0
+        return self.length
 
     # --- single members -----------------------------------------------------------------------------------------------
 
@@ -142,9 +166,15 @@ class Collection:
         """Stage the deletion of a member that exists."""
         self.put(suffix, None)
 
+    def delete_items(self, suffixes: Sequence[bytes]) -> None:
+        """Stage the deletion of distinct members that exist, each of which is a whole item."""
+        for suffix in suffixes:
+            self.put(suffix, None)
+        self.length -= len(suffixes)
+
     def check_size(self, name: bytes, value: Any) -> None:
-        """Raise `CallFailed` if a client's field, member or value exceeds the cluster's limits for keys and values."""
-        if is_too_large(self.state.settings, name, value):
+        """Raise `CallFailed` if a client's field or member is too long, or its value exceeds the cluster's limit."""
+        if len(name) > NAME_BYTES or exceeds(value, self.state.settings.value_limit_bytes):
             raise CallFailed(wire.TOO_LARGE)
 
     # --- members in order ---------------------------------------------------------------------------------------------
@@ -164,6 +194,25 @@ class Collection:
         found = self._store.collections.members.suffixes(self._shard, self.prefix, low, high, limit, reverse)
         self._work_bytes += ITEM_WORK_BYTES * len(found)
         return found
+
+    def page(self, low: bytes, high: bytes, limit: int = MAX_ITEMS, *, reverse: bool = False) -> list[bytes]:
+        """Do what `select` does, but return only the suffixes that fit into a page."""
+        found: list[bytes] = []
+        size, limit = 0, min(limit, MAX_ITEMS)
+        while size < PAGE_BYTES and (wanted := min(_RUN_ITEMS, limit - len(found))):
+            run = self.select(low, high, wanted, reverse=reverse)
+            found += run
+            size += sum(map(len, run))
+            if len(run) < wanted:
+                break
+            low, high = (low, run[-1]) if reverse else (run[-1] + FIRST, high)
+        self._work_bytes += size
+        return found if size < PAGE_BYTES else leading_page(found)
+
+    def continues_after(self, page: Sequence[bytes]) -> bool:
+        """Return whether a member follows a page in ascending order, and record that in `is_partial`."""
+        self.is_partial = bool(page and self.select(page[-1] + FIRST, END, 1))
+        return self.is_partial
 
     def count(self, low: bytes, high: bytes) -> int:
         """Return the number of members from `low` up to but excluding `high`."""

@@ -1,59 +1,237 @@
-"""The verbs of a deque. Each member is a position with its value; the header has the first position."""
+"""The verbs of a deque. Each member is a *position* with its value, and the positions sort in the order of the items.
+
+A position is a number in 8 bytes. That of an item which was inserted between two others may continue with a fraction.
+Invariant: an item keeps its position for as long as it stays. An operation that takes several calls therefore names
+the *rest* of its items by their positions, and meets each item that stays once, whatever happens between the calls.
+
+Nodes of zkv 0.2 compute positions from the header's cursor, which is that of the first item. The verbs that they know
+leave no gaps.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
-from zkv.core.node.collections.collection import Collection
+from zkv.core.keys import END
+from zkv.core.node.collections.collection import FIRST, Collection, leading_page
 from zkv.core.protocol.collections import MAX_ITEMS
 
+_NUMBER_BYTES: Final = 8
+_ZERO: Final = 2**62
+"""The number in the position whose cursor is 0."""
+_DIGIT_BYTES: Final = 4
+"""A fraction grows by this many bytes when there is no room between two positions."""
+_STRIDE: Final = 2**16
 
-def _suffix(deque: Collection, index: int) -> bytes:
-    return (deque.cursor + index + 2**62).to_bytes(8)
+Rest = tuple[int, bytes, bytes]
+"""(generation, low, high): the items from the position `low` up to but excluding `high`."""
+
+
+# --- positions --------------------------------------------------------------------------------------------------------
+
+
+def _position(cursor: int) -> bytes:
+    return (cursor + _ZERO).to_bytes(_NUMBER_BYTES)
+
+
+def _cursor(position: bytes) -> int:
+    return int.from_bytes(position[:_NUMBER_BYTES]) - _ZERO
+
+
+def _between(low: bytes, high: bytes) -> bytes:
+    """Return a position between two others.
+
+    The longer one is probably the latest insert. Staying close to it leaves room for a run of inserts on its other
+    side, which halving the gap would use up after 32.
+    """
+    width = max(len(low), len(high))
+    start, end = (int.from_bytes(position.ljust(width, b"\0")) for position in (low, high))
+    if end - start == 1:
+        return start.to_bytes(width) + b"\x80".ljust(_DIGIT_BYTES, b"\0")
+    step = (end - start) // 2 if len(low) == len(high) else min((end - start) // 2, _STRIDE)
+    return (start + step if len(low) > len(high) else end - step).to_bytes(width)
+
+
+def _at(deque: Collection, index: int) -> bytes:
+    """Return the position of an item, which must exist."""
+    if index in (0, deque.length - 1):
+        return deque.select(FIRST, END, 1, reverse=index > 0)[0]
+    return deque.nth(FIRST, index)
+
+
+def _positions(deque: Collection, indices: range) -> list[bytes]:
+    """Return the positions of the first of `indices` that fit into a page."""
+    indices = indices[:MAX_ITEMS]
+    if len(indices) < 2 or abs(indices.step) > 1:
+        return leading_page(_at(deque, index) for index in indices)
+    first = _at(deque, indices.start)
+    bounds = (first, END) if indices.step > 0 else (FIRST, first + b"\0")
+    return deque.page(*bounds, len(indices), reverse=indices.step < 0)
+
+
+def _indices(deque: Collection, wanted: slice, rest: Rest | None) -> range:
+    """Return the indices of a slice, or if an earlier call has begun with it, those of its rest."""
+    if rest is None:
+        return range(deque.length)[wanted]
+    generation, low, high = rest
+    first, low = deque.count(FIRST, low), max(low, FIRST)
+    return range(first, first + deque.count(low, high) if generation == deque.generation else 0)[:: wanted.step]
+
+
+def _rest(deque: Collection, indices: range) -> Rest | None:
+    """Return how a later call finds the items at `indices`, or None if there are none."""
+    if not indices:
+        return None
+    deque.is_partial = True
+    low, high = sorted((indices[0], indices[-1]))
+    return deque.generation, _at(deque, low), _at(deque, high) + b"\0"
+
+
+def _read(deque: Collection, indices: range) -> tuple[list[bytes], list[Any]]:
+    """Return the positions and the values of the first of `indices` that fit into a page."""
+    positions = _positions(deque, indices)
+    values = deque.values(positions)
+    return positions[: len(values)], values
+
+
+def _delete(deque: Collection, positions: Sequence[bytes]) -> None:
+    deque.delete_items(positions)
+    if positions and deque.length and _cursor(min(positions)) == deque.cursor:
+        deque.cursor = _cursor(_at(deque, 0))
+
+
+def _from_end(deque: Collection, count: int, *, left: bool) -> range:
+    return range(deque.length)[:: 1 if left else -1][:count]
+
+
+# --- reads ------------------------------------------------------------------------------------------------------------
 
 
 def page(deque: Collection, start: int | None, stop: int | None, step: int) -> tuple[list[Any], int | None]:
     """Return the first values of a slice, and the index at which the slice continues, or None."""
     indices = range(deque.length)[start:stop:step]
-    values = deque.values([_suffix(deque, index) for index in indices[:MAX_ITEMS]])
-    return values, indices[len(values)] if len(values) < len(indices) else None
+    values = _read(deque, indices)[1]
+    deque.is_unmet, deque.is_partial = not indices, len(values) < len(indices)
+    return values, indices[len(values)] if deque.is_partial else None
 
 
-def push(deque: Collection, values: Sequence[Any], left: bool, maxlen: int | None) -> None:
-    """Add values at one end, and discard the items beyond `maxlen` at the other.
+def scan(
+    deque: Collection, start: int | None, stop: int | None, step: int, rest: Rest | None
+) -> tuple[list[Any], Rest | None]:
+    """Return the next values of a slice, and its rest."""
+    indices = _indices(deque, slice(start, stop, step), rest)
+    values = _read(deque, indices)[1]
+    return values, _rest(deque, indices[len(values) :])
+
+
+def index(
+    deque: Collection, value: Any, start: int | None, stop: int | None, rest: Rest | None
+) -> tuple[int | None, Rest | None]:
+    """Search the next page of a slice. Return the first index of `value` or None, and the rest."""
+    indices = _indices(deque, slice(start, stop), rest)
+    values = _read(deque, indices)[1]
+    if value in values:
+        return indices[values.index(value)], None
+    deque.is_unmet = True
+    return None, _rest(deque, indices[len(values) :])
+
+
+def count(deque: Collection, value: Any, rest: Rest | None) -> tuple[int, Rest | None]:
+    """Return how often `value` occurs in the next page, and the rest."""
+    values, rest = scan(deque, None, None, 1, rest)
+    return values.count(value), rest
+
+
+# --- writes -----------------------------------------------------------------------------------------------------------
+
+
+def push(deque: Collection, values: Sequence[Any], left: bool, maxlen: int | None) -> int:
+    """Add values at one end, discard the items beyond `maxlen` at the other, and return the new length.
 
     A deque that was much longer than `maxlen` shrinks by at most `MAX_ITEMS` in each call.
     """
     for value in values:
         deque.check_size(b"", value)
-        deque.cursor -= left
-        deque.put(_suffix(deque, 0 if left else deque.length), value)
-        deque.length += 1
-    if maxlen is not None:
-        for _ in range(min(deque.length - maxlen, len(values) + MAX_ITEMS)):
-            _discard(deque, left=not left)
+    cursor = deque.cursor - 1 if left else _cursor(_at(deque, deque.length - 1)) + 1 if deque.length else deque.cursor
+    if maxlen is not None and (excess := deque.length + len(values) - maxlen) > 0:
+        _delete(deque, deque.select(FIRST, END, min(excess, len(values) + MAX_ITEMS), reverse=left))
+        values = values if deque.length else values[max(0, len(values) - maxlen) :]
+    for offset, value in enumerate(values):
+        deque.put(_position(cursor - offset if left else cursor + offset), value)
+    if left or not deque.length:
+        deque.cursor = cursor + 1 - len(values) if left else cursor
+    deque.length += len(values)
+    return deque.length
 
 
-def _discard(deque: Collection, *, left: bool) -> None:
-    deque.delete(_suffix(deque, 0 if left else deque.length - 1))
-    deque.cursor += left
-    deque.length -= 1
+def insert(deque: Collection, index: int, value: Any, maxlen: int | None) -> int | None:
+    """Add a value before an index, and return the new length. Return None if the deque has `maxlen` items."""
+    if maxlen is not None and deque.length >= maxlen:
+        deque.is_unmet = True
+        return None
+    index = len(range(deque.length)[:index])
+    if index in (0, deque.length):
+        return push(deque, [value], index == 0, None)
+    position = _between(_at(deque, index - 1), _at(deque, index))
+    deque.check_size(position, value)
+    deque.put(position, value)
+    deque.length += 1
+    return deque.length
 
 
 def replace(deque: Collection, index: int, value: Any) -> bool:
     """Replace the item at an index, and return whether there is one."""
     deque.check_size(b"", value)
-    if not -deque.length <= index < deque.length:
-        return False
-    deque.put(_suffix(deque, index % deque.length), value)
-    return True
+    deque.is_unmet = not -deque.length <= index < deque.length
+    if not deque.is_unmet:
+        deque.put(_at(deque, index % deque.length), value)
+    return not deque.is_unmet
 
 
 def pop(deque: Collection, left: bool) -> Any:
     """Remove and return the item at one end, or return None."""
-    if not deque.length:
+    if not (ends := deque.select(FIRST, END, 1 + left, reverse=not left)):
+        deque.is_unmet = True
         return None
-    value = deque.get(_suffix(deque, 0 if left else deque.length - 1))
-    _discard(deque, left=left)
+    value = deque.get(ends[0])
+    deque.delete_items(ends[:1])
+    deque.cursor = _cursor(ends[-1]) if left else deque.cursor
     return value
+
+
+def pop_many(deque: Collection, left: bool, most: int) -> list[Any]:
+    """Remove and return a page of up to `most` items from one end, the outermost first."""
+    positions, values = _read(deque, _from_end(deque, most, left=left))
+    _delete(deque, positions)
+    return values
+
+
+def remove(
+    deque: Collection, value: Any, most: int | None, reverse: bool, rest: Rest | None
+) -> tuple[int, Rest | None]:
+    """Remove `value` up to `most` times from the next page. Return how often it was removed, and the rest."""
+    indices = _indices(deque, slice(None, None, -1 if reverse else 1), rest)
+    positions, values = _read(deque, indices)
+    found = [position for position, item in zip(positions, values, strict=True) if item == value][:most]
+    rest = None if len(found) == most else _rest(deque, indices[len(values) :])
+    _delete(deque, found)
+    deque.is_unmet = not found
+    return len(found), rest
+
+
+def trim(
+    deque: Collection, start: int | None, stop: int | None, rests: Sequence[Rest | None] | None
+) -> tuple[int, list[Rest | None] | None]:
+    """Remove a page of the items outside a slice. Return their number, and the rests at the left and the right."""
+    if rests is not None:
+        left, right = (_indices(deque, slice(None), rest) if rest else range(0) for rest in rests)
+    elif kept := range(deque.length)[start:stop]:
+        left, right = range(kept.start), range(kept.stop, deque.length)
+    else:
+        return deque.clear(), None
+    at_left = _positions(deque, left)
+    at_right = _positions(deque, right[::-1][: MAX_ITEMS - len(at_left)])
+    remaining = [_rest(deque, left[len(at_left) :]), _rest(deque, right[::-1][len(at_right) :])]
+    _delete(deque, at_left + at_right)
+    return len(at_left) + len(at_right), remaining if any(remaining) else None

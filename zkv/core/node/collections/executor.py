@@ -1,14 +1,18 @@
-"""Execute COLLECTION, EVALUATE and DRAFT, the operations on one collection outside the commit of a transaction."""
+"""Execute the calls on a collection outside the commit of a transaction, and series.
+
+A *series* holds the operations of a pipeline on one key. It is applied as one write with one result, so no retry can
+change their order. The primary executes as many as it has time for, and the client sends the others again.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.limits import TRANSACTION_BYTES
+from zkv.core.limits import MIB, TRANSACTION_BYTES
 from zkv.core.node.collections.drafts import Draft, Drafts
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES, PendingReply
@@ -20,10 +24,14 @@ from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.node.transactions.step_executor import StepExecutor, Writer
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import CODE_POPPED
-from zkv.core.protocol.steps import DraftCall, Op
+from zkv.core.protocol.steps import DraftCall, Op, StepResult
 
 ROW_BYTES: Final = 1024
 """Writing an entry counts as copying this many bytes."""
+SERIES_OP_BYTES: Final = 2048
+"""The same for an operation of a series, apart from its entries."""
+SERIES_BYTES: Final = 2 * MIB
+"""A series ends after this much work. Its last call then still fits into `MAX_ROWS`."""
 DRAFT_ROW_BYTES: Final = 512
 """Memory of a staged entry, without its value."""
 
@@ -66,28 +74,62 @@ class CollectionExecutor:
     def _execute(self, shard: int, request: ClientRequest, at: int) -> Any:
         """Execute one operation and return its packed result. Raises `Failed`."""
         assert request.values is not None
-        steps, key, writes = self.steps, request.keys[at], request.op == operations.COLLECTION
+        steps, key, writes = self.steps, request.keys[at], request.op in operations.WRITES
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
-        is_limited = steps.memory.limited
-        if (is_limited or steps.expiration.is_behind) and not steps.access(shard, [key]):
+        if (steps.memory.limited or steps.expiration.is_behind) and not steps.access(shard, [key]):
             raise Failed(wire.BUSY)
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
+        ops: Sequence[Op] = request.values[at]
+        try:
+            return self._stage_and_apply(shard, request, at, ops)
+        except Failed as failure:
+            if failure.status != wire.NO_ROOM or len(ops) == 1:
+                raise
+        return self._stage_and_apply(shard, request, at, ops[:1])  # a full node decides for each operation of a series
+
+    def _stage_and_apply(self, shard: int, request: ClientRequest, at: int, ops: Sequence[Op]) -> Any:
+        steps, writes = self.steps, request.op in operations.WRITES
         staging = Staging(steps.primary, steps.memory, shard, is_dry=not writes)
-        for index, op in enumerate(request.values[at]):
-            result = self._evaluate(staging, index, op)
-        packed = self._packed(result)
+        results = self._evaluate_series(staging, ops) if request.op in operations.ALL_SERIES else None
+        if results is None:
+            for index, op in enumerate(ops):
+                result = self._evaluate(staging, index, op)[2]
+        if writes and staging.rows:
+            if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
+                raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
+            if steps.memory.limited:
+                admit_writes(steps.memory, staging, [request.keys[at]])
+        packed = self._packed(result if results is None else StepResult(steps.next_version(shard), results))
         if not writes:
             return packed
         if not staging.rows:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
-        if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
-            raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
-        if is_limited:
-            admit_writes(steps.memory, staging, [key])
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
+
+    def _evaluate_series(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
+        """Stage the first operations, at least one, and return their results. One that fails changes nothing."""
+        results: list[tuple[int, int, Any]] = []
+        limit_bytes = self._handled_bytes + SERIES_BYTES
+        for op in ops:
+            undo, is_call = staging.undo_point(op.key), op.op == operations.COLLECTION
+            try:
+                status, version, result = self._evaluate(staging, len(results), op)
+                results.append((status, version, wire.pack(result) if is_call else result))
+            except Failed as failure:
+                undo()
+                if failure.status in wire.FAILED:
+                    results.append((failure.status, 0, failure.result if is_call else failure.result[1]))
+                elif results:
+                    break
+                else:
+                    raise
+            self._handled_bytes += SERIES_OP_BYTES
+            if self._handled_bytes >= limit_bytes:
+                break
+        return results
 
     def _continue_draft(self, client: int, shard: int, key: Key, call: DraftCall) -> Any:
         """Stage the writes that a draft lacks, and return the result of the last operation without staging it."""
@@ -108,19 +150,19 @@ class CollectionExecutor:
             for write in writes[draft.count - call.start :]:
                 self._evaluate(staging, draft.count, write)
                 draft.count, undo = draft.count + 1, staging.undo_point(key)
-            return self._evaluate(staging, draft.count, wanted)
+            return self._evaluate(staging, draft.count, wanted)[2]
         finally:
             undo()  # the last operation, or a write that has failed and may succeed in a retry
             draft.size += call.size + DRAFT_ROW_BYTES * (len(staging.rows) - rows)
             self.drafts.keep(owner, draft, self.state.now_ms)
 
-    def _evaluate(self, staging: Staging, index: int, op: Op) -> Any:
-        """Stage an operation and return its result. Raises `Failed`."""
+    def _evaluate(self, staging: Staging, index: int, op: Op) -> tuple[int, int, Any]:
+        """Stage an operation, and return its status, version and result. Raises `Failed`."""
         if staging.copied_bytes > TRANSACTION_BYTES:
             raise Failed(wire.TOO_LARGE, [index, None])
         rows, work_bytes = len(staging.rows), staging.copied_bytes + staging.work_bytes
         try:
-            return staging.evaluate(op)[2]
+            return staging.evaluate(op)
         finally:
             work_bytes = staging.copied_bytes + staging.work_bytes - work_bytes
             self._handled_bytes += work_bytes + ROW_BYTES * (len(staging.rows) - rows)

@@ -10,7 +10,7 @@ from math import inf
 from typing import Final
 
 from zkv.core.keys import member_prefix, split_member
-from zkv.core.node.collections.registry import Key
+from zkv.core.node.collections.collection import leading_page
 from zkv.core.node.replication.primary import Primary
 from zkv.core.protocol import wire
 
@@ -36,11 +36,12 @@ class GarbageCollector:
             return inf
         if now_ms >= self._due_ms and not self.primary.is_out_of_versions:
             self._due_ms = now_ms + PAUSE_MS
-            rows: list[tuple[int, Key]] = []
+            rows: list[tuple[int, bytes]] = []
             for shard, anchor in ((at, anchor) for at in filter(self._may_write, shards) for anchor in garbage[at]):
                 rows += [(shard, key) for key in self._last_members(shard, anchor, AT_ONCE - len(rows))]
                 if len(rows) >= AT_ONCE:
                     break
+            del rows[len(leading_page(key for _, key in rows)) :]  # members can be long
             if rows:
                 self.state.counters["members collected"] += len(rows)
                 self.primary.remove(rows, wire.DELETE_EVENT)

@@ -7,17 +7,21 @@ from typing import Any
 
 from zkv.core import operations
 from zkv.core.keys import END
-from zkv.core.node.collections.collection import CallFailed, Collection
-from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.core.node.collections import sets
+from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
 from zkv.core.protocol.wire import new_tuple
-
-_FIRST = b"\0"
-"""The lowest suffix after that of the anchor."""
 
 
 def get(hash_: Collection, field: bytes) -> Any:
     """Return the value of a field, or None."""
     return hash_.get(field)
+
+
+def mget(hash_: Collection, fields: Sequence[bytes]) -> list[Any]:
+    """Return the values of the first fields that fit into a page, with None for each missing one."""
+    values = hash_.values(fields)
+    hash_.is_partial = len(values) < len(fields)
+    return values
 
 
 def contains(hash_: Collection, field: bytes) -> bool:
@@ -26,29 +30,27 @@ def contains(hash_: Collection, field: bytes) -> bool:
 
 
 def page(hash_: Collection, after: bytes, with_values: bool) -> tuple[list[bytes], list[Any], bool]:
-    """Return the next fields after `after`, their values if they are wanted, and whether there may be more."""
-    found = hash_.select(after + _FIRST, END)
-    fields = leading_page(found)
+    """Return the next fields after `after`, their values if they are wanted, and whether there are more."""
+    fields = hash_.page(after + FIRST, END)
     values = hash_.values(fields) if with_values else []
     fields = fields[: len(values)] if with_values else fields
-    return fields, values, len(fields) < len(found) or len(found) == MAX_ITEMS
+    return fields, values, hash_.continues_after(fields)
 
 
-def leading_page(names: list[bytes]) -> list[bytes]:
-    """Return the first names that fit into a page, and at least one."""
-    size = 0
-    for count, name in enumerate(names, 1):
-        if (size := size + len(name)) >= PAGE_BYTES:
-            return names[:count]
-    return names
-
-
-def update(hash_: Collection, items: Sequence[tuple[bytes, Any]]) -> None:
-    """Set fields."""
+def update(hash_: Collection, items: Sequence[tuple[bytes, Any]]) -> int:
+    """Set fields, and return how many were new."""
+    before = hash_.length
     for field, value in items:
         hash_.check_size(field, value)
         hash_.length += field not in hash_
         hash_.put(field, value)
+    return hash_.length - before
+
+
+def add(hash_: Collection, field: bytes, value: Any) -> int:
+    """Set a field unless it exists, and return 1 if it was set and otherwise 0."""
+    hash_.is_unmet = field in hash_
+    return 0 if hash_.is_unmet else update(hash_, [(field, value)])
 
 
 def setdefault(hash_: Collection, field: bytes, value: Any) -> Any:
@@ -61,12 +63,12 @@ def setdefault(hash_: Collection, field: bytes, value: Any) -> Any:
 
 def incr(hash_: Collection, field: bytes, by: float) -> float:
     """Add to the number in a field, and return the sum."""
-    total = add(hash_.get(field), by)
+    total = sum_of(hash_.get(field), by)
     update(hash_, [(field, total)])
     return total
 
 
-def add(number: Any, by: float) -> float:
+def sum_of(number: Any, by: float) -> float:
     """Return the sum as INCR computes it, with None counting as 0. Raises `CallFailed`."""
     outcome = operations.EVALUATIONS[operations.INCR](0, number, 0, new_tuple(operations.Arguments, (by, 0, 0, 0, 0)))
     if outcome.status:
@@ -77,18 +79,14 @@ def add(number: Any, by: float) -> float:
 
 def delete(hash_: Collection, fields: Sequence[bytes]) -> int:
     """Delete fields, and return how many existed."""
-    before = hash_.length
-    for field in fields:
-        if field in hash_:
-            hash_.delete(field)
-            hash_.length -= 1
-    return before - hash_.length
+    return sets.discard(hash_, fields)
 
 
 def pop(hash_: Collection, field: bytes | None) -> tuple[bytes, Any] | None:
     """Delete a field, or the last one if it is None. Return the field and its value, or None if it is missing."""
-    field = field or next(iter(hash_.select(_FIRST, END, 1, reverse=True)), None)
+    field = field or next(iter(hash_.select(FIRST, END, 1, reverse=True)), None)
     if field is None or (value := hash_.get(field)) is None:
+        hash_.is_unmet = True
         return None
-    delete(hash_, [field])
+    hash_.delete_items([field])
     return field, value

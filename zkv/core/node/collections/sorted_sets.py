@@ -1,7 +1,8 @@
 """The verbs of a sorted set. Each item is two members: M + member -> score, and O + score + member, for the order.
 
 A *place* is a packed score followed by a packed member. The bounds of an interval are compared with places, and the
-interval includes `low` but not `high`. Ranks count from the lowest place, or with `reverse` from the highest.
+interval includes `low` but not `high`. Ranks count from the lowest place, or with `reverse` from the highest. The
+verbs that end in `members` compare and order by the packed member alone.
 """
 
 from __future__ import annotations
@@ -10,11 +11,15 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv.core.keys import END, NUMBER_BYTES, pack_number
-from zkv.core.node.collections.collection import Collection
-from zkv.core.node.collections.hashes import add, leading_page
-from zkv.core.protocol.collections import MAX_ITEMS, SCORE
+from zkv.core.node.collections.collection import FIRST, Collection
+from zkv.core.node.collections.hashes import sum_of
+from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORE
 
 _ORDER: Final = b"O"
+
+Page = tuple[list[bytes], int]
+Removal = tuple[int, bytes | None, int]
+"""(number of items removed, the last place, number of items that remain to be removed)"""
 
 
 def _order_suffix(member: bytes, number: float) -> bytes:
@@ -39,24 +44,61 @@ def count(scores: Collection, low: bytes, high: bytes) -> int:
     return scores.count(_ORDER + low, _ORDER + high)
 
 
-def page(
-    scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool
-) -> tuple[list[bytes], int]:
-    """Return the first places of a slice of an interval, and the number of the slice's remaining items."""
-    low, high = _ORDER + low, _ORDER + high
-    total = scores.length if (low, high) == (_ORDER, _ORDER + END) else scores.count(low, high)
-    ranks = range(total)[start:stop]
+def count_members(scores: Collection, low: bytes, high: bytes) -> int:
+    """Return the number of members in an interval."""
+    return scores.count(SCORE + low, SCORE + high)
+
+
+def _slice(scores: Collection, order: bytes, low: bytes, high: bytes, wanted: slice, reverse: bool) -> Page:
+    """Return the first names of a slice of an interval in one of the two orders, and the number of the others."""
+    total = scores.length if (low, high) == (b"", END) else scores.count(order + low, order + high)
+    low, high, ranks = order + low, order + high, range(total)[wanted]
     if ranks and ranks.start:
         first = scores.nth(low, total - 1 - ranks.start if reverse else ranks.start)
-        low, high = (low, first + b"\0") if reverse else (first, high)
-    found = leading_page(scores.select(low, high, min(len(ranks), MAX_ITEMS), reverse=reverse))
-    return [suffix[len(_ORDER) :] for suffix in found], len(ranks) - len(found)
+        low, high = (low, first + FIRST) if reverse else (first, high)
+    found = scores.page(low, high, len(ranks), reverse=reverse)
+    scores.is_partial = len(found) < len(ranks)
+    return [suffix[len(order) :] for suffix in found], len(ranks) - len(found)
 
 
-def update(scores: Collection, items: Sequence[tuple[bytes, float]]) -> None:
-    """Add members, or change their scores."""
+def page(scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool) -> Page:
+    """Return the first places of a slice of an interval, and the number of the slice's remaining items."""
+    return _slice(scores, _ORDER, low, high, slice(start, stop), reverse)
+
+
+def members(scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool) -> Page:
+    """Do what `page` does in the order of the members."""
+    names, remaining = _slice(scores, SCORE, low, high, slice(start, stop), reverse)
+    return [pack_number(score(scores, member)) + member for member in names], remaining
+
+
+def update(scores: Collection, items: Sequence[tuple[bytes, float]]) -> int:
+    """Add members or change their scores, and return how many were new."""
+    return add(scores, items, 0)[0]
+
+
+def add(scores: Collection, items: Sequence[tuple[bytes, float]], conditions: int) -> tuple[int, int, int]:
+    """Do what `update` does for the items that meet the conditions.
+
+    Return how many members were new, how many others have changed their score, and how many items were skipped.
+    """
+    new = moved = skipped = 0
     for member, number in items:
-        _move(scores, member, score(scores, member), number)
+        before = score(scores, member)
+        if conditions and not _allows(conditions, before, number):
+            skipped += 1
+        elif before != number:
+            _move(scores, member, before, number)
+            new, moved = new + (before is None), moved + (before is not None)
+    scores.is_unmet = skipped > 0
+    return new, moved, skipped
+
+
+def _allows(conditions: int, before: float | None, number: float) -> bool:
+    if before is None:
+        return not conditions & IF_PRESENT
+    violated = IF_ABSENT | (0 if number > before else IF_GREATER) | (0 if number < before else IF_LESS)
+    return not conditions & violated
 
 
 def _move(scores: Collection, member: bytes, before: float | None, number: float) -> None:
@@ -75,25 +117,44 @@ def _move(scores: Collection, member: bytes, before: float | None, number: float
 def incr(scores: Collection, member: bytes, by: float) -> float:
     """Add to the score of a member, and return the sum."""
     before = score(scores, member)
-    total = add(before, by)
+    total = sum_of(before, by)
     _move(scores, member, before, total)
     return total
 
 
-def remove(scores: Collection, members: Sequence[bytes]) -> int:
+def remove(scores: Collection, names: Sequence[bytes]) -> int:
     """Remove members, and return how many existed."""
     before = scores.length
-    for member in members:
+    for member in names:
         if (number := score(scores, member)) is not None:
-            scores.delete(SCORE + member)
-            scores.delete(_order_suffix(member, number))
-            scores.length -= 1
+            _remove_places(scores, [pack_number(number) + member])
     return before - scores.length
+
+
+def _remove_places(scores: Collection, places: Sequence[bytes], remaining: int = 0) -> Removal:
+    for place in places:
+        scores.delete(SCORE + place[NUMBER_BYTES:])
+        scores.delete(_ORDER + place)
+    scores.length -= len(places)
+    return len(places), places[-1] if places else None, remaining
 
 
 def remove_page(
     scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool
-) -> tuple[int, bytes | None, int]:
-    """Remove what `page` returns. Return the number removed, the last place, and the number that remain."""
-    places, remaining = page(scores, low, high, start, stop, reverse)
-    return remove(scores, [place[NUMBER_BYTES:] for place in places]), places[-1] if places else None, remaining
+) -> Removal:
+    """Remove what `page` returns."""
+    return _remove_places(scores, *page(scores, low, high, start, stop, reverse))
+
+
+def remove_members(
+    scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool
+) -> Removal:
+    """Remove what `members` returns."""
+    return _remove_places(scores, *members(scores, low, high, start, stop, reverse))
+
+
+def pop(scores: Collection, most: int, reverse: bool) -> list[bytes]:
+    """Remove and return a page of up to `most` of the lowest places, or with `reverse` of the highest."""
+    places = [suffix[len(_ORDER) :] for suffix in scores.page(_ORDER, _ORDER + END, most, reverse=reverse)]
+    _remove_places(scores, places)
+    return places

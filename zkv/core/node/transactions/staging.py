@@ -8,7 +8,7 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.keys import member_prefix
 from zkv.core.limits import MIB
-from zkv.core.node.collections import deques, hashes, queues, sorted_sets
+from zkv.core.node.collections import deques, hashes, queues, sets, sorted_sets
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.validation import is_too_large, limit_details
@@ -18,7 +18,7 @@ from zkv.core.node.storage.memory_limit import MemoryLimit, ends_collection
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import collections, wire
-from zkv.core.protocol.collections import MAX_ITEMS, VERBS, Header, header_of
+from zkv.core.protocol.collections import ALONE, MAX_ITEMS, REQUIRED, VERBS, Header, Verb, header_of
 from zkv.core.protocol.steps import Op
 
 Row = tuple[Key, Any, int]
@@ -32,16 +32,10 @@ MAX_WORK_BYTES: Final = 16 * MIB
 """Limit on `Staging.work_bytes`, so that the calls of one step cannot occupy the node for seconds."""
 
 
-def _clear(collection: Collection) -> int:
-    """Discard the generation of a collection, and return its number of items."""
-    collection.is_cleared = collection.length > 0
-    return collection.length
-
-
 def _function_of(verb: str) -> Callable[..., Any]:
     prefix, name = verb.split(".")
-    common: dict[str, Callable[[Collection], int]] = {"length": lambda header: header.length, "clear": _clear}
-    module = {"hash": hashes, "deque": deques, "sorted": sorted_sets, "queue": queues}[prefix]
+    common: dict[str, Callable[[Collection], int]] = {"length": lambda header: header.length, "clear": Collection.clear}
+    module = {"hash": hashes, "deque": deques, "set": sets, "sorted": sorted_sets, "queue": queues}[prefix]
     return common.get(name) or getattr(module, name)
 
 
@@ -139,16 +133,7 @@ class Staging:
             return operations.WRONG_TYPE
         if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
             return operations.TOO_LARGE
-        if header is None:
-            generation = self._new_generation() if verb.effect == collections.GROWS else 0
-            # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
-            cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
-            collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor))
-        else:
-            collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
-        self._collections[collection.generation] = collection
-        self._called = collection
-        collection.last_version = self._primary.bases[self._shard] | self._primary.counter
+        collection = self._called = self._open(verb, header)
         collection.begin_call(arguments)
         try:
             result = FUNCTIONS[name](collection, *arguments)
@@ -157,10 +142,14 @@ class Staging:
         finally:
             self.copied_bytes += collection.copied_bytes
             self.work_bytes += collection.work_bytes
-        changed = collection.changed_rows()
+        if step_op.operand & ALONE and collection.is_partial:
+            raise Failed(wire.TOO_LARGE, [self._evaluated, [MAX_ITEMS]])
+        if step_op.operand & REQUIRED and collection.is_unmet:
+            return operations.UNMET
+        changed, ttl_ms = collection.changed_rows(), step_op.ttl_ms if verb.effect != collections.READS else 0
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
-        if not changed or (header is None and not collection.length):
+        if not (changed or ttl_ms) or (header is None and not collection.length):
             return Outcome(result=result)
         self.may_grow |= verb.effect == collections.GROWS
         self.pops |= verb.effect == collections.POPS
@@ -169,8 +158,21 @@ class Staging:
             self.rows.append((collection.prefix, step_op.key if collection.length else None, 0))  # the anchor
         if not collection.length:
             return Outcome(changes=True, result=result)
-        expires_ms = 0 if header is None else entry[2]
+        expires_ms = self.state.cluster_ms + ttl_ms if ttl_ms else 0 if header is None else entry[2]
         return Outcome(changes=True, value=collection.header.packed(), result=result, expires_ms=expires_ms)
+
+    def _open(self, verb: Verb, header: Header | None) -> Collection:
+        """Return the collection that `header` names, as earlier calls have left it, or else a new generation."""
+        if header is None:
+            generation = self._new_generation() if verb.effect == collections.GROWS else 0
+            # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
+            cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
+            collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor))
+        else:
+            collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
+        self._collections[collection.generation] = collection
+        collection.last_version = self._primary.bases[self._shard] | self._primary.counter
+        return collection
 
     def _new_generation(self) -> int:
         """Return a number that no other generation of the shard has or will have: a version that no entry gets."""

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Sequence
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
+from msgpack import ExtType
+
 from zkv.core import operations
 from zkv.core.keys import internal_key
 from zkv.core.limits import OPEN_TRANSACTION_BYTES, OPEN_TRANSACTIONS, TRANSACTION_BYTES
@@ -19,6 +21,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.serving.request import ClientRequest
+from zkv.core.node.serving.sessions import TOO_MANY_POPPED
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.entries import version_of
 from zkv.core.node.storage.expiration import Expiration
@@ -29,6 +32,7 @@ from zkv.core.node.transactions.dump_barrier import DumpBarrier
 from zkv.core.node.transactions.lock_queue import Blocker, LockQueue
 from zkv.core.node.transactions.staging import Failed, Row, Staging
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import ALONE, CODE_POPPED
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent, Op, StepResult, TransactionStep, range_digest
 
@@ -129,12 +133,15 @@ class StepExecutor:
             if prepared := self.state.storage.store.locks.find(shard, key):
                 prepared.growth, prepared.is_postponed = growth, is_postponed
             return result
+        returns_pops = staging.pops and any(op.op == operations.COLLECTION and op.operand for op in step.ops)
+        if returns_pops and not self.state.storage.sessions.has_room_for_pop(writer.client, writer.batch):
+            raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
         room.admit_writes(self.memory, staging, used)
         self.state.stats.commits += 1
-        result = wire.pack(StepResult(self._next_version(shard), results))
+        result = wire.pack(StepResult(self.next_version(shard), results))
         if own is not None or (claim.writes and not rows):
             rows.append((key, None, 0))  # release its locks, or at least leave a result for retries (SAFETY 24)
-        return self.apply(writer, shard, rows, result)
+        return self.apply(writer, shard, rows, ExtType(CODE_POPPED, result) if returns_pops else result)
 
     def _finish_decided(self, shard: int, key: bytes, own: OpenTransaction | None) -> None:
         """Finish the intent of a client's earlier transaction, so that it does not block the later one, `own`."""
@@ -193,14 +200,16 @@ class StepExecutor:
 
     def _evaluate(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
         """Stage the operations of a step, and return their results."""
-        results = []
+        results, result_bytes = [], 0
         try:
             for index, step_op in enumerate(ops):
                 status, version, result = staging.evaluate(step_op)
-                if staging.copied_bytes > TRANSACTION_BYTES:
+                if step_op.op == operations.COLLECTION:  # the function of a transaction already has its result
+                    result = wire.pack(result) if step_op.operand & ALONE else None
+                    result_bytes += len(result or b"")
+                if max(staging.copied_bytes, result_bytes) > TRANSACTION_BYTES:
                     raise Failed(wire.TOO_LARGE, [index, None])
-                # The function of a transaction already has the results of its calls on collections.
-                results.append((status, version, None if step_op.op == operations.COLLECTION else result))
+                results.append((status, version, result))
         finally:
             self._handled_bytes += staging.copied_bytes + staging.work_bytes
         return results
@@ -214,7 +223,7 @@ class StepExecutor:
         self.state.stats.commits += 1
         record = key, wire.pack(Intent(COMMITTED, shard, own.intent.participants)), 0
         self.unreported[shard, key] = shard
-        return self.apply(writer, shard, [*own.intent.rows, record], self._next_version(shard))
+        return self.apply(writer, shard, [*own.intent.rows, record], self.next_version(shard))
 
     def finish(self, writer: Writer, shard: int, key: bytes) -> int | None:
         """Apply and delete an intent, or delete a committed record. Return the version of the first write, if any."""
@@ -225,7 +234,7 @@ class StepExecutor:
             self.unreported[shard, key] = own.intent.home
         elif own.intent.state != COMMITTED:
             return None
-        version = self._next_version(shard)
+        version = self.next_version(shard)
         self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version
 
@@ -250,7 +259,8 @@ class StepExecutor:
         if own is not None and own.intent.state != COMMITTED:
             self.apply(writer, shard, [(key, None, 0)])
 
-    def _next_version(self, shard: int) -> int:
+    def next_version(self, shard: int) -> int:
+        """Return the version that the next write in a shard gets."""
         return self.primary.bases[shard] | (self.primary.counter + 1)
 
     def apply(self, writer: Writer, shard: int, rows: Sequence[Row], result: Any = None) -> Any:

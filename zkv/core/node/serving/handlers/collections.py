@@ -1,9 +1,11 @@
-"""Serve COLLECTION, EVALUATE and DRAFT (SAFETY 50). `collections.executor` executes them."""
+"""Serve the calls on collections, and series (SAFETY 50). `collections.executor` executes them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain, repeat
+from typing import Any
 
 from zkv.core import operations
 from zkv.core.node.collections.executor import CollectionExecutor
@@ -29,8 +31,14 @@ class CollectionHandler(PrimaryHandler):
         validation.check_routing(self.state.settings, request)
         validation.check_user_keys(request)
         validation.check_values(request)
-        calls = map(partial(read_collection_ops, request.op), request.keys, request.values or ())
-        return request._replace(values=list(calls))
+        cluster_ms = self.state.cluster_ms
+        ttls = repeat(0) if request.expiries is None else [ms and ms - cluster_ms for ms in request.expiries]
+        values: list[Any] = list(
+            map(partial(read_collection_ops, request.op), request.keys, request.values or (), ttls)
+        )
+        if request.op in operations.ALL_SERIES and any(op.ttl_ms or op.op == operations.TTL for op in chain(*values)):
+            request = request._replace(uses_clock=True)
+        return request._replace(values=values)
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for the disk, a takeover or a lock."""
@@ -38,7 +46,7 @@ class CollectionHandler(PrimaryHandler):
             super().serve(request, reply)
 
     def _waits_for_values(self, request: ClientRequest) -> bool:
-        """Queue a request in which a transaction's earlier write, such as a TOUCH, needs a value that is on disk."""
+        """Queue a request in which an operation on the whole key, such as a TOUCH, needs a value that is on disk."""
         names = (
             (shard, op.key)
             for shard, call in zip(request.shards, request.values or (), strict=True)

@@ -1,0 +1,83 @@
+"""The collections of a pipeline, whose methods queue one call each and return a `Handle`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Protocol, TypeVar, cast
+
+from zkv.client.collections.base import CollectionOperations, Undo, bind, unless_empty
+from zkv.client.collections.calls import result_of, too_large_for_pipeline
+from zkv.client.collections.deques import DequeOperations, bind_deques
+from zkv.client.collections.hashes import HashOperations
+from zkv.client.collections.sets import SetOperations
+from zkv.client.collections.sorted_sets import SortedSetOperations
+from zkv.client.plans import One, Procedure, Queueing
+from zkv.core import operations
+from zkv.core.durations import Duration
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import ALONE, MAX_ITEMS, READS, REQUIRED, VERBS
+from zkv.errors import UsageError
+
+T = TypeVar("T")
+
+
+class _Pipeline(Protocol):
+    _is_atomic: bool
+
+    def _on_popped(self, undo: Procedure[Any]) -> None: ...
+
+
+class QueuedCollection(CollectionOperations, Queueing):
+    """The procedure of a method runs up to its call when it is queued, and to its end when the reply is there."""
+
+    @property
+    def _pipeline(self) -> _Pipeline:
+        return cast("_Pipeline", self._owner)
+
+    def _call(self, verb: str, *arguments: Any, is_blind: bool = False, is_required: bool = False) -> Procedure[Any]:
+        name = f"{self._PREFIX}.{verb}"
+        return (
+            yield One(
+                operations.COLLECTION,
+                self._key,
+                lambda reply, shard_map: result_of(reply, self._key, shard_map),
+                value=wire.pack((name, *arguments)),
+                operand=ALONE | (REQUIRED if is_required and self._pipeline._is_atomic else 0),
+                ttl_ms=0 if VERBS[name].effect == READS else self._ttl_ms,
+            )
+        )
+
+    def _parts(self, items: Sequence[T]) -> Iterable[Sequence[T]]:
+        if len(items) > MAX_ITEMS:
+            raise too_large_for_pipeline(self._key)
+        return (items,)
+
+    def _pop(self, verb: str, *arguments: Any, undo: Undo, is_required: bool = False) -> Procedure[Any]:
+        found = yield from self._call(verb, *arguments, is_required=is_required)
+        self._pipeline._on_popped(unless_empty(undo)(found))
+        return found
+
+    def _pop_within(self, timeout_s: Duration | None, pop: Callable[[], Procedure[T]]) -> Procedure[T]:
+        if timeout_s != 0:
+            raise UsageError("a pipeline cannot wait for an item: omit timeout_s")
+        return pop()
+
+
+class QueuedHash(QueuedCollection, HashOperations):
+    """The methods of a `Hash` in a pipeline."""
+
+
+class QueuedDeque(QueuedCollection, DequeOperations):
+    """The methods of a `Deque` in a pipeline."""
+
+
+class QueuedSet(QueuedCollection, SetOperations):
+    """The methods of a `Set` in a pipeline."""
+
+
+class QueuedSortedSet(QueuedCollection, SortedSetOperations):
+    """The methods of a `SortedSet` in a pipeline."""
+
+
+bind(QueuedHash, QueuedSet, QueuedSortedSet)
+bind_deques(QueuedDeque)

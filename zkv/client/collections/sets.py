@@ -1,0 +1,223 @@
+"""A set: distinct members under one key."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, MutableSet
+from collections.abc import Set as AbstractSet
+from itertools import compress
+from typing import Any, Self
+
+from zkv.client.collections.base import CollectionOperations, bind
+from zkv.client.collections.elements import checked_count, packed_element, packed_elements, unpacked_element
+from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.core.keys import Element, pack_element
+from zkv.values.codes import short
+
+
+def _member(member: Element) -> bytes:
+    return packed_element(member, "member")
+
+
+class SetOperations(CollectionOperations):
+    """The operations that `Set` and `AsyncSet` share."""
+
+    _PREFIX = "set"
+
+    @operation
+    def add(self, member: Element) -> Plan[bool]:
+        """Add `member`, and return whether it is new.
+
+        >>> kv.set("tags").add("sale"), kv.set("tags").add("sale")
+        (True, False)
+        """
+        return self._plan("add", [_member(member)], convert=bool)
+
+    @operation
+    def update(self, *iterables: Iterable[Element]) -> Generator[Step, Any, int]:
+        """Add the members of the iterables, and return how many are new.
+
+        >>> kv.set("tags").update(["sale", "new", "sale"])
+        2
+        """
+        members = [member for members in iterables for member in packed_elements(members, "member")]
+        return sum((yield from self._call_in_parts("add", members)))
+
+    @operation
+    def discard(self, *members: Element) -> Generator[Step, Any, int]:
+        """Remove the given members, and return how many existed.
+
+        >>> kv.set("tags").discard("sale", "new")
+        0
+        """
+        return sum((yield from self._call_in_parts("discard", list(map(_member, members)))))
+
+    @operation
+    def remove(self, member: Element) -> Generator[Step, Any, None]:
+        """Remove `member`. Raises KeyError if it does not exist.
+
+        >>> kv.set("tags").remove("sale")
+        Traceback (most recent call last):
+        KeyError: 'sale'
+        """
+        if not (yield from self._call("discard", [_member(member)], is_required=True)):
+            raise KeyError(member)
+
+    @operation
+    def contains(self, member: Element) -> Plan[bool]:
+        """Return True if `member` is in the set, as `member in tags` does.
+
+        >>> kv.set("tags").contains("sale")
+        False
+        """
+        return self._plan("contains", [_member(member)], convert=any)
+
+    @operation
+    def contains_many(self, members: Iterable[Element]) -> Generator[Step, Any, list[bool]]:
+        """Return a list that tells for each of `members` whether it is in the set.
+
+        >>> kv.set("tags").add("sale"), kv.set("tags").contains_many(["sale", "new"])
+        (True, [True, False])
+        """
+        found: list[bool] = []
+        for part in self._parts(packed_elements(members, "member")):
+            found += yield from self._call("contains", part)
+        return found
+
+    @operation
+    def pop(self) -> Generator[Step, Any, Any]:
+        """Remove and return the last member. Raises KeyError if the set is empty.
+
+        >>> kv.set("tags").add("sale"), kv.set("tags").pop()
+        (True, 'sale')
+        """
+        for member in (yield from self._pop("pop", 1, undo=self._put_back, is_required=True)):
+            return unpacked_element(member)
+        raise KeyError(f"the set {short(self.name)} is empty")
+
+    @operation
+    def pop_many(self, n: int) -> Generator[Step, Any, list[Any]]:
+        """Remove and return up to `n` members, the last first. It is one request, so it returns at most one page.
+
+        >>> kv.set("tags").update([1, 2, 3]), kv.set("tags").pop_many(2)
+        (3, [3, 2])
+        """
+        members = yield from self._pop("pop", checked_count(n, "n", 1), undo=self._put_back)
+        return list(map(unpacked_element, members))
+
+    @operation
+    def copy(self) -> Generator[Step, Any, set[Any]]:
+        """Return all members as a built-in set.
+
+        >>> kv.set("tags").add("sale"), kv.set("tags").copy()
+        (True, {'sale'})
+        """
+        return set((yield from self._members()))
+
+    def _members(self) -> Procedure[list[Any]]:
+        members, has_more = yield from self._call("page", b"")
+        while has_more:
+            more, has_more = yield from self._call("page", members[-1])
+            members += more
+        return list(map(unpacked_element, members))
+
+    def _put_back(self, members: list[bytes]) -> Procedure[Any]:
+        return self._call("add", members)
+
+
+def _can_be_member(item: Any) -> bool:
+    try:
+        return bool(pack_element(item))
+    except ValueError:
+        return False
+
+
+class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # its writes return counts
+    """A mutable set that is stored under one key. Members are str, bytes or numbers, and are iterated in order.
+
+    The operators return built-in sets. They take a few requests, which are not atomic together.
+
+    >>> tags = kv.set("tags")
+    >>> tags |= {"sale", "new"}
+    >>> "sale" in tags, len(tags), list(tags), tags & {"new", "old"}
+    (True, 2, ['new', 'sale'], {'new'})
+    """
+
+    def __contains__(self, member: Any) -> bool:
+        return _can_be_member(member) and self.contains(member)
+
+    def __len__(self) -> int:
+        return self.length()
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate(self._members)
+
+    # The methods of `MutableSet` would make a request for each member.
+
+    @classmethod
+    def _from_iterable(cls, members: Iterable[Any]) -> set[Any]:
+        return set(members)
+
+    def _among(self, others: Iterable[Any]) -> set[Any]:
+        candidates = list(filter(_can_be_member, others))
+        return set(compress(candidates, self.contains_many(candidates)))
+
+    def isdisjoint(self, other: Iterable[Any]) -> bool:
+        """Return True if no member of `other` is in the set."""
+        return not self._among(other)
+
+    def __le__(self, other: AbstractSet[Any]) -> bool:
+        if not isinstance(other, AbstractSet):
+            return NotImplemented
+        return len(self) <= len(other) and other >= self.copy()
+
+    def __ge__(self, other: AbstractSet[Any]) -> bool:
+        if not isinstance(other, AbstractSet):
+            return NotImplemented
+        others = set(other)
+        return self._among(others) == others
+
+    def __and__(self, other: Iterable[Any]) -> set[Any]:
+        return self._among(other) if isinstance(other, Iterable) else NotImplemented
+
+    __rand__ = __and__
+
+    def __sub__(self, other: Iterable[Any]) -> set[Any]:
+        return self.copy().difference(other) if isinstance(other, Iterable) else NotImplemented
+
+    def __rsub__(self, other: Iterable[Any]) -> set[Any]:
+        if not isinstance(other, Iterable):
+            return NotImplemented
+        others = set(other)
+        return others - self._among(others)
+
+    def __ior__(self, other: Iterable[Any]) -> Self:  # type: ignore[misc]
+        self.update(other)
+        return self
+
+    def __isub__(self, other: Iterable[Any]) -> Self:
+        self.discard(*filter(_can_be_member, other))
+        return self
+
+    def __iand__(self, other: Iterable[Any]) -> Self:
+        self.discard(*(self - other))
+        return self
+
+    def __ixor__(self, other: Iterable[Any]) -> Self:  # type: ignore[misc]
+        others = set(other)
+        common = self._among(others)
+        self.update(others - common)
+        self.discard(*common)
+        return self
+
+
+class AsyncSet(SetOperations, Awaiting):
+    """A `Set` whose methods are coroutines. `async for` iterates over its members.
+
+    A pop that is cancelled lets its request finish, and puts the members back.
+    """
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return self._iterate_async(self._members)
+
+
+bind(Set, AsyncSet)

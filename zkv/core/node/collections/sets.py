@@ -1,0 +1,44 @@
+"""The verbs of a set. Each item is one member, whose suffix is the packed item and whose value is True."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core.keys import END
+from zkv.core.node.collections.collection import FIRST, Collection
+
+
+def contains(set_: Collection, members: Sequence[bytes]) -> list[bool]:
+    """Return whether each member exists."""
+    return [member in set_ for member in members]
+
+
+def page(set_: Collection, after: bytes) -> tuple[list[bytes], bool]:
+    """Return the next members after `after`, and whether there are more."""
+    members = set_.page(after + FIRST, END)
+    return members, set_.continues_after(members)
+
+
+def add(set_: Collection, members: Sequence[bytes]) -> int:
+    """Add members, and return how many were new."""
+    new = [member for member in dict.fromkeys(members) if member not in set_]
+    for member in new:
+        set_.check_size(member, None)
+        set_.put(member, True)
+    set_.length += len(new)
+    return len(new)
+
+
+def discard(set_: Collection, members: Sequence[bytes]) -> int:
+    """Remove members, and return how many existed."""
+    existing = [member for member in dict.fromkeys(members) if member in set_]
+    set_.delete_items(existing)
+    set_.is_unmet = not existing
+    return len(existing)
+
+
+def pop(set_: Collection, most: int) -> list[bytes]:
+    """Remove and return a page of up to `most` members, the last first."""
+    members = set_.page(FIRST, END, most, reverse=True)
+    discard(set_, members)  # this also records whether there were none
+    return members
