@@ -40,6 +40,8 @@ class ModelCall:
     options: dict[str, Any] = field(default_factory=dict)
     result: Any = NO_RESULT
     """The result, or the class of the exception."""
+    is_buffered: bool = False
+    """Whether a transaction has buffered it without reading, so that it returns None."""
 
     def __repr__(self) -> str:
         options = [f"{name}={value}" for name, value in self.options.items()]
@@ -85,11 +87,13 @@ class ModelHash(ModelCollection):
     def copy(self) -> list[tuple[int, Any]]:
         return sorted(self.items.items())
 
-    def put(self, name: int, value: Any) -> None:
-        self.items[name] = value
+    def put(self, name: int, value: Any) -> bool:
+        return bool(self.update({name: value}))
 
-    def update(self, items: dict[int, Any]) -> None:
+    def update(self, items: dict[int, Any]) -> int:
+        new = items.keys() - self.items.keys()
         self.items.update(items)
+        return len(new)
 
     def setdefault(self, name: int, value: Any) -> Any:
         return self.items.setdefault(name, value)
@@ -121,17 +125,19 @@ class ModelDeque(ModelCollection):
     def put(self, index: int, value: Any) -> None:
         self.items[index] = value
 
-    def append(self, value: Any, *, maxlen: int | None = None) -> None:
-        self.extend([value], maxlen=maxlen)
+    def append(self, value: Any, *, maxlen: int | None = None) -> int:
+        return self.extend([value], maxlen=maxlen)
 
-    def appendleft(self, value: Any, *, maxlen: int | None = None) -> None:
-        self.extendleft([value], maxlen=maxlen)
+    def appendleft(self, value: Any, *, maxlen: int | None = None) -> int:
+        return self.extendleft([value], maxlen=maxlen)
 
-    def extend(self, values: list[Any], *, maxlen: int | None = None) -> None:
+    def extend(self, values: list[Any], *, maxlen: int | None = None) -> int:
         self.items = list(deque(self.items + values, maxlen))
+        return len(self.items)
 
-    def extendleft(self, values: list[Any], *, maxlen: int | None = None) -> None:
+    def extendleft(self, values: list[Any], *, maxlen: int | None = None) -> int:
         self.items = (values[::-1] + self.items)[:maxlen]
+        return len(self.items)
 
     def pop(self) -> Any:
         return self.items.pop()
@@ -145,11 +151,13 @@ class ModelSortedSet(ModelCollection):
 
     KIND = "sorted set"
 
-    def add(self, member: str, score: float) -> None:
-        self.items[member] = score
+    def add(self, member: str, score: float) -> bool:
+        return bool(self.update({member: score}))
 
-    def update(self, scores: dict[str, float]) -> None:
+    def update(self, scores: dict[str, float]) -> int:
+        new = scores.keys() - self.items.keys()
         self.items.update(scores)
+        return len(new)
 
     def incr(self, member: str, by: float) -> Any:
         self.items[member] = self.items.get(member, 0) + by
@@ -347,7 +355,7 @@ def evaluate(entries: dict[Key, ModelEntry], call: ModelCall, context: CallConte
         )
     except ERRORS as error:
         return type(error)
-    return result
+    return None if call.is_buffered else result
 
 
 def _range(

@@ -242,6 +242,7 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
         return (yield _plain_plan(call)) if tx is None else (yield from _on_key(call, tx))
     if call.kind == QUEUE:
         return (yield from _on_queue(call, tx))
+    call.is_buffered = tx is not None and call.method in BLIND[call.kind]
     options, kind = call.options.copy(), _CLASSES[call.kind]
     collection = kind(tx or CLIENT, call.key, *([options.pop("maxlen")] if "maxlen" in options else []))
     plan = getattr(kind, call.method).plan(collection, *call.arguments, **options)
