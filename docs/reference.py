@@ -23,6 +23,7 @@ from zkv import (
     Event,
     Hash,
     Job,
+    JobStatus,
     LocalCluster,
     Lock,
     Map,
@@ -117,7 +118,7 @@ GUIDES: Final[dict[type, tuple[int, str]]] = {
 }
 """Class -> how many paragraphs of its docstring the page shows, and a link to the guide that says the rest."""
 
-RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CollectionInfo, CallReport)
+RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CollectionInfo, JobStatus, CallReport)
 Section = list[str]
 
 

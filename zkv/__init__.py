@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from zkv.client.plans import Handle
     from zkv.client.recipes.locks import AsyncLock, Lock
     from zkv.client.recipes.mirrors import AsyncMirror, Mirror
-    from zkv.client.recipes.queues import AsyncWorkQueue, Job, WorkQueue
+    from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobStatus, WorkQueue
     from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
     from zkv.client.transactions.interface import AsyncTransaction, Transaction
     from zkv.client.watch import AsyncWatch, Watch
@@ -95,6 +95,7 @@ __all__ = [
     "WorkQueue",
     "AsyncWorkQueue",
     "Job",
+    "JobStatus",
     "TransactionQueue",
     "AsyncTransactionQueue",
     "Pipeline",
@@ -140,7 +141,7 @@ _MODULES = {
     **dict.fromkeys(("AsyncSortedSet", "SortedSet"), "zkv.client.collections.sorted_sets"),
     **dict.fromkeys(("AsyncLock", "Lock"), "zkv.client.recipes.locks"),
     **dict.fromkeys(("AsyncWatch", "Watch"), "zkv.client.watch"),
-    **dict.fromkeys(("AsyncWorkQueue", "Job", "WorkQueue"), "zkv.client.recipes.queues"),
+    **dict.fromkeys(("AsyncWorkQueue", "Job", "JobStatus", "WorkQueue"), "zkv.client.recipes.queues"),
     **dict.fromkeys(("AsyncTransactionQueue", "TransactionQueue"), "zkv.client.recipes.queues.transactional"),
     **dict.fromkeys(("AsyncPipeline", "Pipeline"), "zkv.client.pipelines"),
     **dict.fromkeys(("AsyncMirror", "Mirror"), "zkv.client.recipes.mirrors"),

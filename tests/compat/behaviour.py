@@ -118,6 +118,9 @@ zkv queue jobs mail --json
 zkv queue dead mail --json
 zkv queue revive mail --all --json
 zkv queue revive mail absent --json
+zkv queue put mail hello --id named --json
+zkv queue show mail named --json
+zkv queue cancel mail named --json
 zkv launch upgrade --json
 zkv status
 """

@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat.releases import UPGRADABLE, is_available, source_of
 from tests.process.support import WAIT_S, environment, invoke
-from zkv import Client
+from zkv import Client, Unsupported
 from zkv.core.protocol.collections import STATES
 from zkv.monitor.queues import QueueMonitor
 
@@ -28,6 +28,19 @@ with LocalCluster(nodes=1, replicas=1, shards=4, suspect_ms=10_000, dead_ms=20_0
     print(cluster.manager, flush=True)
     sys.stdin.read()
 """
+
+
+def check_named_jobs(jobs, version):
+    """`put` with an id needs only collections. A refused call must not make the queue fall back to the old format."""
+    for call in (lambda: jobs.add(1, id="a"), lambda: jobs.get("a"), lambda: jobs.cancel("a")):
+        with pytest.raises(Unsupported):
+            call()
+    if version == "0.2.0":
+        assert (jobs.put(1, id="a"), jobs.put(2, id="a")) == ("a", "a")
+        assert [(job.id, job.value) for job in jobs.take_many(2, 0)] == [("a", 1)]
+    else:
+        with pytest.raises(Unsupported):
+            jobs.put(1, id="a")
 
 
 @pytest.mark.parametrize("commit", UPGRADABLE)
@@ -54,4 +67,5 @@ def test_queues_of_an_earlier_release_are_shown_and_revived(commit):
         with Client(manager, timeout_s=WAIT_S) as kv:
             monitor = QueueMonitor(kv)
             monitor.poll()
+            check_named_jobs(kv.queue("named"), UPGRADABLE[commit])
         assert [summary[:4] for summary in monitor.view.queues.values()] == [(3, 1, 1, 0)]

@@ -28,7 +28,11 @@ def fill(kv):
     kv.delete("replaced")
     kv.hash("replaced").update({"new": 2})
     jobs = [[b"z", "held", 9, 0, 0, False], [b"y", "one", 0, 0, 2, False], [b"\xff", "two", 0, 0, 0, False]]
-    jobs += [[b"w", "urgent", 5, 0, 0, False], [b"d", "later", 0, 900_000, 1, False], [b"x", "dead", 0, 0, 5, True]]
+    jobs += [
+        [b"w", "urgent", 5, 0, 0, False],
+        ["cart:é".encode(), "later", -7, 900_000, 1, False],
+        [b"x", "dead", 0, 0, 5, True],
+    ]
     call(kv, JOBS, "queue.put", jobs)
     call(kv, JOBS, "queue.take", 1, 300_000, None)
 

@@ -34,6 +34,10 @@ NAMESPACE_DUMPS: Final = "namespace-dumps"
 """Nodes take the prefix in a dump's scan for a namespace."""
 QUEUE_VIEWS: Final = "queue-views"
 """Nodes execute the operation QUEUES, and the verbs `queue.summary` and `queue.jobs`."""
+NAMED_JOBS: Final = "named-jobs"
+"""Nodes execute the verbs `queue.add`, `queue.get` and `queue.cancel`."""
+JOB_LANES: Final = "job-lanes"
+"""Primaries store delayed and taken jobs by priority (`zkv.core.node.collections.job_lines`)."""
 HOME_FINISHES: Final = "home-finishes"
 """The home finishes the participants of a transaction as soon as it is committed, and a PREPARE may name `decided`."""
 FULL_COLLECTIONS: Final = "full-collections"
@@ -46,9 +50,11 @@ SUPPORTED: Final = frozenset(
         DRAFTS,
         FULL_COLLECTIONS,
         HOME_FINISHES,
+        JOB_LANES,
         KEEP_TTL,
         KIND_AND_VALUE,
         INCR_OPTIONS,
+        NAMED_JOBS,
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,
         TRANSACTIONS,

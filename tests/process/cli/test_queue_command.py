@@ -230,3 +230,18 @@ def test_list_without_a_node_has_the_other_queues_and_fails(steady_cluster):
 
     assert len(eventually(partial_list, "server1 replies in time")) < 20
     cluster.resume("server2")
+
+
+def test_job_is_put_shown_and_cancelled_by_its_id(cluster, kv):
+    shell = Shell(cluster.manager)
+    assert "\x1b" not in shell("put", "mail", "first", "--id", CONTROLS, "--delay", "600").stdout
+    assert not shell.json("put", "mail", "second", "--id", CONTROLS, status=5)[0]["ok"]
+    assert "\x1b" not in shell("show", "mail", CONTROLS).stdout
+    (job,) = shell.json("show", "mail", CONTROLS)
+    assert (job["id"], job["value"], job["state"]) == (CONTROLS, "first", "delayed")
+    assert shell.json("cancel", "mail", CONTROLS)[0]["state"] == "delayed"
+    assert [shell.json(verb, "mail", CONTROLS, status=1)[0]["ok"] for verb in ("show", "cancel")] == [False, False]
+    ids = jobs_in_each_state(kv, "mail")
+    assert not shell.json("cancel", "mail", ids["taken"], status=5)[0]["ok"]
+    assert shell.json("cancel", "mail", ids["dead"])[0]["ok"]
+    shell("put", "mail", "value", "--id", "x" * 129, status=2)

@@ -1,5 +1,7 @@
 """AWAIT, the long poll of a blocking pop."""
 
+import pytest
+
 from tests.scenario.collection_calls import C, call, op
 from tests.scenario.transaction_calls import Steps, cluster
 from zkv.core import operations
@@ -35,6 +37,29 @@ def test_items_that_woken_clients_leave_wake_further_waiters():
     call(bench, *PUSH)
     bench.advance(1.5 * RECHECK_MS)
     assert statuses(polls) == ["OK"] * 4 + [WAITING]
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["one push", "a push in every round"])
+def test_delay_behind_abandoned_polls_grows_with_their_logarithm(is_busy):
+    bench = cluster()
+    *_, live = wait(bench, 256)
+    call(bench, "deque.push", [0], False, None)
+    for _ in range(17):
+        bench.advance(RECHECK_MS / 2)
+        if is_busy:
+            call(bench, "deque.push", [0], False, None)
+    assert live.status == "OK"
+
+
+def test_rounds_start_small_again_after_the_items_are_gone():
+    bench = cluster()
+    polls = wait(bench, 20)
+    for woken in (8, 16):
+        call(bench, "deque.push", [0], False, None)
+        for _ in range(7):
+            bench.advance(RECHECK_MS / 2)
+        call(bench, "deque.pop", True)
+        assert statuses(polls).count("OK") == woken
 
 
 def test_transaction_wakes_a_waiter_when_it_commits():

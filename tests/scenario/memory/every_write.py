@@ -171,8 +171,11 @@ def _collection_writes(size):
     )
     yield from _writes(
         [queue],
-        growing=[verb("queue.put", [(name, new, 0, 0, 0, False) for name in more])],
-        steady=[TAKE_ALL, verb("queue.clear")],
+        growing=[
+            verb("queue.put", [(name, new, 0, 0, 0, False) for name in more]),
+            verb("queue.add", more[0], new, 0, 0),
+        ],
+        steady=[TAKE_ALL, verb("queue.cancel", names[0]), verb("queue.clear")],
     )
     yield from _writes(
         [queue],

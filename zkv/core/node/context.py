@@ -24,6 +24,8 @@ class NodeContext:
         self.clock = ClusterClock(settings.drift_margin)
         self.may_send_suffixes = False
         """Whether all members understand `SuffixesPart`."""
+        self.may_use_job_lanes = False
+        """Whether all members would find a job in the lane of its priority."""
         self.counters: Counter[str] = Counter()
         """How often each of the protocol's less common paths has run. The simulator uses this to measure coverage."""
 

@@ -41,6 +41,8 @@ MEMBER_BYTES: Final = 32 * 1024
 NAME_BYTES: Final = 2 * MEMBER_BYTES + 3
 """Maximum size of a packed field or member. Packing doubles each NUL."""
 MAX_PRIORITY: Final = 100
+DUE_JOBS: Final = 256
+"""Maximum number of due jobs that one `queue.take` makes ready. If there are any, it also returns at most this many."""
 ID_BYTES: Final = 128
 """Maximum length of the id of a job, which is therefore never spilled to disk."""
 HEADER_FIELDS: Final = Struct("<BQQq")
@@ -88,6 +90,11 @@ def header_of(value: Any) -> Header | None:
     if not is_header(value) or len(value.data) != HEADER_FIELDS.size:
         return None
     return wire.new_tuple(Header, HEADER_FIELDS.unpack(value.data))
+
+
+def is_delivered_alone(attempt: int, max_tries: int | None) -> bool:
+    """Return whether an attempt at a job gets a batch of its own: it is the last, and an earlier one has failed."""
+    return max_tries is not None and attempt >= max(2, max_tries)
 
 
 # --- calls ------------------------------------------------------------------------------------------------------------
@@ -226,11 +233,16 @@ VERBS: Final = {
     "queue.page": Verb(QUEUE, READS, (_is_bound,)),
     "queue.summary": Verb(QUEUE, READS, feature=features.QUEUE_VIEWS),
     "queue.jobs": Verb(QUEUE, READS, (_between(0, len(STATES) - 1), _is_bound, _COUNT), feature=features.QUEUE_VIEWS),
+    "queue.get": Verb(QUEUE, READS, (_is_name,), feature=features.NAMED_JOBS),
     "queue.put": Verb(
         QUEUE,
         GROWS,
         (_many(_row(_is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS, _between(0, 2**31), _is_flag)),),
     ),
+    "queue.add": Verb(
+        QUEUE, GROWS, (_is_name, _is_value, _between(-MAX_PRIORITY, MAX_PRIORITY), _MS), feature=features.NAMED_JOBS
+    ),
+    "queue.cancel": Verb(QUEUE, CHANGES, (_is_name,), feature=features.NAMED_JOBS),
     "queue.take": Verb(QUEUE, CHANGES, (_COUNT, _MS, _optional(_COUNT))),
     "queue.extend": Verb(QUEUE, CHANGES, (_CLAIMS, _MS, _is_flag)),
     "queue.release": Verb(QUEUE, CHANGES, (_many(_row(_is_name, _COUNT, _MS)), _is_flag)),

@@ -10,7 +10,7 @@ from zkv.core.node.collections.garbage import GarbageCollector
 from zkv.core.node.collections.registry import Registry
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.serving.sessions import Sessions
-from zkv.core.node.transactions.staging import Staging
+from zkv.core.node.transactions.staging import FUNCTIONS, Staging
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -108,6 +108,13 @@ def rule_52_pops_never_refused(patch: Patch) -> None:
 def rule_53_claims_not_compared(patch: Patch) -> None:
     """A call may change a job that has another claim by now."""
     patch.edit(queues, "_claimed", " and job.claim == claim", "")
+
+
+@transaction_mutation
+def rule_53_taken_job_cancelled(patch: Patch) -> None:
+    """A job is cancelled while a worker holds it."""
+    patch.edit(queues, "cancel", '!= "taken"', '!= ""')
+    patch.set_item(FUNCTIONS, "queue.cancel", queues.cancel)
 
 
 @transaction_mutation

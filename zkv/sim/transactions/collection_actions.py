@@ -103,7 +103,7 @@ class CollectionActions:
         if rng.random() < self._adding_share:
             return self._draw(name, BLIND[name.kind])
         if name.kind == QUEUE and not is_plain:
-            return self._completion(name) if rng.random() < 0.3 else self._draw(name, ["length", "put"])
+            return self._completion(name) if rng.random() < 0.3 else self._draw(name, ["length", "put", "add"])
         if name.kind == QUEUE and rng.random() < 0.5:
             return self._draw(name, CHANGING[QUEUE])
         return self._draw(name, rng.choice((CHANGING, READING))[name.kind])

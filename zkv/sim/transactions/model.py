@@ -273,6 +273,24 @@ class ModelQueue(ModelCollection):
             if self._status(job) == STATES[state]
         ][:most]
 
+    def get(self, name: bytes) -> list[Any] | None:
+        if (job := self.items.get(name)) is None:
+            return None
+        due_in_ms = job.due_ms - self.context.now_ms if job.due_ms else None
+        return [STATES.index(self._status(job)), job.claim, job.value, job.priority, job.tries, due_in_ms]
+
+    def add(self, name: bytes, value: Any, priority: int, delay_ms: int) -> bool:
+        is_new = name not in self.items
+        self.put([(name, value, priority, delay_ms, 0, False)])
+        return is_new
+
+    def cancel(self, name: bytes) -> int | None:
+        if name not in self.items:
+            return None
+        if (status := self._status(self.items[name])) != "taken":
+            del self.items[name]
+        return STATES.index(status)
+
     def put(self, jobs: Iterable[Sequence[Any]]) -> None:
         for name, value, priority, delay_ms, tries, is_last in jobs:
             if name not in self.items:
@@ -284,7 +302,9 @@ class ModelQueue(ModelCollection):
         for name, job in self.items.items():
             if self._status(job) == "ready":
                 self._change(name, state="ready")
-        taken = dict(self._in_state("ready")[:most])
+        ready = self._in_state("ready")[:most]
+        alone = [at for at, (_, job) in enumerate(ready) if job.tries and max_tries and job.tries + 1 >= max_tries]
+        taken = dict(ready[: max(1, alone[0])] if alone else ready)
         for name, job in taken.items():
             state = "taken" if max_tries is None or job.tries + 1 < max_tries else "last"
             due_ms, claim = self.context.now_ms + hide_ms, self.context.new_claim(name)

@@ -20,7 +20,7 @@ from zkv.client.transactions.interface import TransactionOperations
 from zkv.client.translate import check_status, kind_name
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
-from zkv.core.node.collections import queues
+from zkv.core.node.collections import job_lines
 from zkv.core.protocol.collections import STATES
 from zkv.core.shardmap import ShardMap
 from zkv.sim.processes import MANAGER_PID
@@ -41,7 +41,7 @@ CHANGING: Final = {
     HASH: ("incr", "incr", "setdefault", "delete", "pop", "popitem"),
     DEQUE: ("put", "pop", "popleft"),
     SORTED_SET: ("incr", "incr", "remove", "remove_by_rank", "remove_by_score"),
-    QUEUE: ("take", "take", "take", "take", "release", "release", "extend", "extend", "revive", "done"),
+    QUEUE: (*("take", "take", "release", "extend") * 2, "revive", "done", "add", "cancel"),
     VALUE: (*("incr",) * 5, "put", "put", "delete", "delete", "store", "store", "store", "append"),
 }
 READING: Final = {
@@ -51,13 +51,15 @@ READING: Final = {
         *("score", "contains", "top", "count", "length"),
         *("rank", "range_by_rank", "range_by_rank", "range_by_score") * 2,
     ),
-    QUEUE: ("counts", "counts", "dead", "dead", "page", "jobs", "length"),
+    QUEUE: ("counts", "counts", "dead", "dead", "page", "jobs", "length", "get", "get"),
     VALUE: ("get", "get", "entry", "exists", "kind", "expires"),
 }
 HIDE_MS: Final = (0, 5, 20, 20, 400)
 """How long a job is hidden or delayed. Most times are short, so that workers lose claims."""
 _CLASSES: Final = {HASH: HashOperations, DEQUE: DequeOperations, SORTED_SET: SortedSetOperations}
-_LINES: Final = dict(zip(JOB_STATES, (queues.DELAYED, queues.LAST, queues.READY, queues.TAKEN), strict=True))
+_LINES: Final = dict(
+    zip(JOB_STATES, (job_lines.DELAYED, job_lines.LAST, job_lines.READY, job_lines.TAKEN), strict=True)
+)
 _PLAIN_OPS: Final = {
     "get": operations.GET,
     "exists": operations.EXISTS,
@@ -93,6 +95,8 @@ class RandomCalls:
         self._numbers = count(1)
         self._claims: dict[Key, deque[Claim]] = defaultdict(lambda: deque(maxlen=3))
         """The latest claims that clients have received for each queue. Some are no longer current."""
+        self._job_ids: dict[Key, deque[bytes]] = defaultdict(lambda: deque(maxlen=5))
+        """The ids of the jobs that were put last."""
 
     def draw(self, key: Key, kind: str, method: str) -> ModelCall:
         """Return a call of `method` with random arguments."""
@@ -192,14 +196,23 @@ class RandomCalls:
         rng, known = self._rng, list(self._claims[key]) or [(b"unknown", 1)]
         claims = known[-1:] if rng.random() < 0.6 else rng.choices(known, k=2)
 
-        def job() -> list[Any]:
-            name = rng.choice(known)[0] if self._claims[key] and rng.random() < 0.15 else b"%d" % next(self._numbers)
+        def used_id() -> bytes:
+            return rng.choice([*self._job_ids[key], known[-1][0]])
+
+        def job(reused_share: float = 0.15) -> list[Any]:
+            is_reused = self._job_ids[key] and rng.random() < reused_share
+            name = rng.choice(self._job_ids[key]) if is_reused else b"%d" % next(self._numbers)
+            self._job_ids[key].append(name)
             delay_ms, is_migrated = rng.choice((0, rng.choice(HIDE_MS))), rng.random() < 0.1
             return [name, self._value(), rng.choice((0, 0, 1, -100, 100)), delay_ms, int(is_migrated), is_migrated]
 
         match method:
             case "put":
                 return [[job() for _ in range(rng.choice((1, 1, 2)))]]
+            case "add":
+                return job(0.6)[:4]
+            case "get" | "cancel":
+                return [used_id()]
             case "take":
                 return rng.choice((1, 1, 3)), rng.choice(HIDE_MS), rng.choice((None, 1, 2, 2, 3))
             case "extend":
@@ -252,7 +265,7 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
 
 def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
     arguments = [_LINES[call.arguments[0]]] if call.method == "page" else call.arguments
-    is_blind = tx is not None and call.method != "length"
+    is_blind = tx is not None and call.method not in ("length", "add")
     verb = f"queue.{call.method}", *arguments
     result = yield from (tx or CLIENT)._call_collection(checked_key(call.key), verb, is_blind=is_blind)
     if is_blind and call.method == "done":

@@ -50,7 +50,7 @@ class Modelled:
 def test_queue_behaves_like_its_model(kv, seed):
     rng, jobs, model, handles = random.Random(seed), kv.queue("jobs", hide_s=LONG_S, tries=TRIES), {}, []
     for step in range(250):
-        action = rng.choice(["put", "take", "take", "done", "release", "release", "time out", "revive"])
+        action = rng.choice(["put", "take", "take", "done", "release", "release", "time out", "revive", "by id"])
         delay_s = rng.choice([0] * 7 + [LONG_S])
         if action == "put":
             value, priority = rng.choice([step, None, [step], "x" * 999]), rng.choice([-100, 0, 0, 100])
@@ -59,12 +59,27 @@ def test_queue_behaves_like_its_model(kv, seed):
         elif action == "take":
             ready = sorted((name for name in model if model[name].state == "ready"), key=lambda n: -model[n].priority)
             taken = jobs.take_many(2, 0)
-            assert [job.id for job in taken] == ready[:2]
+            is_any_last = any(model[name].tries == TRIES - 1 for name in ready[:2])
+            assert [job.id for job in taken] == ready[: 1 if is_any_last else 2]
             for job in taken:
                 modelled = model[job.id]
                 modelled.state, modelled.tries, modelled.holder = "taken", modelled.tries + 1, job
                 assert (job.value, job.tries) == (modelled.value, modelled.tries)
             handles += taken
+        elif action == "by id":
+            name = rng.choice([*list(model)[:4], "a", "b"])
+            modelled, found = model.get(name), jobs.get(name)
+            assert (found and found[:5]) == (
+                modelled and (name, modelled.value, modelled.state, modelled.priority, modelled.tries)
+            )
+            if rng.random() < 0.5:
+                assert jobs.add(step, id=name, delay_s=delay_s) == (modelled is None)
+                model.setdefault(name, Modelled(step, 0, "delayed" if delay_s else "ready"))
+            elif modelled and modelled.state != "taken":
+                assert jobs.cancel(name)
+                del model[name]
+            else:
+                assert not jobs.cancel(name)
         elif action == "revive":
             letters = jobs.dead()
             assert {job.id for job in letters} == {name for name in model if model[name].state == "dead"}

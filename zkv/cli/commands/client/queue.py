@@ -1,4 +1,4 @@
-"""`zkv queue`: list the work queues, show their jobs, revive dead letters and put a job."""
+"""`zkv queue`: list the work queues, show their jobs, and put, cancel or revive jobs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import click
 
@@ -20,7 +20,7 @@ from zkv.cli.common.client_context import (
     truncated_repr,
     type_option,
 )
-from zkv.cli.common.options import CommandGroup, FiniteRange
+from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, CommandGroup, FiniteRange
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core.protocol.collections import MAX_PRIORITY, STATES
@@ -38,6 +38,7 @@ VALUE_CHARS: Final = 100
 TABLE_ROWS: Final = 1000
 """A longer list of jobs is printed as several tables, so that it need not fit into memory."""
 SUGGESTIONS: Final = 3
+JOB_COLUMNS: Final = "ID", "STATE", "TIME", "TRIES", "PRIORITY", "VALUE"
 
 EPILOG = """\
 Examples:
@@ -48,8 +49,9 @@ Examples:
   zkv-client queue dead mail                     print the jobs that have used all their attempts
   zkv-client queue revive mail --all             make them ready again
   zkv-client queue put mail ada@example.com      add a job
+  zkv-client queue cancel mail cart:7            remove the job that has this id
 
-Only `revive` and `put` change anything. Celery's queue NAME is called kombu.NAME here.
+Only `revive`, `put` and `cancel` change anything. Celery's queue NAME is called kombu.NAME here.
 """
 
 
@@ -68,7 +70,7 @@ class _QueueCommands(CommandGroup):
 @click.group(cls=_QueueCommands, epilog=EPILOG, invoke_without_command=True, params=common_options())
 @click.pass_context
 def queue(ctx: click.Context, /, **options: Any) -> None:
-    """Inspect work queues, and revive or add jobs.
+    """Inspect work queues, and add, cancel or revive jobs.
 
     Without a command, list the queues.
     """
@@ -223,7 +225,6 @@ def dead(ctx: click.Context, /, name: str, limit: int, is_unlimited: bool, **opt
 
 def _show_jobs(context: ClientContext, name: str, states: Sequence[str], limit: int | None) -> None:
     from zkv.client.recipes.queues.inspection import PAGE_JOBS, QueueInspector
-    from zkv.monitor.job_text import time_text, value_preview
 
     with context.client(queue=name) as kv:
         inspector = QueueInspector(kv, name)
@@ -234,12 +235,9 @@ def _show_jobs(context: ClientContext, name: str, states: Sequence[str], limit: 
                 echo(as_json(_about(context, name) | _job_fields(job)))
                 printed += 1
         else:
-            rows = (
-                (key_text(job.id), job.state, time_text(job), job.tries, job.priority, value_preview(job, VALUE_CHARS))
-                for job in found
-            )
+            rows = map(_job_row, found)
             while part := list(islice(rows, TABLE_ROWS)):
-                echo(table(("ID", "STATE", "TIME", "TRIES", "PRIORITY", "VALUE"), part))
+                echo(table(JOB_COLUMNS, part))
                 printed += len(part)
         total = sum(getattr(summary, state) for state in states)
         if printed == limit and total > printed:
@@ -248,6 +246,12 @@ def _show_jobs(context: ClientContext, name: str, states: Sequence[str], limit: 
             _note_no_jobs(context, kv, name)
         elif not printed:
             echo(f"the queue {key_text(name)} has no {states[0]} jobs", err=True)
+
+
+def _job_row(job: JobInfo) -> tuple[Any, ...]:
+    from zkv.monitor.job_text import time_text, value_preview
+
+    return key_text(job.id), job.state, time_text(job), job.tries, job.priority, value_preview(job, VALUE_CHARS)
 
 
 def _job_fields(job: JobInfo) -> dict[str, Any]:
@@ -310,6 +314,7 @@ def revive(ctx: click.Context, /, name: str, ids: tuple[str, ...], takes_all: bo
   zkv-client queue put mail ada@example.com      print the id of the new job
   zkv-client queue put mail '{"to": "ada"}' --type json --delay 60 --priority 5
   zkv-client queue put thumbnails - --type bytes < photo.png
+  zkv-client queue put mail remind --id cart:7   exit status 5 if that job exists
 
 The first job creates the queue. Celery's workers skip a job that is not a message of Celery: use `celery call`.
 """)
@@ -326,18 +331,70 @@ The first job creates the queue. Celery's workers skip a job that is not a messa
     metavar="N",
     help="Jobs with a higher priority are taken first.  [default: 0]",
 )
-def put(ctx: click.Context, /, name: str, value: str, kind: str, delay_s: float, priority: int, **options: Any) -> None:
+@click.option("--id", "job_id", metavar="ID", help="Give the job this id. Add nothing if a job has it already.")
+def put(ctx: click.Context, /, name: str, value: str, kind: str, job_id: str | None, **options: Any) -> None:
     """Add a job with VALUE to QUEUE, and print its id.
 
     If VALUE is -, it is read from standard input.
     """
+    schedule = {"delay_s": options.pop("delay_s"), "priority": options.pop("priority")}
     context = ClientContext(ctx, options)
     parsed = read_value(value, kind)
     with context.client(queue=name) as kv:
-        job_id = kv.queue(name).put(parsed, delay_s=delay_s, priority=priority)
-    context.show(job_id, **_about(context, name), ok=True, id=job_id)
+        if job_id is None:
+            job_id = kv.queue(name).put(parsed, **schedule)
+        elif not kv.queue(name).add(parsed, id=job_id, **schedule):
+            _refuse(context, name, job_id, "exists already", EXIT_CONDITION)
+    context.show(key_text(job_id), **_about(context, name), ok=True, id=job_id)
+
+
+def _refuse(context: ClientContext, name: str, job_id: str, why: str, status: int) -> NoReturn:
+    """Report that the state of a job keeps a command from doing anything, and exit."""
+    if context.json:
+        echo(as_json(_about(context, name) | {"ok": False, "id": job_id}))
+    echo(f"the job {key_text(job_id)} of {key_text(name)} {why}", err=True)
+    raise click.exceptions.Exit(status)
+
+
+@operation("""\
+  zkv-client queue show mail cart:7
+  zkv-client queue show mail cart:7 --json       print its whole value
+
+Exit status 1 if the job does not exist.
+""")
+@_queue_argument
+@click.argument("job_id", metavar="ID")
+def show(ctx: click.Context, /, name: str, job_id: str, **options: Any) -> None:
+    """Print one job of QUEUE, without taking it."""
+    from zkv.client.recipes.queues.inspection import QueueInspector
+
+    context = ClientContext(ctx, options)
+    with context.client(queue=name) as kv:
+        job = QueueInspector(kv, name).job(job_id)
+    if job is None:
+        _refuse(context, name, job_id, "does not exist", EXIT_MISSING)
+    echo(as_json(_about(context, name) | _job_fields(job)) if context.json else table(JOB_COLUMNS, [_job_row(job)]))
+
+
+@operation("""\
+  zkv-client queue cancel mail cart:7
+
+Exit status 1 if the job does not exist, and 5 if a worker holds it.
+""")
+@_queue_argument
+@click.argument("job_id", metavar="ID")
+def cancel(ctx: click.Context, /, name: str, job_id: str, **options: Any) -> None:
+    """Remove a waiting job or a dead letter from QUEUE."""
+    context = ClientContext(ctx, options)
+    with context.client(queue=name) as kv:
+        state = kv._run(kv.queue(name)._cancel_steps(job_id))
+    if state is None:
+        _refuse(context, name, job_id, "does not exist", EXIT_MISSING)
+    if state == "taken":
+        _refuse(context, name, job_id, "was not cancelled, because a worker holds it", EXIT_CONDITION)
+    context.show(f"{state} job cancelled", **_about(context, name), ok=True, id=job_id, state=state)
 
 
 list_.name = "list"
-for _command in (list_, counts, jobs, dead, revive, put):
+for _command in (list_, counts, jobs, dead, show, revive, put, cancel):
     queue.add_command(_command)

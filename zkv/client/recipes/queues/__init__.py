@@ -4,8 +4,7 @@ A queue is one collection, and its primary hands out the jobs (`zkv.core.node.co
 between the work and its call of `done`, or may be paused past its timeout. A job can therefore be delivered again, but
 `done` succeeds for only one worker.
 
-- The `tries` of the worker's queue object apply, not the producer's. A cancelled `with job` block uses one attempt, and
-  so does a `take` whose reply never arrives.
+- The `tries` of the worker's queue object apply, not the producer's. A `take` whose reply never arrives uses one.
 - A forked child can complete a job that it is given. If it is forked inside `with job`, only the parent completes the
   job by leaving the block.
 - A waiting worker renews its long poll at least every ten seconds, so it can take that long to notice a silent node.
@@ -13,6 +12,7 @@ between the work and its call of `done`, or may be paused past its timeout. A jo
 work_queue      `WorkQueue` and `AsyncWorkQueue`
 operations      the operations that they share
 job             `Job` and its `with` block
+stops           tells a worker that is stopped from a job that fails
 waiting         `wait_for_any`
 fanout          `put_to_all`
 transactional   the queues of a transaction
@@ -24,8 +24,8 @@ migration       moves such jobs into the collection
 """
 
 from zkv.client.recipes.queues.fanout import put_to_all
-from zkv.client.recipes.queues.job import Job
+from zkv.client.recipes.queues.job import Job, JobStatus
 from zkv.client.recipes.queues.waiting import wait_for_any
 from zkv.client.recipes.queues.work_queue import AsyncWorkQueue, WorkQueue
 
-__all__ = ["AsyncWorkQueue", "Job", "WorkQueue", "put_to_all", "wait_for_any"]
+__all__ = ["AsyncWorkQueue", "Job", "JobStatus", "WorkQueue", "put_to_all", "wait_for_any"]

@@ -13,6 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.recipes.queues.job import Job
+from zkv.client.recipes.queues.layout import checked_id
 from zkv.client.recipes.queues.listing import QueueSummary, has_old_clock, old_time_ms, summarize_old
 from zkv.client.recipes.queues.old_format import OldJob
 from zkv.core.protocol.collections import STATES
@@ -92,6 +93,13 @@ class QueueInspector:
                 due_ms = job.next_or_last_due_ms
                 due_in_ms = None if due_ms is None else due_ms - self._old[1]
                 yield JobInfo(job.id, state, stored, job.priority, job.tries, due_in_ms)
+
+    def job(self, job_id: str) -> JobInfo | None:
+        """Return the job that has an id, or None."""
+        if (found := self._call("get", checked_id(job_id))) is None:
+            return None
+        index, _, *others = found
+        return JobInfo(job_id, STATES[index], *others)
 
     def _jobs_by_state(self, state: str, page_jobs: int) -> Iterator[JobInfo]:
         after = b""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
@@ -12,8 +12,39 @@ from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import this_process
 from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.recipes.queues.old_format import OldJob
+from zkv.client.recipes.queues.stops import is_stop
+from zkv.core.protocol.collections import STATES
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
+from zkv.values import Encoding
+
+
+class JobStatus(NamedTuple):
+    """The result of a queue's `get`."""
+
+    id: str
+    value: Any
+    state: str
+    """A key of `counts()`."""
+    priority: int
+    tries: int
+    due_in_s: float
+    """The rest of its delay or `hide_s`."""
+
+
+def status_of(codec: Encoding, job_id: str, found: Sequence[Any] | None) -> JobStatus | None:
+    """Convert the result of the verb `queue.get`."""
+    if found is None:
+        return None
+    index, _, stored, priority, tries, due_in_ms = found
+    due_in_s = due_in_ms / 1000 if STATES[index] in ("delayed", "taken") else 0.0
+    return JobStatus(job_id, _decoded(codec, job_id, stored), STATES[index], priority, tries, due_in_s)
+
+
+def _decoded(codec: Encoding, job_id: str, stored: Any) -> Any:
+    if stored is None or stored == MISSING_VALUE:
+        raise ZkvError(f"the value of job {job_id} is missing: it was evicted or deleted")
+    return codec.decode(stored)
 
 
 class Job:
@@ -22,8 +53,9 @@ class Job:
     It has a `value`, an `id`, and `tries`, the number of attempts including this one.
 
     Inside a `with` or `async with` block, the job is extended automatically and stays hidden from other workers. At the
-    end of the block it is completed, or released if the block raised an exception. Entering or leaving the block raises
-    LockLost if this worker was paused for so long that another worker has taken the job.
+    end of the block it is completed, or released if the block raised an exception. That uses no attempt if the worker
+    is being stopped: by Ctrl-C, a cancellation, a handler of SIGTERM, or `sys.exit(0)`. Entering or leaving the block
+    raises LockLost if this worker was paused for so long that the job was cancelled or taken by another worker.
 
     If the process forks inside the block, only the parent completes the job.
 
@@ -61,9 +93,7 @@ class Job:
         7
         """
         if not hasattr(self, "_value"):
-            if self._stored is None or self._stored == MISSING_VALUE:
-                raise ZkvError(f"the value of job {self.id} is missing: it was evicted or deleted")
-            self._value = self._queue._client._codec.decode(self._stored)
+            self._value = _decoded(self._queue._client._codec, self.id, self._stored)
         return self._value
 
     def __repr__(self) -> str:
@@ -75,7 +105,7 @@ class Job:
         return self._is_held and self._due_s <= now_s()
 
     def _lost_error(self) -> LockLost:
-        return LockLost(f"{self} timed out and was taken by another worker")
+        return LockLost(f"{self} timed out, and was cancelled or taken by another worker")
 
     def _start_extending(self) -> Self:
         queue = self._queue
@@ -91,13 +121,15 @@ class Job:
             raise
         return self
 
-    def _exit_steps(self, *, failed: bool) -> Generator[Step, Any, None]:
+    def _exit_steps(self, error: BaseException | None, *, failed: bool) -> Generator[Step, Any, None]:
         if self._block.process != this_process():
             return
         self._stop_extending()
         if failed:
+            is_unused = error is not None and is_stop(error)
+            delay_ms = 0 if is_unused else self._queue._backoff_after(self.tries)
             with suppress(ZkvError):  # the job is delivered again when it times out
-                yield from self._queue._release_steps([self], self._queue._backoff_after(self.tries))
+                yield from self._queue._release_steps([self], delay_ms, is_unused=is_unused)
             return
         may_be_done = self._may_be_committed
         while self._is_held:
@@ -105,10 +137,10 @@ class Job:
                 if (yield from self._queue._done_steps([self])) or may_be_done:
                     return
                 raise self._lost_error()
-            except (Unavailable, TimedOut) as error:
+            except (Unavailable, TimedOut) as failure:
                 if now_s() > self._due_s:
                     raise
-                may_be_done |= error.outcome_unknown
+                may_be_done |= failure.outcome_unknown
             yield Pause(RETRY_S)
 
     def __enter__(self) -> Self:
@@ -117,18 +149,18 @@ class Job:
         return self._start_extending()
 
     @tracked_exit
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        self._queue._client._run(self._exit_steps(failed=kind is not None))
+        self._queue._client._run(self._exit_steps(error, failed=kind is not None))
 
     async def __aenter__(self) -> Self:
         if self._is_overdue(Awaiting, "with") and not await self._queue.extend(self):
             raise self._lost_error()
         return self._start_extending()
 
-    async def __aexit__(self, kind: object, *_: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        await self._queue._client._run(Protected(self._exit_steps(failed=kind is not None)))
+        await self._queue._client._run(Protected(self._exit_steps(error, failed=kind is not None)))
 
 
 def checked_jobs(jobs: Sequence[Job], name: str, namespace: str | None) -> list[Job]:

@@ -6,6 +6,7 @@ import math
 import os
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -13,13 +14,15 @@ from xxhash import xxh3_64_intdigest
 
 from zkv.client.recipes.raw_ops import checked_ms
 from zkv.core.durations import Duration
-from zkv.core.protocol.collections import MAX_PRIORITY
+from zkv.core.protocol.collections import ID_BYTES, MAX_PRIORITY
 from zkv.errors import UsageError
 from zkv.values import Encoding, check_keys
+from zkv.values.codes import short
 
 SHARD_GROUPS: Final = 64
 """zkv 0.1 chose the ids of a queue's jobs so that their keys hash into one of this many groups of shards."""
-ID_BYTES: Final = 12
+RANDOM_ID_BYTES: Final = 12
+"""Enough that a generated id equals no other, whether that was generated or chosen."""
 KEY_PREFIX: Final = "zkv:queue:"
 
 
@@ -41,7 +44,22 @@ def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority
     if type(priority) is not int or abs(priority) > MAX_PRIORITY:
         raise UsageError(f"priority must be an integer from -100 to 100, not {priority!r}")
     delay_ms, encoded = checked_ms("delay_s", delay_s), codec.encode_column(list(values))
-    return [JobRow(os.urandom(ID_BYTES).hex().encode(), value, priority, delay_ms, 0, False) for value in encoded]
+    return [
+        JobRow(os.urandom(RANDOM_ID_BYTES).hex().encode(), value, priority, delay_ms, 0, False) for value in encoded
+    ]
+
+
+def checked_id(job_id: str) -> bytes:
+    """Return the stored form of a job's id. Raise UsageError if it is invalid."""
+    with suppress(UnicodeEncodeError):
+        if isinstance(job_id, str) and 0 < len(stored := job_id.encode()) <= ID_BYTES:
+            return stored
+    raise UsageError(f"the id of a job must be a str of 1 to {ID_BYTES} bytes in UTF-8, not {short(job_id)}")
+
+
+def named_row(codec: Encoding, job_id: str, value: Any, delay_s: Duration, priority: int) -> JobRow:
+    """Return the row of a job whose id the caller has chosen. Raise UsageError if an argument is invalid."""
+    return new_rows(codec, [value], delay_s, priority)[0]._replace(id=checked_id(job_id))
 
 
 def queue_name(key: str) -> str:

@@ -11,17 +11,17 @@ from typing import Any, Final
 
 from zkv.client.collections.base import parts_of
 from zkv.client.collections.calls import call_plan
-from zkv.client.plans import FullClient, Pause, Protected, Step, operation
+from zkv.client.plans import FullClient, One, Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
-from zkv.client.recipes.queues.job import Job, checked_jobs
-from zkv.client.recipes.queues.layout import QueueKeys, new_rows
+from zkv.client.recipes.queues.job import Job, JobStatus, checked_jobs, status_of
+from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows
 from zkv.client.recipes.queues.migration import Migration
 from zkv.client.recipes.queues.old_format import Change, OldJob, OldJobs
 from zkv.client.recipes.raw_ops import checked_ms
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, STATES
+from zkv.core.protocol.collections import DUE_JOBS, MAX_ITEMS, PAGE_BYTES, STATES, is_delivered_alone
 from zkv.errors import TimedOut, Unavailable, Unsupported, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
@@ -62,17 +62,55 @@ class QueueOperations:
         return type(self), (self._client, self.name, self._hide_ms / 1000, self._tries, self._backoff_ms / 1000)
 
     @operation
-    def put(self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
+    def put(
+        self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0, id: str | None = None
+    ) -> Generator[Step, Any, str]:
         """Add a job and return its id.
 
         The job becomes ready after `delay_s` seconds. Jobs with a higher `priority` (-100 to 100) are taken first.
+        If a job with the given `id` exists in any state, nothing changes. `add` reports whether it did.
 
         >>> jobs = kv.queue("jobs")
         >>> names = jobs.put("usual"), jobs.put("later", delay_s=60), jobs.put("urgent", priority=1)
         >>> [job.value for job in jobs.take_many(3)]
         ['urgent', 'usual']
         """
-        return (yield from self._put_steps([value], delay_s, priority))[0]
+        if id is None:
+            return (yield from self._put_steps([value], delay_s, priority))[0]
+        yield self._plan("put", [named_row(self._client._codec, id, value, delay_s, priority)])
+        return id
+
+    @operation
+    def add(self, value: Any, *, id: str, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, bool]:
+        """Do what `put` does, and return whether the job is new.
+
+        >>> jobs = kv.queue("jobs")
+        >>> jobs.add("first", id="cart:7"), jobs.add("second", id="cart:7")
+        (True, False)
+        """
+        row = named_row(self._client._codec, id, value, delay_s, priority)
+        is_new: bool = yield self._plan("add", row.id, row.value, row.priority, row.delay_ms)
+        return is_new
+
+    @operation
+    def get(self, id: str) -> Generator[Step, Any, JobStatus | None]:
+        """Return a job without taking it, or None.
+
+        >>> jobs = kv.queue("jobs")
+        >>> jobs.get(jobs.put("later", delay_s=60)).state
+        'delayed'
+        """
+        return status_of(self._client._codec, id, (yield self._plan("get", checked_id(id))))
+
+    @operation
+    def cancel(self, id: str) -> Generator[Step, Any, bool]:
+        """Remove a waiting job or a dead letter. Return False if it is missing or taken.
+
+        >>> jobs = kv.queue("jobs")
+        >>> jobs.cancel(jobs.put("later", delay_s=60)), jobs.cancel("missing")
+        (True, False)
+        """
+        return (yield from self._cancel_steps(id)) not in (None, "taken")
 
     @operation
     def put_many(
@@ -114,17 +152,17 @@ class QueueOperations:
         return self._extend_steps(jobs, self._hide_ms if hide_s is None else checked_ms("hide_s", hide_s))
 
     @operation
-    def release(self, *jobs: Job, delay_s: Duration = 0.0) -> Generator[Step, Any, int]:
+    def release(self, *jobs: Job, delay_s: Duration = 0.0, attempted: bool = True) -> Generator[Step, Any, int]:
         """Put the given jobs back for another attempt after `delay_s` seconds, and return how many were released.
 
-        A job that has no attempts left becomes a dead letter.
+        A job that has no attempts left becomes a dead letter. With `attempted=False`, this attempt does not count.
 
         >>> jobs = kv.queue("jobs")
         >>> name = jobs.put(1)
         >>> jobs.release(jobs.take()), jobs.take().tries
         (1, 2)
         """
-        return self._release_steps(jobs, checked_ms("delay_s", delay_s))
+        return self._release_steps(jobs, checked_ms("delay_s", delay_s), is_unused=not attempted)
 
     @operation
     def dead(self, most: int = 100) -> Generator[Step, Any, list[Job]]:
@@ -195,13 +233,15 @@ class QueueOperations:
 
     # --- procedures ---------------------------------------------------------------------------------------------------
 
+    def _plan(self, verb: str, *arguments: Any) -> One[Any]:
+        return call_plan(self._keys.collection, (f"queue.{verb}", *arguments), wire.ACK_ALL)
+
     def _call(self, verb: str, *arguments: Any, otherwise: Any = None) -> Generator[Step, Any, Any]:
         """Return the result of a call on the collection, or `otherwise` if the cluster has no collections."""
         if self._migration.is_unsupported:
             return otherwise
-        call = f"queue.{verb}", *arguments
         try:
-            return (yield call_plan(self._keys.collection, call, wire.ACK_ALL))
+            return (yield self._plan(verb, *arguments))
         except Unsupported:
             self._migration.record_unsupported()
             return otherwise
@@ -217,6 +257,11 @@ class QueueOperations:
                 error.outcome_unknown |= bool(ids)
                 raise
         return ids
+
+    def _cancel_steps(self, job_id: str) -> Generator[Step, Any, str | None]:
+        """Remove a job unless it is taken, and return the state that it had, or None if it does not exist."""
+        index: int | None = yield self._plan("cancel", checked_id(job_id))
+        return None if index is None else STATES[index]
 
     def _count_steps(self) -> Generator[Step, Any, dict[str, int]]:
         old = yield from self._migration.finish()
@@ -262,12 +307,19 @@ class QueueOperations:
         if page is None or (not page and self._migration.progress.has_ready):
             return (yield from self._old_jobs_of((yield from self._old.take(most, self._hide_ms, self._tries)), due_s))
         jobs = self._jobs_of(page, due_s)
-        while len(jobs) < most and _may_be_truncated(page):
+        while len(jobs) < most and _may_be_truncated(page) and not self._is_alone(page):
             page = []
             with suppress(ZkvError):  # the caller must get the jobs that are already claimed
                 page = yield from self._call("take", most - len(jobs), self._hide_ms, self._tries)
-            jobs += self._jobs_of(page, due_s)
+                if self._is_alone(page):
+                    yield from self._unclaim_steps(self._jobs_of(page, due_s))
+                else:
+                    jobs += self._jobs_of(page, due_s)
         return jobs
+
+    def _is_alone(self, page: Sequence[Any]) -> bool:
+        """Return whether a page is a job that must not share its batch with those of other pages."""
+        return len(page) == 1 and is_delivered_alone(page[0][2], self._tries)
 
     def _unclaim_steps(self, jobs: Sequence[Job]) -> Generator[Step, Any, int]:
         """Release jobs that the caller has not received, without counting an attempt."""
@@ -347,4 +399,4 @@ class QueueOperations:
 
 def _may_be_truncated(page: Sequence[Any]) -> bool:
     """Return whether a page of jobs is large enough to have reached the primary's limits."""
-    return len(page) >= MAX_ITEMS // 4 or len(wire.pack(page)) >= PAGE_BYTES // 2
+    return len(page) >= DUE_JOBS or len(wire.pack(page)) >= PAGE_BYTES // 2

@@ -1,4 +1,7 @@
-"""Put and complete jobs as part of a transaction. The calls are blind, so they conflict with nothing."""
+"""Use jobs as part of a transaction.
+
+Putting and completing are blind, so they conflict with nothing. The other calls read the queue.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,10 @@ from typing import Any
 
 from zkv.client.collections.base import bind, parts_of
 from zkv.client.plans import Awaiting, Blocking, Step, operation
-from zkv.client.recipes.queues.job import Job, checked_jobs
-from zkv.client.recipes.queues.layout import QueueKeys, new_rows
+from zkv.client.recipes.queues.job import Job, JobStatus, checked_jobs, status_of
+from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows
 from zkv.core.durations import Duration
+from zkv.core.protocol.collections import STATES
 from zkv.errors import Unsupported
 
 
@@ -24,12 +28,51 @@ class TransactionQueueOperations:
         return f"{type(self).__name__}({self._owner!r}, {self.name!r})"
 
     @operation
-    def put(self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
+    def put(
+        self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0, id: str | None = None
+    ) -> Generator[Step, Any, str]:
         """Add a job when the transaction commits, and return its id. The arguments are those of `WorkQueue.put`.
 
         >>> name = kv.transact(lambda tx: tx.queue("jobs").put("urgent", priority=1))
         """
-        return (yield from self._put_steps([value], delay_s, priority))[0]
+        if id is None:
+            return (yield from self._put_steps([value], delay_s, priority))[0]
+        yield from self._call("put", [named_row(self._owner._codec, id, value, delay_s, priority)])
+        return id
+
+    @operation
+    def add(self, value: Any, *, id: str, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, bool]:
+        """As `WorkQueue.add`.
+
+        >>> kv.transact(lambda tx: tx.queue("jobs").add("remind", id="cart:7"))
+        True
+        """
+        row = named_row(self._owner._codec, id, value, delay_s, priority)
+        is_new: bool = yield from self._evaluate("add", row.id, row.value, row.priority, row.delay_ms)
+        return is_new
+
+    @operation
+    def get(self, id: str) -> Generator[Step, Any, JobStatus | None]:
+        """As `WorkQueue.get`.
+
+        >>> kv.transact(lambda tx: tx.queue("jobs").get("missing"))
+        """
+        return status_of(self._owner._codec, id, (yield from self._evaluate("get", checked_id(id))))
+
+    @operation
+    def cancel(self, id: str) -> Generator[Step, Any, bool]:
+        """As `WorkQueue.cancel`.
+
+        >>> name = kv.queue("jobs").put("remind", delay_s=60)
+        >>> kv.transact(lambda tx: tx.queue("jobs").cancel(name))
+        True
+        """
+        # The commit would evaluate `queue.cancel` again, and remove a taken job whose time has ended in between.
+        found = yield from self._evaluate("get", name := checked_id(id))
+        if found is None or STATES[found[0]] == "taken":
+            return False
+        yield from self._owner._call_collection(self._key, ("queue.cancel", name), is_blind=True)
+        return True
 
     @operation
     def put_many(
@@ -64,6 +107,9 @@ class TransactionQueueOperations:
         rows = new_rows(self._owner._codec, values, delay_s, priority)
         yield from self._call("put", rows)
         return [row.id.decode() for row in rows]
+
+    def _evaluate(self, verb: str, *arguments: Any) -> Generator[Step, Any, Any]:
+        return (yield from self._owner._call_collection(self._key, (f"queue.{verb}", *arguments)))
 
     def _call(self, verb: str, items: Sequence[Any], *arguments: Any) -> Generator[Step, Any, None]:
         for part in parts_of(items):

@@ -3,8 +3,9 @@
 The reply is only a hint: its version is 1 if a pop is worth trying, and 0 if the poll has merely timed out. A poll
 therefore needs no lease and does not end idle mode.
 
-The primary wakes as many waiters as there are items, in their order of arrival. A woken client may never pop, so it
-wakes further ones for the items that are still there after `RECHECK_MS`.
+The primary wakes as many waiters as there are items, in their order of arrival. It is not told when a wait is cancelled
+or a client dies, so a woken client may never pop. For as long as items remain, it therefore wakes further waiters every
+`RECHECK_MS`, and twice as many each time. `MAX_POLLS` abandoned polls thus delay an item by 13 of these rounds.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ RECHECK_MS: Final = 20.0
 class _Waiters:
     """The polls on one key."""
 
-    __slots__ = ("due_ms", "polls", "shard", "woken", "woken_ms")
+    __slots__ = ("due_ms", "polls", "recheck_ms", "round_size", "shard", "woken")
 
     def __init__(self, shard: int) -> None:
         self.shard = shard
@@ -38,8 +39,11 @@ class _Waiters:
         """(end of the wait, reply), oldest first."""
         self.due_ms = -inf
         self.woken = 0
-        """How many of the items are left to the clients that were woken at or before `woken_ms`."""
-        self.woken_ms = -inf
+        """How many of the items are left to clients that have been woken."""
+        self.recheck_ms = inf
+        """When the next round wakes further waiters. Items that arrive meanwhile do not postpone it."""
+        self.round_size = 0
+        """How many the last round has woken, or 0 if there has been none since the key had no items."""
 
 
 class ItemWaits:
@@ -95,18 +99,22 @@ class ItemWaits:
             waiters.polls = []
             return
         items, due_ms = self._items(waiters.shard, key)
-        waiters.woken = min(waiters.woken, items) if now_ms < waiters.woken_ms + RECHECK_MS else 0
+        wanted, waiters.woken = max(0, items - waiters.woken), items
+        if not items:
+            waiters.recheck_ms, waiters.round_size = inf, 0
+        elif now_ms >= waiters.recheck_ms:
+            waiters.recheck_ms, waiters.round_size = now_ms + RECHECK_MS, max(items, 2 * waiters.round_size)
+            wanted = max(wanted, waiters.round_size)
+        else:
+            waiters.recheck_ms = min(waiters.recheck_ms, now_ms + RECHECK_MS)
         left = []
-        for until_ms, reply in waiters.polls:
-            if waiters.woken < items:
-                waiters.woken, waiters.woken_ms = waiters.woken + 1, now_ms
-            elif now_ms < until_ms:
+        for rank, (until_ms, reply) in enumerate(waiters.polls):
+            if rank < wanted or now_ms >= until_ms:
+                self._send(reply, wire.OK, has_item=items > 0)
+            else:
                 left.append((until_ms, reply))
-                continue
-            self._send(reply, wire.OK, has_item=items > 0)
         waiters.polls = left
-        recheck_ms = waiters.woken_ms + RECHECK_MS if items else inf
-        waiters.due_ms = min(due_ms, recheck_ms, *(until_ms for until_ms, _ in left))
+        waiters.due_ms = min(due_ms, waiters.recheck_ms, *(until_ms for until_ms, _ in left))
 
     def _items(self, shard: int, key: Key) -> tuple[int, float]:
         """Return the number of items that a pop could get, and when that may change without a write."""

@@ -1,0 +1,48 @@
+"""Tell whether an exception means that a worker is being stopped, or that its job has failed.
+
+No signal handler is installed, because the signals belong to the application. Without one, SIGTERM ends the process
+like a crash.
+"""
+
+from __future__ import annotations
+
+import sys
+from itertools import chain, pairwise
+from signal import SIGINT, SIGTERM
+from traceback import walk_tb
+from typing import Final
+
+STOP_SIGNALS: Final = SIGINT, SIGTERM
+STOP_STATUSES: Final = None, 0, *(128 + number for number in STOP_SIGNALS)
+"""Any other exit status is a failure, so that a job that calls `sys.exit(1)` is not delivered for ever."""
+
+
+def is_stop(error: BaseException) -> bool:
+    """Return whether an exception that ends the block of a job is no fault of that job."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_stop, error.exceptions))
+    asyncio = sys.modules.get("asyncio")
+    return (
+        isinstance(error, KeyboardInterrupt)
+        or (asyncio is not None and isinstance(error, asyncio.CancelledError))
+        or (isinstance(error, SystemExit) and error.code in STOP_STATUSES)
+        or _is_from_stop_handler(error)
+    )
+
+
+def _is_from_stop_handler(error: BaseException) -> bool:
+    """Return whether a handler of one of `STOP_SIGNALS` has raised an exception.
+
+    A handler is recognised by its arguments, the signal and the frame that it has interrupted. `signal.getsignal` would
+    miss one that is wrapped, or that has uninstalled itself.
+    """
+    for interrupted, frame in pairwise(frame for frame, _ in walk_tb(error.__traceback__)):
+        values = chain.from_iterable(
+            value[-2:] if type(value) is tuple else (value,) for value in frame.f_locals.values()
+        )
+        if any(
+            second is interrupted and isinstance(first, int) and first in STOP_SIGNALS
+            for first, second in pairwise(values)
+        ):
+            return True
+    return False
