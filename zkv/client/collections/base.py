@@ -91,15 +91,15 @@ class CollectionOperations:
         steps = self._call(verb, *arguments)
         return steps if convert is None else _converted(steps, convert)
 
-    def _parts(self, items: Sequence[T]) -> Iterable[Sequence[T]]:
-        return parts_of(items)
+    def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
+        return parts_of(items, most)
 
     def _call_in_parts(
-        self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False
+        self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False, most: int | None = None
     ) -> Generator[Step, Any, list[Any]]:
         """Make a call for each part of `items` that fits into one, and return their results."""
         results: list[Any] = []
-        for part in self._parts(items):
+        for part in self._parts(items, most):
             call = self._call(verb, part, *arguments, is_blind=is_blind)
             results.append((yield from self._continuing(call) if results else call))
         return results
@@ -172,12 +172,13 @@ def bind(*front_ends: type) -> None:
         bind_operations(front_end, lambda collection, plan: collection._owner._run(plan))
 
 
-def parts_of(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Split the items of a call into parts of at most `MAX_ITEMS` items and, unless it is one item, `PAGE_BYTES`."""
+def parts_of(items: Sequence[T], most: int | None = None) -> Iterator[Sequence[T]]:
+    """Split the items into parts of at most `most` or else `MAX_ITEMS` items and, unless it is one, `PAGE_BYTES`."""
+    most = most or MAX_ITEMS
     start = size = 0
     for end, item in enumerate(items):
         length = sum(map(_size, item)) if isinstance(item, tuple) and type(item) is not ExtType else _size(item)
-        if end > start and (end - start == MAX_ITEMS or size + length > PAGE_BYTES):
+        if end > start and (end - start == most or size + length > PAGE_BYTES):
             yield items[start:end]
             start, size = end, 0
         size += length

@@ -110,7 +110,7 @@ class DequeOperations(CollectionOperations):
     def pop_many(self, n: int, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Any]]:
         """Remove and return up to `n` items from the right end, the last first. `timeout_s` is as for `pop`.
 
-        It is one request, so it returns at most one page. The list is empty if the deque is.
+        It returns at most 1,024 items and about 1 MiB. The list is empty if the deque is.
 
         >>> kv.deque("recent").extend("abc"), kv.deque("recent").pop_many(2)
         (3, ['c', 'b'])

@@ -47,8 +47,8 @@ class QueuedCollection(CollectionOperations, Queueing):
             )
         )
 
-    def _parts(self, items: Sequence[T]) -> Iterable[Sequence[T]]:
-        if len(items) > MAX_ITEMS:
+    def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
+        if len(items) > (most or MAX_ITEMS):
             raise too_large_for_pipeline(self._key)
         return (items,)
 

@@ -11,6 +11,7 @@ from zkv.client.collections.base import CollectionOperations, bind
 from zkv.client.collections.elements import checked_count, packed_element, packed_elements, unpacked_element
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.keys import Element, pack_element
+from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.values.codes import short
 
 
@@ -40,7 +41,7 @@ class SetOperations(CollectionOperations):
         2
         """
         members = [member for members in iterables for member in packed_elements(members, "member")]
-        return sum((yield from self._call_in_parts("add", members)))
+        return sum((yield from self._call_in_parts("add", members, most=BRIEF_ITEMS)))
 
     @operation
     def discard(self, *members: Element) -> Generator[Step, Any, int]:
@@ -49,7 +50,7 @@ class SetOperations(CollectionOperations):
         >>> kv.set("tags").discard("sale", "new")
         0
         """
-        return sum((yield from self._call_in_parts("discard", list(map(_member, members)))))
+        return sum((yield from self._call_in_parts("discard", list(map(_member, members)), most=BRIEF_ITEMS)))
 
     @operation
     def remove(self, member: Element) -> Generator[Step, Any, None]:
@@ -96,7 +97,7 @@ class SetOperations(CollectionOperations):
 
     @operation
     def pop_many(self, n: int) -> Generator[Step, Any, list[Any]]:
-        """Remove and return up to `n` members, the last first. It is one request, so it returns at most one page.
+        """Remove and return up to `n` members, the last first. It returns at most 1,024 items and about 1 MiB.
 
         >>> kv.set("tags").update([1, 2, 3]), kv.set("tags").pop_many(2)
         (3, [3, 2])

@@ -34,6 +34,9 @@ KIND_NAMES: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted set", QUE
 
 MAX_ITEMS: Final = 4096
 """Maximum number of items that one call adds, removes or returns."""
+BRIEF_ITEMS: Final = 1024
+"""The same for most verbs that write, because writing `MAX_ITEMS` holds up a node for about 0.1 s. Those of release 0.2
+keep that limit, up to which programs rely on them to be atomic."""
 PAGE_BYTES: Final = 1024 * 1024
 """A call returns no further item once its result has this size."""
 MEMBER_BYTES: Final = 32 * 1024

@@ -5,7 +5,7 @@ Members are named here by their *suffix*: their key without the prefix that the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from zkv.core.keys import END, member_prefix
@@ -221,3 +221,7 @@ class Collection:
     def nth(self, low: bytes, rank: int) -> bytes:
         """Return the suffix that has `rank` members before it from `low` on. It must exist."""
         return self._ordered().nth(low, rank)
+
+    def each_nth(self, low: bytes, ranks: Iterable[int]) -> Iterator[bytes]:
+        """Return `nth` for each of `ranks`."""
+        return self._ordered().each_nth(low, ranks)

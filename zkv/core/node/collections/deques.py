@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import FIRST, Collection, leading_page
-from zkv.core.protocol.collections import MAX_ITEMS
+from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS
 
 _NUMBER_BYTES: Final = 8
 _ZERO: Final = 2**62
@@ -63,8 +63,10 @@ def _at(deque: Collection, index: int) -> bytes:
 def _positions(deque: Collection, indices: range) -> list[bytes]:
     """Return the positions of the first of `indices` that fit into a page."""
     indices = indices[:MAX_ITEMS]
-    if len(indices) < 2 or abs(indices.step) > 1:
-        return leading_page(_at(deque, index) for index in indices)
+    if len(indices) < 2:
+        return [_at(deque, index) for index in indices]
+    if abs(indices.step) > 1:
+        return leading_page(deque.each_nth(FIRST, indices))
     first = _at(deque, indices.start)
     bounds = (first, END) if indices.step > 0 else (FIRST, first + b"\0")
     return deque.page(*bounds, len(indices), reverse=indices.step < 0)
@@ -99,10 +101,6 @@ def _delete(deque: Collection, positions: Sequence[bytes]) -> None:
     deque.delete_items(positions)
     if positions and deque.length and _cursor(min(positions)) == deque.cursor:
         deque.cursor = _cursor(_at(deque, 0))
-
-
-def _from_end(deque: Collection, count: int, *, left: bool) -> range:
-    return range(deque.length)[:: 1 if left else -1][:count]
 
 
 # --- reads ------------------------------------------------------------------------------------------------------------
@@ -202,7 +200,7 @@ def pop(deque: Collection, left: bool) -> Any:
 
 def pop_many(deque: Collection, left: bool, most: int) -> list[Any]:
     """Remove and return a page of up to `most` items from one end, the outermost first."""
-    positions, values = _read(deque, _from_end(deque, most, left=left))
+    positions, values = _read(deque, range(deque.length)[:: 1 if left else -1][: min(most, BRIEF_ITEMS)])
     _delete(deque, positions)
     return values
 
@@ -213,9 +211,10 @@ def remove(
     """Remove `value` up to `most` times from the next page. Return how often it was removed, and the rest."""
     indices = _indices(deque, slice(None, None, -1 if reverse else 1), rest)
     positions, values = _read(deque, indices)
-    found = [position for position, item in zip(positions, values, strict=True) if item == value][:most]
-    rest = None if len(found) == most else _rest(deque, indices[len(values) :])
-    _delete(deque, found)
+    found = [at for at, item in enumerate(values) if item == value][:most][:BRIEF_ITEMS]
+    searched = found[-1] + 1 if len(found) == BRIEF_ITEMS else len(values)
+    rest = None if len(found) == most else _rest(deque, indices[searched:])
+    _delete(deque, [positions[at] for at in found])
     deque.is_unmet = not found
     return len(found), rest
 
@@ -230,8 +229,8 @@ def trim(
         left, right = range(kept.start), range(kept.stop, deque.length)
     else:
         return deque.clear(), None
-    at_left = _positions(deque, left)
-    at_right = _positions(deque, right[::-1][: MAX_ITEMS - len(at_left)])
+    at_left = _positions(deque, left[:BRIEF_ITEMS])
+    at_right = _positions(deque, right[::-1][: BRIEF_ITEMS - len(at_left)])
     remaining = [_rest(deque, left[len(at_left) :]), _rest(deque, right[::-1][len(at_right) :])]
     _delete(deque, at_left + at_right)
     return len(at_left) + len(at_right), remaining if any(remaining) else None

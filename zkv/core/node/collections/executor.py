@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.limits import MIB, TRANSACTION_BYTES
+from zkv.core.limits import KIB, TRANSACTION_BYTES
 from zkv.core.node.collections.drafts import Draft, Drafts
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES, PendingReply
@@ -23,15 +23,16 @@ from zkv.core.node.transactions.room import admit_writes
 from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.node.transactions.step_executor import StepExecutor, Writer
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import CODE_POPPED
+from zkv.core.protocol.collections import CODE_POPPED, PAGE_BYTES
 from zkv.core.protocol.steps import DraftCall, Op, StepResult
 
-ROW_BYTES: Final = 1024
+# A request is executed until its work amounts to copying `MAX_REPLY_BYTES`, which with these weights takes about 20 ms.
+ROW_BYTES: Final = 4 * KIB
 """Writing an entry counts as copying this many bytes."""
-SERIES_OP_BYTES: Final = 2048
+SERIES_OP_BYTES: Final = 12 * KIB
 """The same for an operation of a series, apart from its entries."""
-SERIES_BYTES: Final = 2 * MIB
-"""A series ends after this much work. Its last call then still fits into `MAX_ROWS`."""
+WORK_WEIGHT: Final = 8
+"""The factor for `Staging.work_bytes`."""
 DRAFT_ROW_BYTES: Final = 512
 """Memory of a staged entry, without its value."""
 
@@ -112,7 +113,6 @@ class CollectionExecutor:
     def _evaluate_series(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
         """Stage the first operations, at least one, and return their results. One that fails changes nothing."""
         results: list[tuple[int, int, Any]] = []
-        limit_bytes = self._handled_bytes + SERIES_BYTES
         for op in ops:
             undo, is_call = staging.undo_point(op.key), op.op == operations.COLLECTION
             try:
@@ -127,7 +127,7 @@ class CollectionExecutor:
                 else:
                     raise
             self._handled_bytes += SERIES_OP_BYTES
-            if self._handled_bytes >= limit_bytes:
+            if self._handled_bytes > MAX_REPLY_BYTES or staging.copied_bytes >= PAGE_BYTES:
                 break
         return results
 
@@ -160,14 +160,17 @@ class CollectionExecutor:
         """Stage an operation, and return its status, version and result. Raises `Failed`."""
         if staging.copied_bytes > TRANSACTION_BYTES:
             raise Failed(wire.TOO_LARGE, [index, None])
-        rows, work_bytes = len(staging.rows), staging.copied_bytes + staging.work_bytes
+        before = _work_of(staging)
         try:
             return staging.evaluate(op)
         finally:
-            work_bytes = staging.copied_bytes + staging.work_bytes - work_bytes
-            self._handled_bytes += work_bytes + ROW_BYTES * (len(staging.rows) - rows)
+            self._handled_bytes += _work_of(staging) - before
 
     def _packed(self, result: Any) -> bytes:
         packed = wire.pack(result)
         self._handled_bytes += len(packed)
         return packed
+
+
+def _work_of(staging: Staging) -> int:
+    return staging.copied_bytes + WORK_WEIGHT * staging.work_bytes + ROW_BYTES * len(staging.rows)

@@ -7,6 +7,7 @@ collection grows with their number and not with its square.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import islice
 
@@ -41,7 +42,16 @@ class MemberOrder:
 
     def nth(self, low: bytes, rank: int) -> bytes:
         """Return the suffix that has `rank` members before it from `low` on. It must exist."""
-        position, added = self._position(low) + rank, self._added
+        return self._at(self._position(low) + rank)
+
+    def each_nth(self, low: bytes, ranks: Iterable[int]) -> Iterator[bytes]:
+        """Return `nth` for each of `ranks`."""
+        first = self._position(low)
+        return (self._at(first + rank) for rank in ranks)
+
+    def _at(self, position: int) -> bytes:
+        self.visited += 1
+        added = self._added
         before = bisect_left(added, position, key=self._position)
         if before < len(added) and self._position(added[before]) == position:
             return added[before]

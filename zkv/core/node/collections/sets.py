@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from zkv.core.keys import END
 from zkv.core.node.collections.collection import FIRST, Collection
+from zkv.core.protocol.collections import BRIEF_ITEMS
 
 
 def contains(set_: Collection, members: Sequence[bytes]) -> list[bool]:
@@ -39,6 +40,6 @@ def discard(set_: Collection, members: Sequence[bytes]) -> int:
 
 def pop(set_: Collection, most: int) -> list[bytes]:
     """Remove and return a page of up to `most` members, the last first."""
-    members = set_.page(FIRST, END, most, reverse=True)
+    members = set_.page(FIRST, END, min(most, BRIEF_ITEMS), reverse=True)
     discard(set_, members)  # this also records whether there were none
     return members
