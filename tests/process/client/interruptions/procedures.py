@@ -274,11 +274,12 @@ def check_other_thread_can_use(lock):
 class _Popping(Procedure):
     items = ("a", "b")
     popped = ()
+    count = 1
 
     def check(self):
         found = [*self.popped, *self.remaining()]
         may_lose_item = self.is_blocking and not self.popped
-        assert found == list(self.items) or (may_lose_item and found == list(self.items[1:]))
+        assert found == list(self.items) or (may_lose_item and found == list(self.items[self.count :]))
 
 
 class DequePop(_Popping):
@@ -327,6 +328,47 @@ class HashPop(_Popping):
 class HashPopitem(HashPop):
     async def run(self, kv):
         self.popped = [await kv.hash(self.key).popitem()]
+
+
+class SetPop(_Popping):
+    items = ("b", "a")
+
+    def prepare(self):
+        self.other.set(self.key).update(self.items)
+
+    async def run(self, kv):
+        self.popped = [await kv.set(self.key).pop()]
+
+    def remaining(self):
+        return sorted(self.other.set(self.key), reverse=True)
+
+
+class SortedSetPop(_Popping):
+    items = (("b", 1), ("a", 2.5))
+
+    def prepare(self):
+        self.other.sorted_set(self.key).update(self.items)
+
+    async def run(self, kv):
+        self.popped = await kv.sorted_set(self.key).pop_min()
+
+    def remaining(self):
+        return self.other.sorted_set(self.key).range_by_rank()
+
+
+class DequePopMany(DequePop):
+    items, count = ("a", "b", "c"), 2
+
+    async def run(self, kv):
+        self.popped = await kv.deque(self.key).popleft_many(2)
+
+
+class PopsInPipeline(DequePopMany):
+    async def run(self, kv):
+        pipeline = kv.pipeline()
+        pipeline.deque(self.key).popleft()
+        pipeline.deque(self.key).popleft()
+        self.popped = await pipeline.execute()
 
 
 # --- jobs: a job that was not completed is delivered again ------------------------------------------------------------

@@ -1,0 +1,124 @@
+"""The TTL of a handle, long members, waiting pops of sorted sets, and the mistakes that users of other stores make."""
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from zkv import TooLarge, UsageError
+from zkv.core.protocol.collections import MEMBER_BYTES
+
+pytestmark = pytest.mark.process
+WRITES = {
+    "hash": lambda fields, name: fields.put(name, 1),
+    "deque": lambda items, name: items.append(name),
+    "set": lambda members, name: members.add(name),
+    "sorted_set": lambda scores, name: scores.add(name),
+}
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client(namespace="options", timeout_s=30) as client:
+        yield client
+        client.flush("")
+
+
+def in_pipeline(**options):
+    def run(kv, write):
+        with kv.pipeline(**options) as pipeline:
+            write(pipeline)
+
+    return run
+
+
+OWNERS = {
+    "client": lambda kv, write: write(kv),
+    "transaction": lambda kv, write: kv.transact(write),
+    "pipeline": in_pipeline(),
+    "atomic pipeline": in_pipeline(atomic=True),
+}
+
+
+@pytest.mark.parametrize("owner", OWNERS)
+@pytest.mark.parametrize("kind", WRITES)
+def test_each_write_through_a_handle_with_a_ttl_sets_it_in_the_same_version(kv, kind, owner):
+    def write(ttl_s):
+        OWNERS[owner](kv, lambda it: WRITES[kind](getattr(it, kind)("c", ttl_s=ttl_s), "a"))
+        return round(kv.ttl("c"), -3)
+
+    with kv.watch("c") as events:
+        assert write(1000) == 1000
+        kv.delete("c")
+        assert [next(events).kind for _ in range(2)] == ["put", "delete"]
+    assert [write(5000), write(None), write(2000)] == [5000, 5000, 2000]
+    OWNERS[owner](kv, lambda it: getattr(it, kind)("c", ttl_s=9000).length())
+    assert kv.ttl("c") <= 2000
+
+
+def test_transaction_sees_the_ttl_of_its_own_write(kv):
+    def fill(tx):
+        tx.hash("cart", ttl_s=1000).put("lamp", 1)
+        return tx.ttl("cart"), tx.persist("cart"), tx.ttl("cart")
+
+    assert kv.transact(fill) == (1000, True, math.inf)
+
+
+def test_write_that_finds_no_collection_creates_none_for_its_ttl(kv):
+    assert (kv.set("c", ttl_s=60).discard("a"), kv.sorted_set("c", ttl_s=60).add("a", if_present=True)) == (0, False)
+    assert not kv.exists("c")
+
+
+@pytest.mark.parametrize("kind", ["hash", "set", "sorted_set"])
+def test_members_of_32_kib_are_stored_whatever_their_bytes(kv, kind):
+    collection, names = getattr(kv, kind)("c"), [bytes(MEMBER_BYTES), "é" * (MEMBER_BYTES // 2)]
+    for name in names:
+        WRITES[kind](collection, name)
+    with pytest.raises(TooLarge, match="32KiB for a field or member"):
+        WRITES[kind](collection, bytes(MEMBER_BYTES + 1))
+    assert list(collection) == names
+
+
+def test_waiting_pops_of_a_sorted_set_receive_each_member_once(kv):
+    scores = kv.sorted_set("c")
+    with ThreadPoolExecutor(2) as pool:
+        pops = [pool.submit(pop, timeout_s=60) for pop in (scores.pop_min, scores.pop_max)]
+        scores.update({"low": 1, "high": 2})
+        assert [pop.result() for pop in pops] == [[("low", 1)], [("high", 2)]]
+
+
+@pytest.mark.parametrize("method", ["pop", "popleft"])
+def test_positional_timeout_works_and_warns_at_the_callers_line(kv, method):
+    kv.deque("d").append("item")
+    with pytest.warns(RuntimeWarning, match="as a timeout, not as an index") as caught:
+        assert getattr(kv.deque("d"), method)(0) == "item"
+    assert caught[0].filename == __file__
+
+
+@pytest.mark.parametrize("owner", OWNERS)
+def test_set_with_a_value_names_put(kv, owner):
+    for call in (lambda it: it.set("k", "v"), lambda it: it.set("k", "v", ex=5), lambda it: it.set(name="k", value=1)):
+        with pytest.raises(AttributeError, match=r"use put\(key, value"):
+            OWNERS[owner](kv, call)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda kv: kv.set("c", ttl_s=0),
+        lambda kv: kv.set("c").add(None),
+        lambda kv: kv.set("c").update("abc"),
+        lambda kv: kv.set("c").pop_many(0),
+        lambda kv: kv.hash("c").mget("name"),
+        lambda kv: kv.deque("c").insert(None, 1),
+        lambda kv: kv.deque("c").discard(1, -1),
+        lambda kv: kv.sorted_set("c").add("a", if_absent=True, if_present=True),
+        lambda kv: kv.sorted_set("c").add("a", if_greater=True, if_less=True),
+        lambda kv: kv.sorted_set("c").range_by_score(offset=-1),
+        lambda kv: kv.transact(lambda tx: tx.sorted_set("c").pop_min(timeout_s=1)),
+    ],
+)
+def test_invalid_argument_is_refused(kv, call):
+    with pytest.raises(UsageError):
+        call(kv)
+    assert not kv.exists("c")
