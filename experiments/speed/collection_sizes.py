@@ -20,6 +20,7 @@ from experiments.shared.record import experiment, record
 from experiments.speed.compare import TIMEOUT_S, timed
 from experiments.speed.transactions import median_us
 from zkv import Client, LocalCluster
+from zkv.client.recipes.queues.operations import PUT_AT_ONCE
 from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES
 from zkv.core.protocol.steps import SERIES_OPS
 
@@ -118,7 +119,7 @@ class Collections:
             "sorted set: pipeline": pipeline,
             "sorted set: remove of 4,096": lambda: scores.remove(*new),
             "sorted set: pop": lambda: scores.pop_max(MAX_ITEMS),
-            "queue: put of 4,096": lambda: self.jobs.put_many(new),
+            "queue: put": lambda: self.jobs.put_many(range(PUT_AT_ONCE)),
             "queue: take": lambda: self.jobs.take_many(MAX_ITEMS),
         }
 

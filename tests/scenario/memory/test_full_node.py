@@ -23,7 +23,8 @@ from tests.scenario.memory.every_write import (
 )
 from tests.scenario.parts import STATUS_NAMES
 from tests.scenario.transaction_calls import Runner
-from zkv.client.plans import Many
+from zkv.client.collections.series import execute_series
+from zkv.client.plans import Many, One
 from zkv.client.transactions.commit import Conflict
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
 from zkv.core import operations
@@ -42,7 +43,7 @@ SHARDS = 4
 ANSWER_MS = 2000.0
 """The timeout of each call, in virtual time."""
 MAX_FILLS = 2000
-CALLS = ("alone", "batch")
+CALLS = ("alone", "batch", "series")
 TRANSACTIONS = ("one shard", "two shards", "two shards with locks")
 FORMS = CALLS + TRANSACTIONS
 """How a write is sent."""
@@ -115,6 +116,11 @@ class Writer(Runner):
 
     def send(self, ops):
         return {STATUS_NAMES[status] for status in self.columns(ops)[2]}
+
+    def send_series(self, ops):
+        plans = [One(op.op, op.key, None, value=op.value, operand=op.operand, ttl_ms=op.ttl_ms) for op in ops]
+        replies, _ = self._run(execute_series(self, plans, ANSWER_MS, self.clock_ms))
+        return {STATUS_NAMES[reply.status] for reply in replies}
 
     def versions(self, keys):
         """Return the version of each key, or 0 if it is missing."""
@@ -227,9 +233,10 @@ class Trial:
             self.fill()
         before = self.writer.versions(keys)
         ops = [addressed(write, *subject) for subject in zip(keys, before, claims, strict=True)]
-        statuses = (
-            self.writer.commit(ops, with_locks="locks" in form) if form in TRANSACTIONS else self.writer.send(ops)
-        )
+        if form in TRANSACTIONS:
+            statuses = self.writer.commit(ops, with_locks="locks" in form)
+        else:
+            statuses = self.writer.send_series(ops) if form == "series" else self.writer.send(ops)
         changed = {old != new for old, new in zip(before, self.writer.versions(keys), strict=True)}
         self.delete(keys)
         self.refusals += "NO_ROOM" in statuses
@@ -268,7 +275,7 @@ class Trial:
 def test_examples_cover_every_writing_operation_and_verb():
     for size in SIZES.values():
         ops = [write.op for write in every_write(size)]
-        assert {op.op for op in ops} == operations.WRITES - operations.STEPS
+        assert {op.op for op in ops} == operations.WRITES - operations.STEPS - {operations.SERIES}
         assert set(map(verb_of, ops)) - {None} == {name for name, row in VERBS.items() if row.effect != READS}
 
 

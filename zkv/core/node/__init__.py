@@ -14,7 +14,7 @@
 - `serving/`: client requests, from validation and deduplication to the reply.
 - `replication/`: primary, backup, leases, takeover and backfill.
 - `transactions/`: the steps of transactions, the requests that wait for locks, and the cleanup after dead clients.
-- `collections/`: hashes, deques, sorted sets and work queues.
+- `collections/`: hashes, deques, sets, sorted sets and work queues.
 - `storage/`: entries, expiration and the memory limit.
 - `eviction/`: the choice of the entries to evict.
 - `usage/`: the hottest and the largest keys, and the share of each namespace.

@@ -25,6 +25,8 @@ from zkv.core.protocol.collections import DUE_JOBS, MAX_ITEMS, PAGE_BYTES, STATE
 from zkv.errors import TimedOut, Unavailable, Unsupported, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
+PUT_AT_ONCE: Final = 512
+"""Jobs in one request of `put_many`. Each is three entries, and more would hold up the node for too long."""
 MAX_BACKOFF_MS: Final = 3_600_000
 """A backoff doubles until it reaches this."""
 MAX_COUNT: Final = 2**31
@@ -116,7 +118,7 @@ class QueueOperations:
     def put_many(
         self, values: Iterable[Any], *, delay_s: Duration = 0.0, priority: int = 0
     ) -> Generator[Step, Any, list[str]]:
-        """Add one job for each value in a single batch, and return a list of their ids.
+        """Add one job for each value, and return a list of their ids.
 
         `delay_s` and `priority` are as for `put`. If an error is raised, some of the jobs may have been added.
 
@@ -249,7 +251,7 @@ class QueueOperations:
     def _put_steps(self, values: Iterable[Any], delay_s: Duration, priority: int) -> Generator[Step, Any, list[str]]:
         rows = new_rows(self._client._codec, values, delay_s, priority)
         ids: list[str] = []
-        for part in (rows,) if len(rows) == 1 else parts_of(rows):
+        for part in (rows,) if len(rows) == 1 else parts_of(rows, PUT_AT_ONCE):
             try:
                 is_old = (yield from self._call("put", part, otherwise=False)) is False
                 ids += (yield from self._old.put(part)) if is_old else [row.id.decode() for row in part]
