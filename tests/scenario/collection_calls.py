@@ -2,11 +2,12 @@
 
 from tests.scenario.harness import S2
 from tests.scenario.transaction_calls import live_nodes, primary
-from zkv.client.collections.calls import result_of
+from zkv.client.collections.calls import result_of, step_replies
 from zkv.core import operations
+from zkv.core.client.calls import OpResult
 from zkv.core.keys import is_member
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.collections import ALONE, READS, VERBS
 from zkv.core.protocol.steps import Op
 
 C = S2
@@ -33,6 +34,17 @@ def send(bench, *call, key=C, **how):
 def result(ask):
     """Return the result of a call, or its status if it has none."""
     return result_of(ask, C, None) if ask.status in ("OK", "UNMET") and type(ask.value) is not list else ask.status
+
+
+def send_series(bench, *calls):
+    """Send calls as a plain pipeline does, and return the `Ask`."""
+    rows = [(operations.COLLECTION, wire.pack(verb_call), ALONE, 0) for verb_call in calls]
+    return bench.op(operations.SERIES, primary(bench, "s"), [C], [wire.pack(rows)])
+
+
+def results_of_series(ask):
+    """Return the result of each call of a series or an atomic pipeline, or its status if it has failed."""
+    return [reply.status or result_of(reply, C, None) for reply in step_replies(OpResult(wire.OK, 0, ask.value, ""))]
 
 
 def call(bench, *arguments, **how):

@@ -8,12 +8,15 @@ import pytest
 
 from tests.sim.test_transactions import formed_cluster
 from zkv.client.plans import Pause
+from zkv.core.node.collections import executor
 from zkv.core.node.serving.handlers import ranges
-from zkv.errors import WrongType
+from zkv.errors import ConditionFailed, WrongType
 from zkv.sim.transactions.collection_actions import Name
+from zkv.sim.transactions.derived_state import check_derived_state
 from zkv.sim.transactions.functions import GaveUp
 from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
-from zkv.sim.transactions.model_calls import DEQUE, HASH, QUEUE, SORTED_SET
+from zkv.sim.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
+from zkv.sim.transactions.random_calls import DEQUE, HASH, QUEUE, SET, SORTED_SET
 from zkv.sim.transactions.workload import TransactionWorkload
 
 KEY, OTHER = ("east", 0), ("east", 1)
@@ -51,6 +54,10 @@ class Script:
 
         self.run(self.workload.actions.transact(self.client, function, 1.0))
 
+    def pipeline(self, *calls, atomic=False):
+        self.run((run_atomic_pipeline if atomic else run_plain_pipeline)(self.workload.actions, self.client, calls))
+        return [made.result for made in calls]
+
     def wait(self, seconds):
         self.run(step for step in [Pause(seconds)])
 
@@ -64,9 +71,13 @@ class Script:
         self.workload._is_complete = True
         self.workload.check_history()
 
+    def check_derived_state(self):
+        for process in self.sim.nodes.values():
+            check_derived_state(process)
 
-def call(kind, method, *arguments, **options):
-    return ModelCall(KEY, kind, method, arguments, options)
+
+def call(kind, method, *arguments, key=KEY, ttl_ms=0, **options):
+    return ModelCall(key, kind, method, arguments, options, ttl_ms=ttl_ms)
 
 
 @pytest.fixture
@@ -104,6 +115,52 @@ def test_full_deque_discards_the_opposite_end(script):
     items = script.plain(DEQUE, "get", slice(None))
     script.check()
     assert items == [4, 2]
+
+
+def test_cursor_of_a_deque_follows_its_first_item_over_gaps_and_fractions(script):
+    script.plain(DEQUE, "extend", [1, 0, 2, 3])
+    script.transact(call(DEQUE, "insert", 3, 4), call(DEQUE, "remove", 0), call(DEQUE, "trim", 1, None))
+    script.check_derived_state()
+    script.plain(DEQUE, "appendleft", 5)
+    items = script.plain(DEQUE, "get", slice(None))
+    script.check()
+    assert items == [5, 2, 4, 3]
+
+
+def test_write_through_a_handle_sets_its_ttl_even_if_it_changes_no_item(script):
+    script.plain(SET, "add", "a")
+    results = script.pipeline(
+        call(SET, "contains", "a", ttl_ms=HOUR_MS),
+        call(VALUE, "expires"),
+        call(SET, "remove", "b", ttl_ms=HOUR_MS),
+        call(VALUE, "expires"),
+    )
+    script.check()
+    assert results == [True, False, KeyError, True]
+
+
+@pytest.mark.parametrize("series_bytes", [1, 8000, executor.SERIES_BYTES], ids=["one", "some", "all"])
+def test_plain_pipeline_applies_each_call_once_and_in_order(script, monkeypatch, series_bytes):
+    monkeypatch.setattr(executor, "SERIES_BYTES", series_bytes)
+    results = script.pipeline(
+        call(DEQUE, "extend", [1, 2]),
+        call(SET, "add", "a", key=OTHER),
+        call(HASH, "put", 1, 1),
+        call(DEQUE, "popleft"),
+        call(DEQUE, "append", 3),
+        call(DEQUE, "append", 4),
+        call(DEQUE, "get", slice(None)),
+    )
+    script.check()
+    assert results == [2, True, WrongType, 1, 2, 3, [2, 3, 4]]
+    assert script.sim.counters["pipelines of several requests"] == (series_bytes <= 8000)
+
+
+def test_atomic_pipeline_with_an_unmet_call_changes_nothing(script):
+    script.plain(HASH, "put", 1, 1)
+    script.pipeline(call(SET, "add", "a", key=OTHER), call(HASH, "put", 1, 2, if_absent=True), atomic=True)
+    script.check()
+    assert script.workload.actions.observations[-1].error is ConditionFailed
 
 
 def test_ordered_reads_of_a_transaction_see_its_writes(script):

@@ -2,12 +2,24 @@
 
 import pytest
 
-from tests.scenario.collection_calls import C, all_members, call, evaluation, op, result, send
+from tests.scenario.collection_calls import (
+    C,
+    all_members,
+    call,
+    evaluation,
+    op,
+    result,
+    results_of_series,
+    send,
+    send_series,
+)
 from tests.scenario.harness import S3, S
 from tests.scenario.transaction_calls import Runner, Steps, cluster, put, read, values
 from zkv.client.collections.deques import DequeOperations
 from zkv.core import operations
 from zkv.core.node.serving import sessions
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import ALONE
 
 POP = "deque.pop", True
 JOB = b"id"
@@ -66,6 +78,15 @@ def test_rule_50_failed_call_and_evaluation_change_nothing():
     assert not all_members(bench)
 
 
+def test_rule_50_failed_operation_of_a_series_changes_nothing():
+    bench = cluster(value_limit_bytes=1024)
+    updates = [(b"a", 1)], [(b"b", 2), (b"c", "x" * 2000)], [(b"d", 3)]
+    series = send_series(bench, *(("hash.update", items) for items in updates))
+    assert call(bench, "hash.length") == 2
+    assert results_of_series(series) == [1, wire.TOO_LARGE, 1]
+    assert call(bench, "hash.page", b"", True) == [[b"a", b"d"], [1, 3], False]
+
+
 def test_rule_50_interleaved_pops_of_one_transaction_get_different_items():
     bench = cluster()
     push(bench, 1, 2, 3)
@@ -101,6 +122,23 @@ def test_rule_52_retried_pop_gets_its_item_although_other_results_were_dropped(m
         bench.advance(1000)
     assert result(bench.again(pop, successor)) == "a" * 500
     assert items(bench) == ["b"]
+
+
+@pytest.mark.parametrize("pipeline", ["plain", "atomic"])
+def test_rule_52_retried_pipeline_gets_its_popped_item_although_other_results_were_dropped(monkeypatch, pipeline):
+    monkeypatch.setattr(sessions, "RESULTS_BYTES", 4000)
+    bench = cluster()
+    push(bench, "a" * 500, "b")
+    calls = POP, ("deque.push", ["c"], False, None)
+    if pipeline == "plain":
+        first = send_series(bench, *calls)
+    else:
+        first = Steps(bench).atomic("s", *(op(*queued)._replace(operand=ALONE) for queued in calls))
+    for _ in range(10):
+        bench.op(operations.GETSET, "P", [S3], ["x" * 1000], client="y")
+    retry = bench.again(first, "P")
+    assert (retry.status, retry.value) == ("OK", first.value)
+    assert results_of_series(retry) == ["a" * 500, 2]
 
 
 def test_rule_52_pops_are_refused_until_their_results_are_released(monkeypatch):

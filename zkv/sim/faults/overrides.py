@@ -16,7 +16,7 @@ from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, map_sync
-from zkv.core.node.collections import drafts
+from zkv.core.node.collections import drafts, executor
 from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, scan, sessions, watch
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
@@ -67,6 +67,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (drafts, "DRAFTS", copy.choice((1, DRAFTS, DRAFTS))),
         (features, "HOME_FINISHES", copy.choice(("never enabled", *[features.HOME_FINISHES] * 3))),
         (resolver, "KEPT_RECORDS", copy.choice((0, resolver.KEPT_RECORDS))),
+        (executor, "SERIES_BYTES", copy.choice((1, 10_000, executor.SERIES_BYTES, executor.SERIES_BYTES))),
     ]
     with _overridden(chosen):
         yield

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zkv.client.collections import series
 from zkv.client.transactions.view import TransactionView
 from zkv.core.node.collections import queues
 from zkv.core.node.collections.drafts import Drafts
@@ -11,6 +12,7 @@ from zkv.core.node.collections.registry import Registry
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.serving.sessions import Sessions
 from zkv.core.node.transactions.staging import FUNCTIONS, Staging
+from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -66,6 +68,19 @@ def rule_50_draft_keeps_the_last_call(patch: Patch) -> None:
 
 
 @transaction_mutation
+def rule_50_failed_operation_stays_in_its_series(patch: Patch) -> None:
+    """An operation of a series that fails keeps what it has staged."""
+    patch.edit(CollectionExecutor, "_evaluate_series", "undo()", "pass")
+
+
+@transaction_mutation
+def rule_50_series_continues_at_its_last_operation(patch: Patch) -> None:
+    """If the primary ends a series early, the client sends the last executed operation again."""
+    shortened = "if len(replies := step_replies(reply)) in range(2, len(self.places)): replies.pop()"
+    patch.edit(series._Series, "record", "replies = step_replies(reply)", shortened)
+
+
+@transaction_mutation
 def rule_51_generation_repeats(patch: Patch) -> None:
     """A collection gets the same generation whenever it is created."""
     repeated = "Header(verb.kind, int.from_bytes(repr(step_op.key).encode()) % (2**61 - 1), 0, 0)"
@@ -96,6 +111,18 @@ def rule_51_live_members_collected(patch: Patch) -> None:
 def rule_52_popped_item_dropped(patch: Patch) -> None:
     """A session drops a popped item like any other result."""
     patch.edit(Sessions, "_make_room", " or record.has_popped", "")
+
+
+@transaction_mutation
+def rule_52_pops_of_a_series_dropped(patch: Patch) -> None:
+    """Only the last operation of a series decides whether its result holds popped items."""
+    patch.edit(Staging, "_call", "self.pops |= ", "self.pops = ")
+
+
+@transaction_mutation
+def rule_52_pops_of_an_atomic_pipeline_dropped(patch: Patch) -> None:
+    """A session drops the result of an atomic pipeline that has popped items."""
+    patch.edit(StepExecutor, "_execute", "ExtType(CODE_POPPED, result) if returns_pops else result", "result")
 
 
 @transaction_mutation

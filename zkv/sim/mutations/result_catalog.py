@@ -62,6 +62,24 @@ def unseen_wrong_end_trimmed(patch: Patch) -> None:
 
 
 @transaction_mutation
+def unseen_cursor_stays_after_a_removal(patch: Patch) -> None:
+    """The header of a deque keeps the cursor of a first item that was trimmed or removed by value."""
+    patch.edit(deques, "_delete", "_cursor(min(positions)) == deque.cursor", "False")
+
+
+@transaction_mutation
+def unseen_ttl_needs_a_changed_item(patch: Patch) -> None:
+    """A write that changes no item does not set the TTL of its handle."""
+    patch.edit(staging.Staging, "_call", "not (changed or ttl_ms)", "not changed")
+
+
+@transaction_mutation
+def unseen_atomic_pipeline_ignores_an_unmet_call(patch: Patch) -> None:
+    """An atomic pipeline commits although one of its calls lacks its item, or its condition does not hold."""
+    patch.edit(staging.Staging, "_call", "step_op.operand & REQUIRED and collection.is_unmet", "False")
+
+
+@transaction_mutation
 def unseen_reverse_rank_off_by_one(patch: Patch) -> None:
     """Ranks from the highest score start at 1."""
     _edit_verb(patch, sorted_sets, "sorted.rank", "scores.length - 1 - below", "scores.length - below")

@@ -3,7 +3,9 @@
 - `workload`: starts the clients, kills and pauses them, and checks the cluster after healing.
 - `functions`: what the clients do, in transactions and with plain operations on the same keys.
 - `collection_actions`: what they do with the modelled keys, which hold collections, queues and numbers.
-- `model`, `model_calls`, `model_check`: a model of those keys, random calls on them, and the check of every result.
+- `model`, `model_collections`: a model of those keys.
+- `random_calls`, `model_calls`, `pipelines`: random calls on them, which run alone, in transactions or in pipelines.
+- `model_check`: the check of every result against the model.
 - `interpreter`: runs the production client's procedures on a simulated client.
 - `interruptions`: raises exceptions at any point of those procedures.
 - `history`: what each attempt has read and written, and the checks of what clients saw.

@@ -17,21 +17,22 @@ from zkv.errors import LockLost, WrongType, ZkvError
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, GaveUp, RecordingTransaction
 from zkv.sim.transactions.interruptions import INTERRUPTIONS
-from zkv.sim.transactions.model import ERRORS, JOB_STATES, NO_RESULT, RANGE, VALUE, Key, ModelCall
-from zkv.sim.transactions.model_calls import (
+from zkv.sim.transactions.model import ERRORS, JOB_STATES, LACKING, NO_RESULT, RANGE, VALUE, Key, ModelCall
+from zkv.sim.transactions.model_calls import CLIENT, perform
+from zkv.sim.transactions.model_check import ModelCheck
+from zkv.sim.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
+from zkv.sim.transactions.random_calls import (
     BLIND,
     CHANGING,
-    CLIENT,
     DEQUE,
     HASH,
     KINDS,
     QUEUE,
     READING,
+    SET,
     SORTED_SET,
     RandomCalls,
-    perform,
 )
-from zkv.sim.transactions.model_check import ModelCheck
 
 WAIT_S: Final = 0.2
 LONG_TTL_MS: Final = 600_000
@@ -40,6 +41,8 @@ RIVAL_POLL_S: Final = 0.004
 RIVAL_POLLS: Final = 40
 """How often a function looks whether the calls that it has started beside its transaction have ended."""
 PARTITIONS: Final = ("east", "west")
+TAKING: Final = {DEQUE: ("pop", "popleft", "popleft_many"), SORTED_SET: ("pop_min", "pop_max"), QUEUE: ("take",)}
+"""The methods that can wait for an item."""
 CALM_CALLS: Final = 10
 """After healing, a collection of each kind gets about so many plain calls, and as many in a transaction."""
 
@@ -58,7 +61,7 @@ class CollectionActions:
         """`start` runs a procedure beside the caller's."""
         self._actions, self._start, self._counters = actions, start, actions.sim.counters
         rng = self._rng = actions.rng
-        kinds = [*rng.sample(KINDS, rng.choice((1, 2, 4, 4))), VALUE]
+        kinds = [*rng.sample(KINDS, rng.choice((1, 2, 3, len(KINDS), len(KINDS)))), VALUE]
         self.names = [
             Name((rng.choice(PARTITIONS), number) if rng.random() < 0.7 else b"modelled%d" % number, kind)
             for number, kind in enumerate(kinds + kinds[: rng.choice((1, 2))])
@@ -66,7 +69,10 @@ class CollectionActions:
         ttls_ms = (*actions.ttls_ms, *[LONG_TTL_MS] * 3) if any(actions.ttls_ms) else (0,)
         self._calls = RandomCalls(rng, actions.padding, ttls_ms)
         self._adding_share = rng.choice((0.15, 0.3, 0.4))
-        self.all: list[Action] = [*[self._series] * 3, self._wait, self._short, self._long, self._blind, self._revisit]
+        self.all: list[Action] = [
+            *(self._sequence, self._sequence, self._sequence, self._wait, self._pipeline, self._atomic_pipeline),
+            *(self._short, self._long, self._blind, self._revisit),
+        ]
 
     # --- Calls --------------------------------------------------------------------------------------------------------
 
@@ -111,7 +117,7 @@ class CollectionActions:
     def _whole_reads(self, name: Name) -> list[ModelCall]:
         if name.kind == QUEUE:
             return [ModelCall(*name, "page", (state,)) for state in JOB_STATES]
-        method = {HASH: "copy", SORTED_SET: "range_by_rank"}.get(name.kind, "get")
+        method = {HASH: "copy", SET: "copy", SORTED_SET: "range_by_rank"}.get(name.kind, "get")
         return [ModelCall(*name, method, (slice(None),) if name.kind == DEQUE else ())]
 
     # --- Outside transactions -----------------------------------------------------------------------------------------
@@ -135,11 +141,11 @@ class CollectionActions:
                 call.result, seen.cluster_times = result, sorted(set(times[first:]))
                 actions.end(seen, OK)
                 self._calls.record_result(call)
-                self._counters["items popped"] += call.method.startswith("pop") and result not in ERRORS
+                self._counters["items popped"] += call.method.startswith("pop") and result not in (*ERRORS, [])
                 self._counters["claims lost"] += result is LockLost or (call.kind == QUEUE and result == [False])
         return None
 
-    def _series(self, client: ClientProcess) -> Procedure[None]:
+    def _sequence(self, client: ClientProcess) -> Procedure[None]:
         """Make several calls on one key, and perhaps read all of it."""
         yield from self._plain(client, self._calls_on(self._rng.choice(self.names), self._rng.choice((1, 3, 6))))
 
@@ -153,15 +159,15 @@ class CollectionActions:
             yield self._rng.choice(self._whole_reads(name))
 
     def _wait(self, client: ClientProcess) -> Procedure[None]:
-        """Wait for an item of a deque or a queue, and take it."""
-        if names := [name for name in self.names if name.kind in (DEQUE, QUEUE)]:
+        """Wait for an item of a deque, a sorted set or a queue, and take it."""
+        if names := [name for name in self.names if name.kind in TAKING]:
             name = self._rng.choice(names)
             try:
                 yield await_plan(CLIENT, checked_key(name.key), self._actions.sim.settings.shards, WAIT_S)
             except (*EXPECTED_ERRORS, WrongType):
                 return
             self._counters["waits for an item"] += 1
-            yield from self._plain(client, [self._draw(name, ["take"] if name.kind == QUEUE else ["pop", "popleft"])])
+            yield from self._plain(client, [self._draw(name, TAKING[name.kind])])
 
     def exercise(self, client: ClientProcess) -> list[Procedure[None]]:
         """Return procedures that use a key of each kind. Without faults, many calls take little processor time."""
@@ -169,6 +175,9 @@ class CollectionActions:
         def use(name: Name) -> Procedure[None]:
             if name.kind != VALUE:
                 yield from self._plain(client, self._calls_on(name, CALM_CALLS))
+            if name.kind != QUEUE:
+                yield from run_plain_pipeline(self._actions, client, self._queued_calls([name], CALM_CALLS))
+                yield from run_atomic_pipeline(self._actions, client, self._queued_calls([name], 3))
             # Only the first write of a transaction meets the TTL that a number had before, so these are short.
             for count in {VALUE: (2, 3, 4), QUEUE: (3,), SORTED_SET: (2 * CALM_CALLS,)}.get(name.kind, (CALM_CALLS,)):
                 yield from self._plain(client, [self._draw(name, BLIND[name.kind])])
@@ -182,6 +191,27 @@ class CollectionActions:
         if error := (yield from self._plain(client, [call for name in self.names for call in self._whole_reads(name)])):
             raise Violation("unavailable", f"cannot read a collection after healing: {error}") from error
 
+    # --- In pipelines -------------------------------------------------------------------------------------------------
+
+    def _queued_calls(self, names: Sequence[Name], count: int) -> list[ModelCall]:
+        calls = (self._any_call(name, is_plain=False) for name in self._rng.choices(names, k=count))
+        return [call for call in calls if call.kind not in (QUEUE, RANGE)]
+
+    def _some_names(self) -> list[Name]:
+        return self._rng.choices([name for name in self.names if name.kind != QUEUE], k=self._rng.choice((1, 2, 3)))
+
+    def _pipeline(self, client: ClientProcess) -> Procedure[None]:
+        names = self._some_names()
+        if self._rng.random() < 0.2:
+            calls = [self._draw(name, READING[name.kind]) for name in 2 * names]
+        else:
+            calls = self._queued_calls(names, self._rng.choice((2, 5, 12)))
+        return run_plain_pipeline(self._actions, client, calls)
+
+    def _atomic_pipeline(self, client: ClientProcess) -> Procedure[None]:
+        calls = self._queued_calls(self._some_names(), self._rng.choice((2, 3, 5)))
+        return run_atomic_pipeline(self._actions, client, calls)
+
     # --- In transactions ----------------------------------------------------------------------------------------------
 
     def _call(self, tx: RecordingTransaction, call: ModelCall) -> Procedure[None]:
@@ -190,7 +220,7 @@ class CollectionActions:
         tx.seen.calls.append(call)
         try:
             call.result = yield from perform(call, tx.operations)
-        except (KeyError, IndexError) as error:
+        except LACKING as error:
             call.result = type(error)
         except WrongType:
             if not is_first:

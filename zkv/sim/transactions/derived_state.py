@@ -17,15 +17,18 @@ from zkv.core.keys import (
     is_member,
     is_tuple,
     mark_key,
+    member_prefix,
     split_member,
 )
 from zkv.core.node.collections.registry import ANCHOR_BYTES
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, spilled_length, unpack_entry
 from zkv.core.node.storage.ordered_index import KEY_BYTES
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SORTED_SET, header_of
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, header_of
 from zkv.sim.processes import NodeProcess
 
-MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SORTED_SET: 2, QUEUE: 3}
+MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3}
+_CURSOR_ZERO: Final = 2**62
+"""The number with which the position of a deque's item begins if its cursor is 0."""
 
 
 def check_derived_state(process: NodeProcess) -> None:
@@ -46,6 +49,8 @@ def check_derived_state(process: NodeProcess) -> None:
         tombstone_bytes = sum(store.size_of_entry(key, entry) for key, entry in table.items() if is_tombstone(entry))
         _compare(process, f"tombstone size of shard {shard}", store.tombstone_bytes.get(shard, 0), tombstone_bytes)
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
+        if shard in process.core.primary.active:  # a learner may lack some members
+            _check_deques(process, shard, present)
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
     _compare(process, "size", store.bytes, size)
     queues = sorted(
@@ -91,6 +96,17 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
     garbage_bytes = sum(sizes[anchor] for anchor in garbage)
     _compare(process, f"size of the garbage of shard {shard}", registry.garbage_bytes.get(shard, 0), garbage_bytes)
     return KEY_BYTES * len(members) + ANCHOR_BYTES * len(anchors)
+
+
+def _check_deques(process: NodeProcess, shard: int, present: list[bytes]) -> None:
+    """Compare the header of each deque with its items. Their positions may have gaps and fractions."""
+    table = process.core.state.storage.store.tables[shard]
+    for key in present:
+        if (header := header_of(unpack_entry(table[key])[1])) and header.kind == DEQUE:
+            prefix = member_prefix(shard, header.generation)
+            positions = [name[len(prefix) :] for name in present if name.startswith(prefix) and name != prefix]
+            _compare(process, f"length of {key!r}", header.length, len(positions))
+            _compare(process, f"cursor of {key!r}", header.cursor, int.from_bytes(min(positions)[:8]) - _CURSOR_ZERO)
 
 
 def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:

@@ -181,7 +181,8 @@ class Actions:
 
     def fail(self, seen: Observation, error: ZkvError) -> None:
         """Record the error of an attempt. A fault must justify it, or else the model."""
-        if seen.calls and isinstance(error, WrongType | LockLost):
+        is_unmet = isinstance(error, ConditionFailed) and any(call.is_required for call in seen.calls)
+        if is_unmet or (seen.calls and isinstance(error, WrongType | LockLost)):
             seen.error = type(error)
         elif not isinstance(error, EXPECTED_ERRORS):
             raise Violation("unexpected-error", f"{type(error).__name__}: {error}: {seen}") from error

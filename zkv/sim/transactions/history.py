@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from zkv.checkers import serializability
 from zkv.checkers.serializability import Read, Transaction
 from zkv.checkers.violations import Violation
-from zkv.sim.transactions.model import ModelCall
+from zkv.sim.transactions.model import Key, ModelCall
 
 LIST: Final = b"list"
 """The prefix of the keys whose values are lists of tokens, which are only appended to."""
@@ -67,6 +67,8 @@ class Observation:
     """The class of the error with which one of `calls` has failed its transaction."""
     is_discarded: bool = False
     """Whether its function has raised an exception."""
+    series: dict[Key, Observation] = field(default_factory=dict)
+    """Of a request of a plain pipeline, the attempt on each key. That may end before the last of its `calls`."""
 
     @property
     def tokens(self) -> list[str]:

@@ -1,27 +1,39 @@
 """A model of keys, collections, queues and ranges in plain Python. It shares no logic with the nodes.
 
-The methods of the collections have the names and arguments of the client's. Those of the queue follow its verbs.
+`model_collections` has the other kinds. The methods of the queue follow its verbs.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol.collections import STATES
-from zkv.errors import LockLost, WrongType
+from zkv.errors import ConditionFailed, LockLost, WrongType
+from zkv.sim.transactions.model_collections import (
+    READ_METHODS,
+    CallContext,
+    ModelCollection,
+    ModelDeque,
+    ModelHash,
+    ModelSet,
+    ModelSortedSet,
+    number_in,
+)
 
 Key = bytes | tuple[str, int]
-Scored = tuple[str, float]
 Claim = tuple[bytes, int]
 """(id of a job, claim number)"""
 
 VALUE: Final = "value"
 """The kind of the calls that work on a key as a whole."""
 RANGE: Final = "range"
-ERRORS: Final = (KeyError, IndexError, WrongType, LockLost)
+LACKING: Final = (KeyError, IndexError, ValueError)
+"""The exceptions of a call that lacks an item, or room for one. The node has executed such a call."""
+FAILURES: Final = (WrongType, LockLost, ConditionFailed)
+"""The exceptions of a call that the node has rejected, together with its transaction."""
+ERRORS: Final = (*LACKING, *FAILURES)
 """The exceptions that a call may raise because of what its key holds."""
 NO_RESULT: Final = Ellipsis
 JOB_STATES: Final = ("delayed", "last", "ready", "taken")
@@ -42,165 +54,23 @@ class ModelCall:
     """The result, or the class of the exception."""
     is_buffered: bool = False
     """Whether a transaction has buffered it without reading, so that it returns None."""
+    ttl_ms: int = 0
+    """The TTL of the handle through which it uses a collection."""
+    is_required: bool = False
+    """Whether it is in an atomic pipeline, which fails if the call lacks an item or its condition does not hold."""
+
+    @property
+    def is_conditional(self) -> bool:
+        """Whether the result False means that a condition did not hold."""
+        return (
+            bool(self.arguments[-1]) if self.method == "store" else any(name.startswith("if_") for name in self.options)
+        )
 
     def __repr__(self) -> str:
         options = [f"{name}={value}" for name, value in self.options.items()]
         arguments = ", ".join([*map(repr, self.arguments), *options])
-        return " ".join(f"{self.kind}({self.key!r}).{self.method}({arguments}) -> {self.result!r}".split())
-
-
-class CallContext(NamedTuple):
-    """What the primary chooses for a call."""
-
-    now_ms: int
-    new_claim: Callable[[bytes], int] = lambda _: -1
-    """Returns the claim number that the call gives to a job."""
-
-
-@dataclass
-class ModelCollection:
-    """The items of a collection."""
-
-    KIND: ClassVar[str]
-    EMPTY: ClassVar[Callable[[], Any]] = dict
-    items: Any
-    context: CallContext = field(compare=False, repr=False)
-
-    def length(self) -> int:
-        return len(self.items)
-
-    def clear(self) -> None:
-        self.items.clear()
-
-
-class ModelHash(ModelCollection):
-    """A dict whose fields are listed in ascending order."""
-
-    KIND = "hash"
-
-    def get(self, name: int) -> Any:
-        return self.items.get(name)
-
-    def contains(self, name: int) -> bool:
-        return name in self.items
-
-    def copy(self) -> list[tuple[int, Any]]:
-        return sorted(self.items.items())
-
-    def put(self, name: int, value: Any) -> bool:
-        return bool(self.update({name: value}))
-
-    def update(self, items: dict[int, Any]) -> int:
-        new = items.keys() - self.items.keys()
-        self.items.update(items)
-        return len(new)
-
-    def setdefault(self, name: int, value: Any) -> Any:
-        return self.items.setdefault(name, value)
-
-    def incr(self, name: int, by: float) -> Any:
-        self.items[name] = _number(self.items.get(name, 0)) + by
-        return self.items[name]
-
-    def delete(self, *names: int) -> int:
-        return len([self.items.pop(name) for name in set(names) if name in self.items])
-
-    def pop(self, name: int) -> Any:
-        return self.items.pop(name)
-
-    def popitem(self) -> tuple[int, Any]:
-        name = max(self.items, default=0)
-        return name, self.items.pop(name)
-
-
-class ModelDeque(ModelCollection):
-    """A list. `maxlen` belongs to the caller, so each addition may have its own."""
-
-    KIND = "deque"
-    EMPTY = list
-
-    def get(self, index: int | slice) -> Any:
-        return self.items[index]
-
-    def put(self, index: int, value: Any) -> None:
-        self.items[index] = value
-
-    def append(self, value: Any, *, maxlen: int | None = None) -> int:
-        return self.extend([value], maxlen=maxlen)
-
-    def appendleft(self, value: Any, *, maxlen: int | None = None) -> int:
-        return self.extendleft([value], maxlen=maxlen)
-
-    def extend(self, values: list[Any], *, maxlen: int | None = None) -> int:
-        self.items = list(deque(self.items + values, maxlen))
-        return len(self.items)
-
-    def extendleft(self, values: list[Any], *, maxlen: int | None = None) -> int:
-        self.items = (values[::-1] + self.items)[:maxlen]
-        return len(self.items)
-
-    def pop(self) -> Any:
-        return self.items.pop()
-
-    def popleft(self) -> Any:
-        return self.items.pop(0)
-
-
-class ModelSortedSet(ModelCollection):
-    """A dict from members to scores, which is sorted whenever it is read."""
-
-    KIND = "sorted set"
-
-    def add(self, member: str, score: float) -> bool:
-        return bool(self.update({member: score}))
-
-    def update(self, scores: dict[str, float]) -> int:
-        new = scores.keys() - self.items.keys()
-        self.items.update(scores)
-        return len(new)
-
-    def incr(self, member: str, by: float) -> Any:
-        self.items[member] = self.items.get(member, 0) + by
-        return self.items[member]
-
-    def remove(self, *members: str) -> int:
-        return len([self.items.pop(member) for member in set(members) if member in self.items])
-
-    def score(self, member: str) -> Any:
-        return self.items.get(member)
-
-    def contains(self, member: str) -> bool:
-        return member in self.items
-
-    def range_by_rank(
-        self, start: int | None = None, stop: int | None = None, *, reverse: bool = False
-    ) -> list[Scored]:
-        return sorted(self.items.items(), key=lambda item: item[::-1], reverse=reverse)[start:stop]
-
-    def range_by_score(
-        self, low: float | None, high: float | None, *, reverse: bool = False, limit: int | None = None
-    ) -> list[Scored]:
-        return [
-            (member, score)
-            for member, score in self.range_by_rank(reverse=reverse)
-            if (low is None or low <= score) and (high is None or score <= high)
-        ][:limit]
-
-    def top(self, count: int) -> list[Scored]:
-        return self.range_by_rank(0, count, reverse=True)
-
-    def rank(self, member: str, *, reverse: bool) -> int | None:
-        members = list(dict(self.range_by_rank(reverse=reverse)))
-        return members.index(member) if member in members else None
-
-    def count(self, low: float | None, high: float | None) -> int:
-        return len(self.range_by_score(low, high))
-
-    def remove_by_rank(self, start: int | None, stop: int | None, *, reverse: bool) -> int:
-        return self.remove(*dict(self.range_by_rank(start, stop, reverse=reverse)))
-
-    def remove_by_score(self, low: float | None, high: float | None) -> int:
-        return self.remove(*dict(self.range_by_score(low, high)))
+        handle = f"{self.key!r}, ttl_ms={self.ttl_ms}" if self.ttl_ms else repr(self.key)
+        return " ".join(f"{self.kind}({handle}).{self.method}({arguments}) -> {self.result!r}".split())
 
 
 class ModelJob(NamedTuple):
@@ -344,7 +214,7 @@ class ModelQueue(ModelCollection):
         return held
 
 
-COLLECTIONS: Final = {model.KIND: model for model in (ModelHash, ModelDeque, ModelSortedSet, ModelQueue)}
+COLLECTIONS: Final = {model.KIND: model for model in (ModelHash, ModelDeque, ModelSet, ModelSortedSet, ModelQueue)}
 
 
 class ModelEntry(NamedTuple):
@@ -359,22 +229,17 @@ class ModelEntry(NamedTuple):
         return (self.value.KIND, self.value.length()) if isinstance(self.value, ModelCollection) else self.value
 
 
-def _number(value: Any) -> Any:
-    if not isinstance(value, int | float):
-        raise WrongType("not a number")
-    return value
-
-
 def evaluate(entries: dict[Key, ModelEntry], call: ModelCall, context: CallContext) -> Any:
     """Apply a call to `entries`, and return its result. If it raises one of `ERRORS`, return that class instead."""
     if call.kind == RANGE:
         return _range(entries, *call.arguments, **call.options)
     try:
-        entries[call.key], result = (_on_key if call.kind == VALUE else _on_collection)(
-            entries[call.key], call, context
-        )
-    except ERRORS as error:
+        entry, result = (_on_key if call.kind == VALUE else _on_collection)(entries[call.key], call, context)
+    except FAILURES as error:
         return type(error)
+    if call.is_required and (result in LACKING or (result is False and call.is_conditional)):
+        return ConditionFailed
+    entries[call.key] = entry
     return None if call.is_buffered else result
 
 
@@ -390,8 +255,12 @@ def _on_collection(entry: ModelEntry, call: ModelCall, context: CallContext) -> 
     if entry.value is not None and not isinstance(entry.value, model):
         raise WrongType("another kind")
     collection = model(model.EMPTY() if entry.value is None else entry.value.items.copy(), context)
-    result = getattr(collection, call.method)(*call.arguments, **call.options)
-    return ModelEntry(collection, entry.expires_ms) if collection.items else ModelEntry(), result
+    try:
+        result = getattr(collection, call.method)(*call.arguments, **call.options)
+    except LACKING as error:
+        result = type(error)
+    expires_ms = context.now_ms + call.ttl_ms if call.ttl_ms and call.method not in READ_METHODS else entry.expires_ms
+    return ModelEntry(collection, expires_ms) if collection.items else ModelEntry(), result
 
 
 def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[ModelEntry, Any]:
@@ -427,6 +296,6 @@ def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[M
         case "touch", ttl_ms:
             return ModelEntry(entry.value, context.now_ms + ttl_ms if ttl_ms and exists else 0), exists
         case "incr", by:
-            total = (_number(entry.value) if exists else 0) + by
+            total = (number_in(entry.value) if exists else 0) + by
             return ModelEntry(total, entry.expires_ms), total
     raise AssertionError(f"the model does not know the call {call}")

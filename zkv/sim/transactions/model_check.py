@@ -12,26 +12,30 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+from msgpack import ExtType
+
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
 from zkv.checkers.violations import Violation
 from zkv.core.keys import is_member, split_member
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, header_of
+from zkv.core.protocol.steps import StepResult
 from zkv.errors import LockLost, WrongType
 from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.model import (
     ERRORS,
+    FAILURES,
     NO_RESULT,
     RANGE,
     VALUE,
-    CallContext,
     Key,
     ModelCall,
     ModelEntry,
     ModelQueue,
     evaluate,
 )
+from zkv.sim.transactions.model_collections import CallContext
 from zkv.sim.transactions.timeline import Identity, WriteSet
 
 
@@ -69,16 +73,19 @@ class ModelCheck:
             stored = {self._keys[write.key]: write for write in effect.writes if write.key in self._keys}
             if not stored:
                 continue
-            entries = self._states[-1].copy()
+            entries, seen = self._states[-1].copy(), authors.get(effect.author)
+            is_series = bool(seen and seen.series)
+            if seen and is_series:
+                seen = _executed_series(seen, stored, effect)
             if effect.author[0] == SYSTEM:
                 self._remove(entries, effect, stored)
-            elif (seen := authors.get(effect.author)) is None or seen.is_discarded or seen.lists.outcome == NOT_DONE:
+            elif seen is None or seen.is_discarded or seen.lists.outcome == NOT_DONE:
                 raise Violation("failed-write-applied", f"an attempt that was not done wrote {stored}: {seen}")
             elif seen in writers:
                 raise Violation("duplicate-write", f"an attempt took effect again as {stored}: {seen}")
             else:
                 writers.add(seen)
-                self._replay_writer(entries, effect, seen)
+                self._replay_writer(entries, effect, seen, is_series=is_series)
                 self._compare_stored(entries, stored, seen)
             self._moments.append(effect.moment)
             self._states.append(entries)
@@ -98,7 +105,9 @@ class ModelCheck:
                 raise Violation("early-expiry", f"{key!r} was removed at {now_ms}, when it was {entries[key]}")
             entries[key] = ModelEntry()
 
-    def _replay_writer(self, entries: dict[Key, ModelEntry], effect: WriteSet, seen: Observation) -> None:
+    def _replay_writer(
+        self, entries: dict[Key, ModelEntry], effect: WriteSet, seen: Observation, *, is_series: bool
+    ) -> None:
         if effect.moment > seen.last_moment:
             raise Violation("lost-write", f"an attempt was acknowledged before moment {effect.moment}: {seen}")
         jobs, used, claims = _jobs_in(effect), set(), set()
@@ -115,7 +124,8 @@ class ModelCheck:
                 raise Violation("late-expiry", f"{call} used {before} at {now_ms}: {seen}")
             used.add(call.key)
             expected = evaluate(entries, call, CallContext(now_ms, new_claim))
-            if expected in ERRORS if call.result is NO_RESULT else expected != call.result:
+            has_failed = expected in FAILURES and not is_series  # so the attempt should not have written
+            if has_failed if call.result is NO_RESULT else expected != call.result:
                 raise Violation(
                     "wrong-result",
                     f"{call} should give {expected!r} on {before} at moment {effect.moment}, time {now_ms}: {seen}",
@@ -177,6 +187,17 @@ class ModelCheck:
         if not any(seen.error in errors for errors in map(partial(_uncaught, seen.calls), self._states_during(seen))):
             raise Violation("unexpected-error", f"no moment explains {seen.error}: {seen}")
         self.results += 1
+
+
+def _executed_series(request: Observation, keys: Iterable[Key], effect: WriteSet) -> Observation:
+    """Return the attempt of a plain pipeline on the key that it has written, with only the calls that were executed."""
+    (key,) = keys
+    seen, packed = request.series[key], effect.result
+    executed = len(StepResult(*wire.unpack(packed.data if isinstance(packed, ExtType) else packed)).results)
+    if any(call.result is not NO_RESULT for call in seen.calls[executed:]) or executed > len(seen.calls):
+        raise Violation("wrong-result", f"a series has executed {executed} operations: {seen}")
+    del seen.calls[executed:]
+    return seen
 
 
 def _uncaught(calls: Iterable[ModelCall], state: dict[Key, ModelEntry]) -> Iterator[Any]:

@@ -49,6 +49,8 @@ class WriteSet(NamedTuple):
     writes: list[Write]
     cluster_ms: dict[int, int]
     """Shard -> the cluster time at which its primary evaluated the writes."""
+    result: Any = None
+    """The result of a write in one shard, as its session keeps it."""
 
 
 class Timeline:
@@ -150,7 +152,7 @@ class Timeline:
             elif transaction in decided:
                 decided[transaction].writes.extend(step)
             else:
-                effects.append(WriteSet(last.moment, author, step, {last.shard: cluster_ms}))
+                effects.append(WriteSet(last.moment, author, step, {last.shard: cluster_ms}, applied.result))
         return effects
 
     def _check_writer(self, observation: Observation, writes: Sequence[Write], *, is_complete: bool) -> None:

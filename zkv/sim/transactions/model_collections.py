@@ -1,0 +1,296 @@
+"""Models of hashes, deques, sets and sorted sets, whose methods have the names and arguments of the client's."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Final, NamedTuple
+
+from zkv.errors import WrongType
+
+Scored = tuple[str, float]
+
+READ_METHODS: Final = frozenset(
+    (
+        *("length", "get", "mget", "contains", "contains_many", "copy", "index", "count", "count_by_member"),
+        *("score", "top", "rank", "range_by_rank", "range_by_score", "range_by_member"),
+    )
+)
+"""The methods that leave the expiry as it is. Every other one sets its handle's TTL, even if it changes no item."""
+
+
+class CallContext(NamedTuple):
+    """What the primary chooses for a call."""
+
+    now_ms: int
+    new_claim: Callable[[bytes], int] = lambda _: -1
+    """Returns the claim number that the call gives to a job."""
+
+
+@dataclass
+class ModelCollection:
+    """The items of a collection."""
+
+    KIND: ClassVar[str]
+    EMPTY: ClassVar[Callable[[], Any]] = dict
+    items: Any
+    context: CallContext = field(compare=False, repr=False)
+
+    def length(self) -> int:
+        return len(self.items)
+
+    def clear(self) -> None:
+        self.items.clear()
+
+
+class ModelHash(ModelCollection):
+    """A dict whose fields are listed in ascending order."""
+
+    KIND = "hash"
+
+    def get(self, name: int) -> Any:
+        return self.items.get(name)
+
+    def contains(self, name: int) -> bool:
+        return name in self.items
+
+    def copy(self) -> list[tuple[int, Any]]:
+        return sorted(self.items.items())
+
+    def mget(self, names: Sequence[int]) -> list[Any]:
+        return list(map(self.get, names))
+
+    def put(self, name: int, value: Any, *, if_absent: bool = False) -> bool:
+        return not (if_absent and name in self.items) and bool(self.update({name: value}))
+
+    def update(self, items: dict[int, Any]) -> int:
+        new = items.keys() - self.items.keys()
+        self.items.update(items)
+        return len(new)
+
+    def setdefault(self, name: int, value: Any) -> Any:
+        return self.items.setdefault(name, value)
+
+    def incr(self, name: int, by: float) -> Any:
+        self.items[name] = number_in(self.items.get(name, 0)) + by
+        return self.items[name]
+
+    def delete(self, *names: int) -> int:
+        return len([self.items.pop(name) for name in set(names) if name in self.items])
+
+    def pop(self, name: int) -> Any:
+        return self.items.pop(name)
+
+    def popitem(self) -> tuple[int, Any]:
+        name = max(self.items, default=0)
+        return name, self.items.pop(name)
+
+
+class ModelDeque(ModelCollection):
+    """A list. `maxlen` belongs to the caller, so each addition may have its own."""
+
+    KIND = "deque"
+    EMPTY = list
+
+    def get(self, index: int | slice) -> Any:
+        return self.items[index]
+
+    def put(self, index: int, value: Any) -> None:
+        self.items[index] = value
+
+    def append(self, value: Any, *, maxlen: int | None = None) -> int:
+        return self.extend([value], maxlen=maxlen)
+
+    def appendleft(self, value: Any, *, maxlen: int | None = None) -> int:
+        return self.extendleft([value], maxlen=maxlen)
+
+    def extend(self, values: list[Any], *, maxlen: int | None = None) -> int:
+        self.items = list(deque(self.items + values, maxlen))
+        return len(self.items)
+
+    def extendleft(self, values: list[Any], *, maxlen: int | None = None) -> int:
+        self.items = (values[::-1] + self.items)[:maxlen]
+        return len(self.items)
+
+    def pop(self) -> Any:
+        return self.items.pop()
+
+    def popleft(self) -> Any:
+        return self.items.pop(0)
+
+    def pop_many(self, count: int) -> list[Any]:
+        return [self.pop() for _ in self.items[:count]]
+
+    def popleft_many(self, count: int) -> list[Any]:
+        return [self.popleft() for _ in self.items[:count]]
+
+    def insert(self, index: int, value: Any, *, maxlen: int | None = None) -> int:
+        if maxlen is not None and len(self.items) >= maxlen:
+            raise IndexError("full")
+        self.items.insert(index, value)
+        return len(self.items)
+
+    def index(self, value: Any, start: int | None, stop: int | None) -> int:
+        return range(len(self.items))[start:stop][int(self.items[start:stop].index(value))]
+
+    def count(self, value: Any) -> int:
+        return int(self.items.count(value))
+
+    def remove(self, value: Any) -> None:
+        self.items.remove(value)
+
+    def discard(self, value: Any, most: int | None, *, reverse: bool = False) -> int:
+        found = sorted((at for at, item in enumerate(self.items) if item == value), reverse=reverse)[:most]
+        self.items = [item for at, item in enumerate(self.items) if at not in found]
+        return len(found)
+
+    def trim(self, start: int | None, stop: int | None) -> int:
+        before, self.items = len(self.items), self.items[start:stop]
+        return before - len(self.items)
+
+
+class ModelSet(ModelCollection):
+    """A set that pops its greatest members."""
+
+    KIND = "set"
+    EMPTY = set
+
+    def contains(self, member: str) -> bool:
+        return member in self.items
+
+    def contains_many(self, members: Sequence[str]) -> list[bool]:
+        return list(map(self.contains, members))
+
+    def copy(self) -> set[str]:
+        return set(self.items)
+
+    def add(self, member: str) -> bool:
+        return bool(self.update([member]))
+
+    def update(self, members: Sequence[str]) -> int:
+        new = set(members) - self.items
+        self.items |= new
+        return len(new)
+
+    def discard(self, *members: str) -> int:
+        existing = self.items & set(members)
+        self.items -= existing
+        return len(existing)
+
+    def remove(self, member: str) -> None:
+        self.items.remove(member)
+
+    def pop(self) -> str:
+        self.remove(member := max(self.items, default=""))
+        return member
+
+    def pop_many(self, count: int) -> list[str]:
+        return [self.pop() for _ in range(min(count, len(self.items)))]
+
+
+class ModelSortedSet(ModelCollection):
+    """A dict from members to scores, which is sorted whenever it is read."""
+
+    KIND = "sorted set"
+
+    def _allows(
+        self,
+        member: str,
+        score: float,
+        *,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_greater: bool = False,
+        if_less: bool = False,
+    ) -> bool:
+        if (before := self.items.get(member)) is None:
+            return not if_present
+        return not (if_absent or (if_greater and score <= before) or (if_less and score >= before))
+
+    def add(self, member: str, score: float, **conditions: bool) -> bool:
+        is_allowed = self._allows(member, score, **conditions)
+        is_new = bool(self.update({member: score}, **conditions))
+        return is_allowed if conditions else is_new
+
+    def update(self, scores: dict[str, float], *, count_changed: bool = False, **conditions: bool) -> int:
+        allowed = {member: score for member, score in scores.items() if self._allows(member, score, **conditions)}
+        counted = allowed.items() - self.items.items() if count_changed else allowed.keys() - self.items.keys()
+        self.items.update(allowed)
+        return len(counted)
+
+    def pop_min(self, count: int, *, reverse: bool = False) -> list[Scored]:
+        popped = self.range_by_rank(0, count, reverse=reverse)
+        self.remove(*dict(popped))
+        return popped
+
+    def pop_max(self, count: int) -> list[Scored]:
+        return self.pop_min(count, reverse=True)
+
+    def incr(self, member: str, by: float) -> Any:
+        self.items[member] = self.items.get(member, 0) + by
+        return self.items[member]
+
+    def remove(self, *members: str) -> int:
+        return len([self.items.pop(member) for member in set(members) if member in self.items])
+
+    def score(self, member: str) -> Any:
+        return self.items.get(member)
+
+    def contains(self, member: str) -> bool:
+        return member in self.items
+
+    def range_by_rank(
+        self, start: int | None = None, stop: int | None = None, *, reverse: bool = False
+    ) -> list[Scored]:
+        return sorted(self.items.items(), key=lambda item: item[::-1], reverse=reverse)[start:stop]
+
+    def range_by_score(
+        self, *bounds: float | None, reverse: bool = False, limit: int | None = None, offset: int = 0, **excluded: bool
+    ) -> list[Scored]:
+        items = [item for item in self.range_by_rank() if _within(item[1], *bounds, **excluded)]
+        return _sliced(items, reverse=reverse, offset=offset, limit=limit)
+
+    def range_by_member(
+        self, *bounds: str | None, reverse: bool = False, limit: int | None = None, offset: int = 0, **excluded: bool
+    ) -> list[Scored]:
+        items = [item for item in sorted(self.items.items()) if _within(item[0], *bounds, **excluded)]
+        return _sliced(items, reverse=reverse, offset=offset, limit=limit)
+
+    def top(self, count: int) -> list[Scored]:
+        return self.range_by_rank(0, count, reverse=True)
+
+    def rank(self, member: str, *, reverse: bool) -> int | None:
+        members = list(dict(self.range_by_rank(reverse=reverse)))
+        return members.index(member) if member in members else None
+
+    def count(self, *bounds: float | None, **excluded: Any) -> int:
+        return len(self.range_by_score(*bounds, **excluded))
+
+    def count_by_member(self, *bounds: str | None, **excluded: Any) -> int:
+        return len(self.range_by_member(*bounds, **excluded))
+
+    def remove_by_rank(self, start: int | None, stop: int | None, *, reverse: bool) -> int:
+        return self.remove(*dict(self.range_by_rank(start, stop, reverse=reverse)))
+
+    def remove_by_score(self, *bounds: float | None, **excluded: Any) -> int:
+        return self.remove(*dict(self.range_by_score(*bounds, **excluded)))
+
+    def remove_by_member(self, *bounds: str | None, **excluded: Any) -> int:
+        return self.remove(*dict(self.range_by_member(*bounds, **excluded)))
+
+
+def _within(item: Any, low: Any, high: Any, *, exclude_low: bool = False, exclude_high: bool = False) -> bool:
+    is_above = low is None or (low < item if exclude_low else low <= item)
+    return is_above and (high is None or (item < high if exclude_high else item <= high))
+
+
+def _sliced(items: list[Scored], *, reverse: bool, offset: int, limit: int | None) -> list[Scored]:
+    return items[:: -1 if reverse else 1][offset:][:limit]
+
+
+def number_in(value: Any) -> Any:
+    """Return a value that can be incremented, or raise WrongType."""
+    if not isinstance(value, int | float):
+        raise WrongType("not a number")
+    return value
