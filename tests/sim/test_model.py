@@ -139,9 +139,9 @@ def test_write_through_a_handle_sets_its_ttl_even_if_it_changes_no_item(script):
     assert results == [True, False, KeyError, True]
 
 
-@pytest.mark.parametrize("series_bytes", [1, 8000, executor.SERIES_BYTES], ids=["one", "some", "all"])
-def test_plain_pipeline_applies_each_call_once_and_in_order(script, monkeypatch, series_bytes):
-    monkeypatch.setattr(executor, "SERIES_BYTES", series_bytes)
+@pytest.mark.parametrize("per_request", [1, 2, 10], ids=["one", "some", "all"])
+def test_plain_pipeline_applies_each_call_once_and_in_order(script, monkeypatch, per_request):
+    monkeypatch.setattr(executor, "SERIES_OP_BYTES", executor.MAX_REPLY_BYTES // per_request)
     results = script.pipeline(
         call(DEQUE, "extend", [1, 2]),
         call(SET, "add", "a", key=OTHER),
@@ -153,7 +153,7 @@ def test_plain_pipeline_applies_each_call_once_and_in_order(script, monkeypatch,
     )
     script.check()
     assert results == [2, True, WrongType, 1, 2, 3, [2, 3, 4]]
-    assert script.sim.counters["pipelines of several requests"] == (series_bytes <= 8000)
+    assert script.sim.counters["pipelines of several requests"] == (per_request < 10)
 
 
 def test_atomic_pipeline_with_an_unmet_call_changes_nothing(script):

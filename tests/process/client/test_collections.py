@@ -1,9 +1,7 @@
-"""Hashes, deques and sorted sets on a real cluster, compared with their Python models."""
+"""Hashes, deques and sorted sets on a real cluster. `test_collection_models` compares them with their models."""
 
 import asyncio
-import collections
 import math
-import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,10 +12,6 @@ from zkv import AsyncClient, CollectionInfo, LocalCluster, OutOfMemory, TooLarge
 from zkv.core.protocol.collections import MAX_ITEMS
 
 pytestmark = pytest.mark.process
-NAMES = ["a", "b", "", "é\0", b"a", 1, 2.5, -7]
-VALUES = [0, 1.5, None, "text", b"", [1, 2], "x" * 300]
-SCORES = [0, 1, 1.5, -3, 2**60, math.inf]
-INDICES = [None, 0, 1, 3, -1, -2, 50, -50]
 
 
 @pytest.fixture
@@ -25,145 +19,6 @@ def kv(cluster):
     with cluster.client(namespace="game", timeout_s=30) as client:
         yield client
         client.flush("")
-
-
-def order(name):
-    return (0 if type(name) is bytes else 1 if type(name) is str else 2), name
-
-
-def outcome(call, *arguments):
-    try:
-        return call(*arguments)
-    except (KeyError, IndexError, TypeError) as error:
-        return next(kind for kind in (KeyError, IndexError, TypeError) if isinstance(error, kind))
-
-
-def hash_change(rng):
-    """Return a random operation as functions of the collection and of its model."""
-    field, value = rng.choice(NAMES), rng.choice(VALUES)
-    items = {name: rng.choice(VALUES) for name in rng.sample(NAMES, 3)}
-
-    def incr(model):
-        model[field] = model.get(field, 0) + 2
-        return model[field]
-
-    same = [
-        lambda mapping: mapping.__setitem__(field, value),
-        lambda mapping: mapping.__delitem__(field),
-        lambda mapping: mapping[field],
-        lambda mapping: (mapping.get(field, "default"), field in mapping, len(mapping)),
-        lambda mapping: mapping.update(items),
-        lambda mapping: mapping.setdefault(field, value),
-        lambda mapping: mapping.pop(field),
-        lambda mapping: mapping.clear() if value is None else dict(mapping.items()),
-    ]
-    return rng.choice(
-        [(change, change) for change in same]
-        + [(lambda mapping: mapping.incr(field, 2), incr), (list, lambda mapping: sorted(mapping, key=order))]
-    )
-
-
-def deque_change(rng):
-    value, values, index = rng.choice(VALUES), rng.sample(VALUES, 4), rng.choice(INDICES[1:])
-    part = slice(rng.choice(INDICES), rng.choice(INDICES), rng.choice((None, 2, -1, -3)))
-    same = [
-        lambda sequence: sequence.append(value),
-        lambda sequence: sequence.appendleft(value),
-        lambda sequence: sequence.extend(values),
-        lambda sequence: sequence.extendleft(values),
-        lambda sequence: (sequence.pop(), sequence.pop()),
-        lambda sequence: (sequence.popleft(), sequence.popleft(), sequence.popleft()),
-        lambda sequence: sequence[index],
-        lambda sequence: sequence.__setitem__(index, value),
-        lambda sequence: (
-            sequence.clear() if value is None else (len(sequence), list(sequence), list(reversed(sequence)))
-        ),
-    ]
-    return rng.choice(
-        [(change, change) for change in same]
-        + [(lambda sequence: sequence[part], lambda sequence: list(sequence)[part])]
-    )
-
-
-def sorted_set_change(rng):
-    member, score, reverse = rng.choice(NAMES), rng.choice(SCORES), rng.random() < 0.5
-    start, stop, (low, high) = rng.choice(INDICES), rng.choice(INDICES), rng.choices([None, *SCORES], k=2)
-    scores, limit = {name: rng.choice(SCORES) for name in rng.sample(NAMES, 4)}, rng.choice((None, 0, 2))
-
-    def ranked(model, reverse=reverse):
-        return sorted(model.items(), key=lambda item: (item[1], order(item[0])), reverse=reverse)
-
-    def between(model):
-        bounds = -math.inf if low is None else low, math.inf if high is None else high
-        return [item for item in ranked(model) if bounds[0] <= item[1] <= bounds[1]]
-
-    def removed(model, items):
-        return len([model.pop(name) for name, _ in items])
-
-    def rank(model):
-        return ranked(model).index((member, model[member])) if member in model else None
-
-    return rng.choice(
-        [
-            (lambda sorted_set: sorted_set.add(member, score), lambda model: model.update({member: score})),
-            (lambda sorted_set: sorted_set.update(scores), lambda model: model.update(scores)),
-            (lambda sorted_set: sorted_set.update(scores), lambda model: model.update(scores)),
-            (
-                lambda sorted_set: sorted_set.remove(member, member),
-                lambda model: int(model.pop(member, None) is not None),
-            ),
-            (
-                lambda sorted_set: (sorted_set.score(member), member in sorted_set),
-                lambda model: (model.get(member), member in model),
-            ),
-            (lambda sorted_set: sorted_set.rank(member, reverse=reverse), rank),
-            (lambda sorted_set: sorted_set.top(3), lambda model: ranked(model, True)[:3]),
-            (
-                lambda sorted_set: (len(sorted_set), list(sorted_set)),
-                lambda model: (len(model), [*dict(ranked(model, False))]),
-            ),
-            (
-                lambda sorted_set: sorted_set.range_by_rank(start, stop, reverse=reverse),
-                lambda model: ranked(model)[start:stop],
-            ),
-            (
-                lambda sorted_set: sorted_set.range_by_score(low, high, reverse=reverse, limit=limit),
-                lambda m: between(m)[:limit],
-            ),
-            (lambda sorted_set: sorted_set.count(low, high), lambda model: len(between(model))),
-            (lambda sorted_set: sorted_set.remove_by_score(low, high), lambda model: removed(model, between(model))),
-            (
-                lambda sorted_set: sorted_set.remove_by_rank(start, stop, reverse=reverse),
-                lambda model: removed(model, ranked(model)[start:stop]),
-            ),
-        ]
-    )
-
-
-KINDS = {
-    "hash": (lambda owner: owner.hash("c"), dict, hash_change),
-    "deque": (lambda owner: owner.deque("c"), collections.deque, deque_change),
-    "bounded deque": (lambda owner: owner.deque("c", 5), lambda: collections.deque(maxlen=5), deque_change),
-    "sorted set": (lambda owner: owner.sorted_set("c"), dict, sorted_set_change),
-}
-each_kind = pytest.mark.parametrize("kind", KINDS)
-
-
-@each_kind
-@pytest.mark.parametrize("in_transactions", [False, True])
-def test_collection_behaves_like_its_model(kv, kind, in_transactions):
-    open_it, new_model, draw = KINDS[kind]
-    rng, model = random.Random(kind), new_model()
-
-    def run(owner, changes):
-        if in_transactions:
-            owner.put("other shard", len(changes))
-        return [outcome(change, open_it(owner)) for change, _ in changes], owner.exists("c")
-
-    for _ in range(40):
-        changes = [draw(rng) for _ in range(10)]
-        expected = [outcome(change, model) for _, change in changes], bool(model)
-        assert (kv.transact(run, changes) if in_transactions else run(kv, changes)) == expected
 
 
 def test_large_collections_are_written_and_read_in_parts(kv):

@@ -21,9 +21,11 @@ from zkv.core.keys import END
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.node import Node
 from zkv.core.node.storage.locks import Claim
+from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SET, SORTED_SET, VERBS
 from zkv.core.protocol.messages import Request, read
+from zkv.core.protocol.steps import Op
 
 APART = frozenset(
     ("_handled_bytes", "counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "unflushed_bytes")
@@ -157,11 +159,23 @@ FILLS = {
 }
 
 
-def call(bench: Bench, key: str, name: str, *arguments: Any) -> None:
+def call(bench: Bench, key: str, name: str, *arguments: Any, ttl_ms: int = 0) -> None:
     op, value = operations.COLLECTION, wire.pack([name, *arguments])
     if VERBS[name].effect == READS:
         op, value = operations.EVALUATE, wire.pack([(op, value, 0)])
-    bench.op(op, "P", [key], [value])
+    bench.op(op, "P", [key], [value], ttls=[ttl_ms] if ttl_ms and op == operations.COLLECTION else None)
+
+
+def meets_items(bench: Bench, name: str, arguments: list[Any]) -> bool:
+    """Return whether a small call changes the collection under S, or reads something that a missing key lacks."""
+    node = bench.node("P")
+    staging = Staging(node.primary, node.admission.memory, 0, is_dry=True)
+    try:
+        results = [staging.evaluate(Op(operations.COLLECTION, key, [name, *arguments]))[2] for key in (S, "missing")]
+    except Failed:
+        return False
+    is_met = results[0] != results[1] if VERBS[name].effect == READS else any(row[0] == S for row in staging.rows)
+    return is_met and len(wire.pack(arguments)) <= 1.3 * len(LONG)
 
 
 @pytest.mark.parametrize("condition", ["plain", "missing", "expiring, awaited and limited"])
@@ -171,18 +185,20 @@ def test_every_verb_on_fast_path_matches_general_path(monkeypatch: pytest.Monkey
     for name, verb in VERBS.items():
         bench = Bench(s=replicas, t=replicas, **settings)
         bench.put("P", T, "opens the session")
-        if is_special and verb.kind in (DEQUE, QUEUE):
+        if is_special and verb.kind in (DEQUE, SORTED_SET, QUEUE):
             for _ in range(8):
                 bench.op(operations.AWAIT, "P", [S], None, client="w")
         if condition != "missing":
             call(bench, S, *FILLS[verb.kind])
         if is_special:
             bench.touch("P", S, 1000)
-        arguments = [rng.choice(list(filter(check, ARGUMENTS))) for check in verb.arguments]
+        draws = ([rng.choice(list(filter(check, ARGUMENTS))) for check in verb.arguments] for _ in range(2000))
+        is_any_enough = condition == "missing" or verb.kind == QUEUE  # the claims of jobs cannot be guessed
+        arguments = next(drawn for drawn in draws if is_any_enough or meets_items(bench, name, drawn))
         with monkeypatch.context() as patch:
             compared = compare_paths(patch, 1)
             compared.update(("BATCH", "ACK"))
-            call(bench, S, name, *arguments)
+            call(bench, S, name, *arguments, ttl_ms=0 if condition == "plain" else 5000)
         assert compared[name] or len(wire.pack(arguments)) > 1.3 * len(LONG)
 
 

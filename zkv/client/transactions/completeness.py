@@ -42,7 +42,7 @@ class Completeness:
             self._torn.pop(call, None)
             return end.value
         except BaseException as error:
-            if type(error) in (IndexError, KeyError):  # the regular result of a pop that finds nothing
+            if type(error) in (IndexError, KeyError, ValueError):  # the regular result of a call that finds no item
                 self._torn.pop(call, None)
             elif call in self._torn:
                 self._torn[call] = error

@@ -20,6 +20,7 @@ from zkv.core.node.collections import drafts, executor
 from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, scan, sessions, watch
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
+from zkv.core.node.serving.replies import MAX_REPLY_BYTES
 from zkv.core.node.storage import expiration, memory_limit
 from zkv.core.node.transactions import resolver
 from zkv.core.placement import rearrange
@@ -67,7 +68,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (drafts, "DRAFTS", copy.choice((1, DRAFTS, DRAFTS))),
         (features, "HOME_FINISHES", copy.choice(("never enabled", *[features.HOME_FINISHES] * 3))),
         (resolver, "KEPT_RECORDS", copy.choice((0, resolver.KEPT_RECORDS))),
-        (executor, "SERIES_BYTES", copy.choice((1, 10_000, executor.SERIES_BYTES, executor.SERIES_BYTES))),
+        (executor, "SERIES_OP_BYTES", copy.choice((MAX_REPLY_BYTES // 3, *[executor.SERIES_OP_BYTES] * 2))),
     ]
     with _overridden(chosen):
         yield

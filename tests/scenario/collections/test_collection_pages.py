@@ -1,0 +1,106 @@
+"""Collections behave like their Python models if every operation takes several pages, and after many inserts."""
+
+import random
+import sys
+from collections import deque
+from functools import partial
+
+import pytest
+
+from tests.scenario.collection_calls import C, members
+from tests.scenario.transaction_calls import Runner, cluster
+from tests.support.collection_models import KINDS, outcome
+from zkv.client.collections import deques, hashes, sets, sorted_sets  # noqa: F401 - their limits are patched
+from zkv.client.collections.calls import CollectionCalls
+from zkv.client.collections.factories import BlockingCollections
+from zkv.client.plans import One
+from zkv.core.keys import split_member
+from zkv.core.node.collections import collection
+from zkv.values import TYPED
+
+
+class CollectionRunner(Runner, CollectionCalls, BlockingCollections):
+    """A `Runner` that also opens collections outside transactions."""
+
+    _codec, timeout_s = TYPED, 5.0
+
+    def _run(self, plan):
+        if isinstance(plan, One) and plan.timeout_s is None:
+            plan.timeout_s = self.timeout_s
+        return super()._run(plan)
+
+
+def shrink_pages(monkeypatch, limit, size):
+    for name, module in list(sys.modules.items()):
+        for constant in (limit, "BRIEF_ITEMS") if limit == "MAX_ITEMS" else (limit,):  # it is the lower of the two
+            if name.startswith("zkv.") and "collections" in name and hasattr(module, constant):
+                monkeypatch.setattr(module, constant, size)
+    monkeypatch.setattr(collection, "_RUN_ITEMS", 2)
+
+
+@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize(("limit", "size"), [("MAX_ITEMS", 3), ("BRIEF_ITEMS", 1), ("PAGE_BYTES", 20)])
+def test_results_do_not_depend_on_the_size_of_a_page(monkeypatch, name, limit, size):
+    shrink_pages(monkeypatch, limit, size)
+    kind, rng, kv = KINDS[name], random.Random(f"{name} {limit} {size}"), CollectionRunner(cluster())
+    model = kind.new_model()
+
+    def run(changes, owner):
+        return [outcome(change.call, kind.open(owner, C)) for change in changes]
+
+    for in_transaction in (False, True) * 5:
+        changes = kind.draw(rng, 10, lambda change: not change.is_one_page)
+        expected = [change.apply(model, in_transaction=in_transaction) for change in changes]
+        assert (kv.transact(partial(run, changes)) if in_transaction else run(changes, kv)) == expected
+        assert kind.contents(kind.open(kv, C)) == model
+
+
+def test_transaction_commits_every_page_of_a_removal_from_a_deque_that_it_has_created(monkeypatch):
+    """The generation of such a deque is not known until the commit, so a later page cannot be found by it."""
+    shrink_pages(monkeypatch, "MAX_ITEMS", 2)
+    kv = CollectionRunner(cluster())
+
+    def function(tx):
+        items = tx.deque(C)
+        return items.extend([*range(6), *"xxxxx", 6]), items.trim(5), items.discard("x")
+
+    assert kv.transact(function) == (None, 5, 5)
+    assert list(kv.deque(C)) == [5, 6]
+
+
+def test_transaction_commits_after_it_has_not_found_a_value_to_remove():
+    kv = CollectionRunner(cluster())
+
+    def function(tx):
+        with pytest.raises(ValueError, match="not in the deque"):
+            tx.deque(C).remove("missing")
+        tx.deque(C).append("added")
+
+    kv.transact(function)
+    assert list(kv.deque(C)) == ["added"]
+
+
+PATTERNS = {
+    "second": lambda length, rng: 1,
+    "before the last": lambda length, rng: -1,
+    "middle": lambda length, rng: length // 2,
+    "either side of the middle": lambda length, rng: length // 2 + rng.randrange(2),
+    "anywhere": lambda length, rng: rng.randint(0, length),
+}
+
+
+@pytest.mark.parametrize("pattern", PATTERNS)
+def test_deque_keeps_its_order_and_short_positions_through_many_inserts(pattern):
+    rng, model, kv = random.Random(pattern), deque([-2, -1]), CollectionRunner(cluster())
+    items = kv.deque(C)
+    items.extend(model)
+    for number in range(300):
+        index = PATTERNS[pattern](len(model), rng)
+        model.insert(index, number)
+        assert items.insert(index, number) == len(model)
+        if rng.random() < 0.15:
+            value = rng.choice((model[0], model[index - 1], rng.choice(model)))
+            assert items.remove(value) is model.remove(value)
+    assert deque(items) == model
+    positions = [split_member(key)[1] for key in members(kv.bench.node("P"))]
+    assert max(map(len, positions)) <= 8 + 300 // 4, "a position may grow by about a bit with each insert"
