@@ -68,6 +68,12 @@ def unseen_cursor_stays_after_a_removal(patch: Patch) -> None:
 
 
 @transaction_mutation
+def unseen_commit_loses_the_rest_of_a_new_deque(patch: Patch) -> None:
+    """A transaction that creates a deque commits only the first page of a removal from it."""
+    patch.edit(deques, "_generation", "0 if deque.is_new else ", "")
+
+
+@transaction_mutation
 def unseen_ttl_needs_a_changed_item(patch: Patch) -> None:
     """A write that changes no item does not set the TTL of its handle."""
     patch.edit(staging.Staging, "_call", "not (changed or ttl_ms)", "not changed")

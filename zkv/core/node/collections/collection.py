@@ -50,6 +50,8 @@ class Collection:
     """The last version that the primary had allocated when the current call began, in the shard's epoch."""
     copied_bytes = 0
     """The size of the values that the current call has read."""
+    is_new = False
+    """Whether the generation is not stored yet. Its number then differs between an evaluation and the commit."""
     is_cleared = False
     """Whether a call has discarded the whole generation."""
     is_unmet = False

@@ -72,13 +72,18 @@ def _positions(deque: Collection, indices: range) -> list[bytes]:
     return deque.page(*bounds, len(indices), reverse=indices.step < 0)
 
 
+def _generation(deque: Collection) -> int:
+    """Return the generation that a rest names. The commit of a transaction must find the rests of its evaluations."""
+    return 0 if deque.is_new else deque.generation
+
+
 def _indices(deque: Collection, wanted: slice, rest: Rest | None) -> range:
     """Return the indices of a slice, or if an earlier call has begun with it, those of its rest."""
     if rest is None:
         return range(deque.length)[wanted]
     generation, low, high = rest
     first, low = deque.count(FIRST, low), max(low, FIRST)
-    return range(first, first + deque.count(low, high) if generation == deque.generation else 0)[:: wanted.step]
+    return range(first, first + deque.count(low, high) if generation == _generation(deque) else 0)[:: wanted.step]
 
 
 def _rest(deque: Collection, indices: range) -> Rest | None:
@@ -87,7 +92,7 @@ def _rest(deque: Collection, indices: range) -> Rest | None:
         return None
     deque.is_partial = True
     low, high = sorted((indices[0], indices[-1]))
-    return deque.generation, _at(deque, low), _at(deque, high) + b"\0"
+    return _generation(deque), _at(deque, low), _at(deque, high) + b"\0"
 
 
 def _read(deque: Collection, indices: range) -> tuple[list[bytes], list[Any]]:

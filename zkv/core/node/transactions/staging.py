@@ -168,6 +168,7 @@ class Staging:
             # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
             cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
             collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor))
+            collection.is_new = True
         else:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
         self._collections[collection.generation] = collection
