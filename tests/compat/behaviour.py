@@ -99,6 +99,29 @@ zkv range events --start 2 --json
 zkv keys --tuple "('events',)" --json
 zkv get fields --json
 zkv scan fields --json
+zkv kind fields --json
+zkv put greeting hello --keep-ttl --json
+zkv hash put cart lamp 1 --type int --json
+zkv hash put cart lamp 1 --if-absent --json
+zkv hash incr cart lamp --json
+zkv hash get cart lamp --json
+zkv hash get cart absent --json
+zkv hash list cart --json
+zkv hash length cart --json
+zkv hash delete cart lamp --json
+zkv deque append todo a b --json
+zkv deque get todo 0 --json
+zkv deque index todo b --json
+zkv deque trim todo 1 --json
+zkv deque pop todo --json
+zkv deque pop todo --json --left
+zkv set add tags sale --json
+zkv set contains tags sale --json
+zkv set pop tags --json
+zkv sorted-set add board ada 1 --json
+zkv sorted-set rank board ada --json
+zkv sorted-set range board --json
+zkv sorted-set pop board --json
 zkv export keys.jsonl --prefix fields --json
 zkv export --prefix greeting --json
 zkv export keys.csv
@@ -301,7 +324,7 @@ class Probe(ExitStack):
                 if name not in self.commands:
                     continue
                 result = CliRunner().invoke(self.commands[name], arguments, catch_exceptions=False)
-                if "No such" in result.stderr and "Usage:" in result.stderr:
+                if "no such" in result.stderr.lower() and "Usage:" in result.stderr and arguments != ["absent"]:
                     continue  # this version does not have the command or flag
                 found[f"exit {line}"] = {"status": result.exit_code}
                 for document in parse_json(result.stdout) if "--json" in arguments else ():

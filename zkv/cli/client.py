@@ -12,8 +12,8 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
+from zkv.cli.commands.client import collections, scans, transfer
 from zkv.cli.commands.client import keys as key_commands
-from zkv.cli.commands.client import scans, transfer
 from zkv.cli.commands.client.queue import queue
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
@@ -42,6 +42,7 @@ Examples:
   zkv-client incr visits                         visits, 6
   zkv-client put leader host1 --if-absent        exit status 5 if the key exists
   zkv-client put session:7 ada --ttl 60          expire the key after a minute
+  zkv-client hash put user:1 name Ada            change one item; also deque, set and sorted-set
   zkv-client count user:                         count the keys that start with user:
   zkv-client scan user:                          print those keys and their values
   zkv-client range events:ada --limit 20         print the tuple keys of a partition in order
@@ -71,7 +72,7 @@ class _Operations(CommandGroup):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if (usage := REDIS_NAMES.get(args[0].lower())) and not ctx.resilient_parsing:
+        if (usage := REDIS_NAMES.get(args[0].lower())) and args[0] not in self.commands and not ctx.resilient_parsing:
             ctx.fail(f"no such command {args[0]!r}: use `zkv {usage}`")
         return super().resolve_command(ctx, args)
 
@@ -178,7 +179,7 @@ def lock(
 
 
 main.params[:0] = common_options()
-for _command in (*key_commands.COMMANDS, *scans.COMMANDS, *transfer.COMMANDS, wait, lock, queue):
+for _command in (*key_commands.COMMANDS, *collections.COMMANDS, *scans.COMMANDS, *transfer.COMMANDS, wait, lock, queue):
     main.add_command(_command)
 
 if __name__ == "__main__":

@@ -26,6 +26,9 @@ from zkv.cli.client import main
         ("touch a --ttl 1", "a"),
         ("persist a", "a"),
         ("ttl a", "a"),
+        ("kind a", "a"),
+        ("hash get a b", "a"),
+        ("deque pop a", "a"),
     ],
 )
 def test_json_error_without_cluster_names_each_key(words, keys, tmp_path):

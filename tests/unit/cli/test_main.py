@@ -69,7 +69,7 @@ def test_examples_in_all_help_texts_name_commands_that_exist():
         assert result.exit_code == 0
         assert " ".join(("zkv", *path)) in result.output.splitlines()[0]
         assert not re.search(r"(?m)^ +zkv-[a-z]+ ", result.output), path
-        for first, second in re.findall(r"(?m)(?:^  |`|\$\()zkv ([a-z]+)(?: ([a-z][a-z-]+))?", result.output):
+        for first, second in re.findall(r"(?m)(?:^  |`|\$\()zkv ([a-z][a-z-]*)(?: ([a-z][a-z-]+))?", result.output):
             found = find_command(first)
             assert found, (path, first)
             assert not (second and isinstance(found, click.Group)) or second in found.commands, (path, second)

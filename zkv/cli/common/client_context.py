@@ -148,6 +148,22 @@ def ttl_option(**extra: Any) -> Callable[[F], F]:
     return click.option("--ttl", "ttl_s", type=kind, metavar="SECONDS", **extra)
 
 
+class Number(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
+    """An int, or else a float."""
+
+    name = "number"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | float:
+        try:
+            return value if isinstance(value, int | float) else int(value)
+        except ValueError:
+            pass
+        try:
+            return float(value)
+        except ValueError:
+            self.fail(f"{truncated_repr(value)} is not a number", param, ctx)
+
+
 class _Version(click.IntRange):
     """A version: the field `version` or `version_str` of --json, with or without its quotes."""
 

@@ -234,9 +234,8 @@ def resolve_location(named: str | None) -> Location:
 
 def _is_flag(ctx: click.Context, name: str) -> bool:
     """Return whether the option is on the command line, before or after the name of the subcommand."""
-    return any(
-        context and context.get_parameter_source(name) is ParameterSource.COMMANDLINE for context in (ctx, ctx.parent)
-    )
+    is_here = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    return is_here or (ctx.parent is not None and _is_flag(ctx.parent, name))
 
 
 def resolve_manager(named: str | None, *, changes_keys: bool = False) -> str:

@@ -73,6 +73,32 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
             signal.signal(each, handler)
 
 
+def _handled_signals() -> list[signal.Signals]:
+    """Return the signals that this thread can handle, without those that are ignored."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return [each for each in _EXIT_SIGNALS if is_main and signal.getsignal(each) is not signal.SIG_IGN]
+
+
+@contextmanager
+def deferring_signals() -> Iterator[None]:
+    """Handle a signal only after the block, which must not wait indefinitely. An error of the block takes priority."""
+    received: list[int] = []
+    previous = {each: signal.signal(each, lambda number, _: received.append(number)) for each in _handled_signals()}
+    try:
+        yield
+    finally:
+        for each, handler in previous.items():
+            signal.signal(each, handler)
+    for number in received:
+        signal.raise_signal(number)
+
+
+def ignore_signals() -> None:
+    """Ignore the signals for the rest of the enclosing `exit_on_signal`."""
+    for each in _handled_signals():
+        signal.signal(each, signal.SIG_IGN)
+
+
 @contextmanager
 def stop_on_signal(remark: Callable[[], str] = str) -> Iterator[Callable[[], bool]]:
     """Yield a function that returns True after the first signal, for commands that can stop early with a result.

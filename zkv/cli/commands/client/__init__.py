@@ -1,8 +1,10 @@
 """The subcommands of `zkv-client`.
 
-keys       operations on named keys: put, get, delete and others
-scans      operations on a prefix: keys, scan, count, flush, watch
-lock       runs the command of `lock` and renews its lock
-queue      queue list, counts, jobs, dead, revive, put
-transfer   export, import
+keys         operations on named keys: put, get, delete and others
+collections  hash, deque, set and sorted-set, as a table
+items        runs a row of that table
+scans        operations on a prefix: keys, scan, count, flush, watch
+lock         runs the command of `lock` and renews its lock
+queue        queue list, counts, jobs, dead, revive, put
+transfer     export, import
 """

@@ -10,6 +10,7 @@ import click
 
 from zkv.cli.common.client_context import (
     ClientContext,
+    Number,
     ack_option,
     exit_missing,
     key_argument,
@@ -19,7 +20,6 @@ from zkv.cli.common.client_context import (
     read_option,
     read_stdin,
     read_value,
-    truncated_repr,
     ttl_option,
     tuple_option,
     type_option,
@@ -48,20 +48,6 @@ _verbose_option = click.option("-v", "--verbose", is_flag=True, help="Also print
 _put_ttl_option = ttl_option(help="Expire the key after this time.  [default: never]")
 
 
-class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
-    name = "number"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | float:
-        try:
-            return value if isinstance(value, int | float) else int(value)
-        except ValueError:
-            pass
-        try:
-            return float(value)
-        except ValueError:
-            self.fail(f"{truncated_repr(value)} is not a number", param, ctx)
-
-
 # --- one key ------------------------------------------------------------------------------------------------------
 
 
@@ -72,6 +58,7 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
   zkv-client put leader host1 --if-absent        exit status 5 if the key exists
   zkv-client put key1 new --if-version 567453553048682497
   zkv-client put session:7 ada --ttl 60          expire the key after a minute
+  zkv-client put session:7 bob --keep-ttl        replace the value, but not the expiry
   zkv-client put --tuple "('events:ada', 17)" login
   zkv-client put photo - < photo.png             store standard input, byte for byte
   make report | zkv-client put report -
@@ -83,6 +70,7 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
 @click.option("--if-present", is_flag=True, help="Write only if the key exists.")
 @version_option("--if-version", help="Write only if the key has this version; 0 means that it must not exist.")
 @_put_ttl_option
+@click.option("--keep-ttl", is_flag=True, help="Keep the expiry time of an existing key.")
 @type_option()
 @ack_option
 def put(
@@ -94,6 +82,7 @@ def put(
     if_present: bool,
     if_version: int | None,
     ttl_s: float | None,
+    keep_ttl: bool,
     kind: str,
     ack: str | None,
     **options: Any,
@@ -114,6 +103,7 @@ def put(
             if_present=if_present,
             if_version=if_version,
             ttl_s=ttl_s,
+            keep_ttl=keep_ttl,
             ack=ack,
         )
     if result is None:
@@ -228,7 +218,7 @@ def getset(
   number=$(zkv-client incr visits --raw)         print only the new value
 """)
 @key_argument
-@click.argument("by", type=_Number(), default=1)
+@click.argument("by", type=Number(), default=1)
 @ttl_option(help="If this creates the key, expire it after this time.  [default: never]")
 @click.option("--if-present", is_flag=True, help="Increment only if the key exists.")
 @raw_option
@@ -327,6 +317,24 @@ def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
         context.show_missing(name)
         exit_missing()
     context.show("yes", key=name, found=True)
+
+
+@operation("""\
+  zkv-client kind key1                           key1, value
+  zkv-client kind tags --raw                     value, hash, deque, set, sorted set or queue
+""")
+@key_argument
+@raw_option
+def kind(ctx: click.Context, /, key: str, **options: Any) -> None:
+    """Print whether KEY holds a value, or which kind of collection."""
+    context = ClientContext(ctx, options)
+    name = context.key(key)
+    with context.client(key=name) as kv:
+        found = kv.kind(name)
+    if found is None:
+        context.show_missing(name)
+        exit_missing()
+    context.show(f"{key_text(name)}, {found}", key=name, found=True, **{"value" if context.raw else "kind": found})
 
 
 # --- expiry -----------------------------------------------------------------------------------------------------------
@@ -577,6 +585,7 @@ COMMANDS: Final[tuple[click.Command, ...]] = (
     get,
     delete,
     exists,
+    kind,
     cas,
     getset,
     incr,
