@@ -118,3 +118,7 @@ LONG_DEQUE = list(range(4100))
 """Longer than the 4,096 items of one request."""
 ACCOUNTS = {"prepared": ("prepared:a", "prepared:b"), "committed": ("committed:a", "committed:b")}
 """The keys of the transactions that are open in a run directory. The two keys of each are in different shards."""
+
+
+SET = {"text", "", b"\xff\0", -7, 2**63, 1.5}
+LONG_FIELD = "f" * 5000

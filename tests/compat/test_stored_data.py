@@ -31,6 +31,11 @@ COLLECTIONS = {
     "expiring hash": CollectionInfo("hash", 1),
     "recreated": CollectionInfo("hash", 1),
 }
+SETS_AND_GAPS = {
+    "members": CollectionInfo("set", len(contents.SET)),
+    "long field": CollectionInfo("hash", 1),
+    "edited deque": CollectionInfo("deque", 5),
+}
 
 
 def exactly(value):
@@ -48,9 +53,11 @@ def check_values(kv, facts):
     expected = contents.BASIC_VALUES | contents.EDITED_VALUES | (contents.extended_values() if "jobs" in facts else {})
     if "retries" in facts:
         expected |= {"long text": contents.LONG_TEXT + "".join(contents.SUFFIXES)} | COLLECTIONS
+    if "sets" in facts:
+        expected |= SETS_AND_GAPS
     entries = [entry for prefix in ("", b"") for entry in kv.scan(prefix) if entry.key[:4] != "zkv:"]
     assert exact_values({entry.key: entry.value for entry in entries}) == exact_values(expected)
-    plain = {key: value for key, value in expected.items() if key not in COLLECTIONS}
+    plain = {key: value for key, value in expected.items() if key not in COLLECTIONS | SETS_AND_GAPS}
     assert exact_values({key: kv.get(key) for key in plain}) == exact_values(plain)
     assert kv.ttl("persisted") == kv.ttl("str")
     assert time.time() + kv.ttl("expiring") == pytest.approx(facts["expires_at_s"], abs=WAIT_S)
@@ -120,6 +127,14 @@ def check_collections(kv):
     assert list(kv.deque("deque")) == ["first", *contents.DEQUE, "last"]
 
 
+def check_sets_and_gaps(kv):
+    assert sorted(map(repr, kv.set("members"))) == sorted(map(repr, contents.SET))
+    assert kv.hash("long field").copy() == {contents.LONG_FIELD: 1}
+    kv.deque("edited deque").extend("f")
+    kv.deque("edited deque").insert(2, "x")
+    assert "".join(kv.deque("edited deque")) == "abxcdef"
+
+
 def check_namespace(shop):
     assert (set(shop.keys()), shop.keys(())) == ({"str", "hash"}, [("events", 7)])
     assert shop.mget(["str", ("events", 7)]) == ["in the namespace"] * 2
@@ -149,6 +164,8 @@ def check_everything(kv, facts, *, is_copy=False, **options):
     if "jobs" in facts:
         check_cache(kv)
         check_queue(kv, facts["jobs"], keeps_claims)
+    if "sets" in facts:
+        check_sets_and_gaps(kv)
     if has_collections:
         check_retries(kv, facts["retries"])
         check_tuple_keys(kv)

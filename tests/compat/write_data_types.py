@@ -1,4 +1,4 @@
-"""Stores what release e55a988b added, for `write_fixtures`: tuple keys, collections and open transactions."""
+"""Stores what releases since 0.2 added, for `write_fixtures`: tuple keys, collections and open transactions."""
 
 import threading
 import time
@@ -36,6 +36,18 @@ def store_collections(kv):
     kv.hash("recreated")["old"] = 1
     kv.delete("recreated")
     kv.hash("recreated")["new"] = 2
+
+
+def store_sets_and_gaps(kv):
+    """Store a set, a field beyond the limit for keys, and a deque with gaps and fractional positions."""
+    kv.set("members").update([*contents.SET, "removed"])
+    kv.set("members").remove("removed")
+    kv.hash("long field")[contents.LONG_FIELD] = 1
+    items = kv.deque("edited deque")
+    items.extend(["removed", "a", "d", "removed", "e"])
+    items.insert(2, "c")
+    items.insert(2, "b")
+    items.discard("removed")
 
 
 def store_namespace(shop):

@@ -75,6 +75,7 @@ def write_cluster(target, scratch):
     from zkv import Client, LocalCluster
 
     is_durable, has_collections = hasattr(Client, "queue"), hasattr(Client, "transact")
+    has_sets = hasattr(Client, "kind")
     run_dir = scratch / "run"
     options = {"secure": True, "data_dir": run_dir / "data"} if is_durable else {}
     options |= {"shards": contents.SHARDS, "zones": ["a", "b", "c"], "weights": [1, 1, 2], "tombstone_ms": 70_000}
@@ -87,6 +88,9 @@ def write_cluster(target, scratch):
             facts = store_values(kv)
             if has_collections:  # before the move, so that the WALs have both written and backfilled collections
                 write_data_types.store_collections(kv)
+            if has_sets:
+                facts["sets"] = True
+                write_data_types.store_sets_and_gaps(kv)
             cluster.add()
             cluster.drain("server1")
             cluster.wait_healthy()

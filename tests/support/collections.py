@@ -4,10 +4,12 @@ from zkv.client.collections.stored_items import ItemPages
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.client.scan import ALL_PREFIXES, Scan
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import QUEUE, header_of
+from zkv.core.protocol.collections import MEMBER_BYTES, QUEUE, header_of
 
-KEYS = 7
+KEYS = 11
 """The number of keys that `fill` stores."""
+LONGEST = bytes(MEMBER_BYTES)
+"""The field or member that is longest when packed."""
 JOBS = QueueKeys("jobs").collection
 
 
@@ -24,6 +26,14 @@ def fill(kv):
     kv.touch("long", ttl_s=1000)
     kv.deque(b"wide").extend([bytes([n]) * 60_000 for n in range(20)])
     kv.sorted_set(("board", 1)).update({"ada": 1.5, b"bob": float("-inf"), 7: 2**63})
+    kv.set("set").update([*range(4200), "text", b"\xff", 1.5, LONGEST])
+    kv.hash("names").update({LONGEST: 1, "é" * 16_384: 2})
+    kv.sorted_set("ranks").update({LONGEST: 1} | {number: -number for number in range(4200)})
+    edited = kv.deque("edited")
+    edited.extend(range(5))
+    edited.remove(3)
+    for number in range(20):
+        edited.insert(1 + number // 2, f"inserted {number}")
     kv.hash("replaced").update({"old": 1})
     kv.delete("replaced")
     kv.hash("replaced").update({"new": 2})

@@ -13,6 +13,9 @@ each shard, so it reads the dump twice.
 Format 2 adds tuple keys, which a release that knows only format 1 would load into the wrong shards, and collections. A
 collection is one entry, whose value is its header, and members in separate blocks. A dump without either keeps format
 1. If the first of them is stored while the dump is running, an upgrade block raises the format.
+
+Format 3 adds sets. An upgrade block precedes the first of them, so that zkv 0.2 asks for a newer release instead of
+reporting damage. The reader also accepts sets in format 2, which is how zkv 0.2 dumps a newer cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from msgpack import ExtType, Timestamp
 
 from zkv.core.keys import PREFIX, any_special, is_member, is_tuple, pack_tuple, split_member, unpack_tuple
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import KIND_NAMES, header_of, is_header
+from zkv.core.protocol.collections import KIND_NAMES, SET, header_of, is_header
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
@@ -47,7 +50,8 @@ __all__ = [
 
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
 """Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
-FORMAT: Final = 2
+FORMAT: Final = 3
+FORMAT_WITHOUT_SETS: Final = 2
 FORMAT_WITHOUT_TUPLES: Final = 1
 START: Final = struct.Struct("<8sI")
 """Signature, format version."""
@@ -182,7 +186,7 @@ class DumpWriter:
     def __init__(self, sink: Sink, *, has_tuples: bool = False) -> None:
         """`has_tuples` means that tuple keys or collections are known to follow."""
         self._sink = sink
-        self._format = FORMAT if has_tuples else FORMAT_WITHOUT_TUPLES
+        self._format = FORMAT_WITHOUT_SETS if has_tuples else FORMAT_WITHOUT_TUPLES
         self.bytes = 0
         """Number of bytes written so far."""
         start = START.pack(SIGNATURE, self._format)
@@ -202,9 +206,9 @@ class DumpWriter:
     def entries(self, entries: Entries) -> None:
         """Write entries of a shard, which may include members of collections. This voids its earlier attempts."""
         is_special = any_special(entries.keys)
-        if self._format < FORMAT and (is_special or has_headers(entries.values)):
-            self._format = FORMAT
-            self._write_block(UPGRADE, [FORMAT])
+        if self._format < (needed := _format_for(entries.values, is_special)):
+            self._format = needed
+            self._write_block(UPGRADE, [needed])
         if is_special and any(map(is_member, entries.keys)):
             entries, members = _split_members(entries)
             self._tracker.check(members)
@@ -266,6 +270,14 @@ class DumpWriter:
     def _write(self, data: bytes) -> None:
         self._sink.write(data)
         self.bytes += len(data)
+
+
+def _format_for(values: Sequence[Any], has_special_keys: bool) -> int:
+    """Return the lowest format that can hold a page."""
+    if not has_headers(values):
+        return FORMAT_WITHOUT_SETS if has_special_keys else FORMAT_WITHOUT_TUPLES
+    has_sets = any(header.kind == SET for header in filter(None, map(header_of, values)))
+    return FORMAT if has_sets else FORMAT_WITHOUT_SETS
 
 
 def _split_members(page: Entries) -> tuple[Entries, Members]:
@@ -357,6 +369,8 @@ class Reader:
             raise _truncated(offset)
         self._checksum = _checksum(self._checksum, kind, body)
         if checksum != self._checksum:
+            if offset == START.size:  # the first checksum also covers the format version
+                raise _damaged("the head", len(SIGNATURE))
             raise _damaged("the block", offset)
         self.offset += BLOCK.size + length
         return kind, body
@@ -431,7 +445,7 @@ def _check_members(members: Members) -> None:
 
 
 def _check_collections(block: Entries | Members, version: int) -> None:
-    if version < FORMAT:
+    if version < FORMAT_WITHOUT_SETS:
         raise wire.Malformed(f"it has a collection, which is not valid in format {version}")
     for header in map(header_of, filter(is_header, block.values)):
         if header is None or header.kind not in KIND_NAMES or isinstance(block, Members):
@@ -444,7 +458,7 @@ def _check_reserved_keys(keys: Sequence[str | bytes], version: int) -> None:
         if isinstance(key, bytes) and key.startswith(PREFIX):
             if not is_tuple(key):
                 raise wire.Malformed("it has an internal key")
-            if version < FORMAT or pack_tuple(unpack_tuple(key)) != key:
+            if version < FORMAT_WITHOUT_SETS or pack_tuple(unpack_tuple(key)) != key:
                 raise wire.Malformed(f"it has a tuple key that is not valid in format {version}")
 
 

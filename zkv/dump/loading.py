@@ -37,7 +37,7 @@ from zkv.dump.load_batches import (
     stored_size,
     verify,
 )
-from zkv.dump.rebuilding import Copy, Rebuilder, require_collections
+from zkv.dump.rebuilding import Copy, ItemLimits, Rebuilder, require_collections
 from zkv.dump.scratch import temporary_database
 from zkv.dump.selection import EVERYTHING, Selection
 from zkv.dump.sorting import SortedCollections
@@ -105,9 +105,13 @@ def check_limits(
     *,
     selection: Selection = EVERYTHING,
     show: OnProgress = ignore_progress,
+    open_client: Callable[[], Client] | None = None,
 ) -> int:
-    """Return the number of entries that a load would write. Raises TooLarge if the cluster would refuse one."""
-    selected = 0
+    """Return the number of entries that a load would write. `open_client` is as for `ItemLimits`.
+
+    Raises TooLarge or Unsupported if the cluster would refuse one.
+    """
+    selected, item_limits = 0, ItemLimits(settings.key_limit_bytes, open_client)
     with temporary_database() as db:
         collections = SortedCollections(db, lambda: now_ms)
         batches = Batches(source, contents, selection, collections=collections)
@@ -122,7 +126,7 @@ def check_limits(
             if not 0 < copy.expires_ms <= now_ms:
                 _check_size(settings, "key", stored_size(copy.key), copy.key)
                 for name, value, *_ in copy.items:
-                    _check_size(settings, "key", len(name), copy.key, "the name of an item")
+                    item_limits.check(copy.key, copy.kind, len(name))
                     _check_size(settings, "value", stored_size(value), copy.key, "an item")
             selected += 1
             show(selected + batches.skipped, contents.keys)

@@ -9,19 +9,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.client.collections.calls import result_of
+from zkv.client.collections.calls import call_plan, result_of
 from zkv.client.collections.stored_items import Item, adding_call, replies_of
 from zkv.client.plans import Many
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
-from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.core.key_names import name_of
+from zkv.core.protocol.collections import HASH, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, PREFIX_OF, SET
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import Loaded, stored_size
 from zkv.dump.tally import WriteCounts, WriteTally
-from zkv.errors import WrongType, ZkvError
+from zkv.errors import TooLarge, Unsupported, WrongType, ZkvError
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -50,10 +52,48 @@ class _Begun(NamedTuple):
     rest: Iterator[tuple[bytes, int]]
 
 
-def require_collections(kv: Client) -> None:
-    """Raise Unsupported if the cluster has no collections yet."""
+def require_collections(kv: Client, kind: int = HASH) -> None:
+    """Raise Unsupported if the cluster cannot store this kind of collection yet."""
     with suppress(WrongType):
-        kv.hash("").length()
+        kv._run(call_plan("", (f"{PREFIX_OF[kind]}.length",)))
+
+
+class ItemLimits:
+    """Checks before the first write that a cluster can store the kinds of collections and the names of their items.
+
+    Nodes of zkv 0.2 have no sets, and apply the limit for keys to fields and members. If that matters, the cluster is
+    asked through `open_client`. Without it, the nodes are assumed to be of this release.
+    """
+
+    def __init__(self, key_limit_bytes: int, open_client: Callable[[], Client] | None) -> None:
+        self._key_limit_bytes = key_limit_bytes
+        self._open_client = open_client
+
+    def check(self, key: str | bytes, kind: int, name_bytes: int) -> None:
+        """Raise Unsupported or TooLarge if the cluster would refuse an item whose packed name has this size."""
+        upgrade = "upgrade all processes of the cluster (`zkv status` shows their versions)"
+        if kind == SET and not self._is_current:
+            raise Unsupported(f"the entry {name_of(key).describe()} is a set, which needs zkv 0.3: {upgrade}")
+        if name_bytes > NAME_BYTES:
+            limit, advice = NAME_BYTES, "shorten it"
+        elif name_bytes > self._key_limit_bytes and not self._is_current:
+            limit, advice = self._key_limit_bytes, upgrade
+        else:
+            return
+        raise TooLarge(
+            f"the name of an item of the entry {name_of(key).describe()} has {name_bytes:,} bytes, and the limit is "
+            f"{limit:,}: {advice}"
+        )
+
+    @cached_property
+    def _is_current(self) -> bool:
+        try:
+            if self._open_client:
+                with self._open_client() as kv:
+                    require_collections(kv, SET)
+        except Unsupported:
+            return False
+        return True
 
 
 def _calls(copy: Copy) -> Iterator[tuple[bytes, int]]:
@@ -78,7 +118,7 @@ class Rebuilder:
     ) -> None:
         self._kv, self._now_ms, self._tally = kv, now_ms, tally
         self._if_absent, self._timeout_s = if_absent, timeout_s
-        self._is_supported = False
+        self._supported_kinds: set[int] = set()
 
     def write(self, copies: Iterable[Copy]) -> Iterator[Loaded]:
         """Write the collections, and yield the outcome of each group of them. Raises ZkvError."""
@@ -89,9 +129,9 @@ class Rebuilder:
                 self._tally.end(0, WriteCounts(skipped=1))
                 yield Loaded(0, 1, 0, 0)
                 continue
-            if not self._is_supported:
-                require_collections(self._kv)  # before any key is deleted
-                self._is_supported = True
+            if copy.kind not in self._supported_kinds:
+                require_collections(self._kv, copy.kind)  # before its key is deleted
+                self._supported_kinds.add(copy.kind)
             calls = _calls(copy)
             first, count = next(calls)
             group.append(_Begun(copy.key, copy.expires_ms, first, calls))

@@ -7,7 +7,7 @@ from typing import Any, Final
 from zkv.client.collections.elements import checked_number, packed_element, unpacked_element
 from zkv.client.collections.stored_items import Item
 from zkv.core.limits import TTL_LIMIT_MS
-from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SORTED_SET
+from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SET, SORTED_SET
 from zkv.errors import UsageError
 from zkv.transfer.json_types import from_json, to_json
 from zkv.values.codes import short
@@ -16,6 +16,7 @@ from zkv.values.keys import utf8_length
 _TYPED_FIELDS: Final = {
     HASH: ("field", "value"),
     DEQUE: ("value",),
+    SET: ("member",),
     SORTED_SET: ("member", "score"),
     QUEUE: ("id", "value"),
 }
@@ -32,7 +33,7 @@ def item_to_json(kind: int, item: Item) -> dict[str, Any]:
     name, value, *job = item
     values = (value,) if kind == DEQUE else (name if kind == QUEUE else unpacked_element(name), value)
     fields: dict[str, Any] = {}
-    for field, field_value in zip(_TYPED_FIELDS[kind], values, strict=True):
+    for field, field_value in zip(_TYPED_FIELDS[kind], values, strict=False):  # a set has no value
         type_name, fields[field] = to_json(field_value)
         if type_name:
             fields[_type_field(field)] = type_name
@@ -55,6 +56,8 @@ def item_from_json(kind: int, fields: Any) -> Item:
         type_name = fields.get(_type_field(name))
         return fields[name] if type_name is None else from_json(type_name, fields[name])
 
+    if kind == SET:
+        return packed_element(plain("member"), "member"), True
     if kind == SORTED_SET:
         return packed_element(plain("member"), "member"), checked_number(plain("score"), "a score", finite=False)
     value = from_json(fields.get("type"), fields["value"])

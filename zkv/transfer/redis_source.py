@@ -1,8 +1,9 @@
 """Reads the keys of Redis with their TTLs, and records what it cannot copy. It sends only read commands.
 
-A hash stays a hash, a list becomes a deque, and a set becomes a sorted set whose scores are 0. Strings and small
-collections are read in batches, each with one command, and so as they were at one moment. A large collection is read
-in pages. It is then read again, because only a comparison shows a read-only user that it has changed.
+A hash stays a hash, and a list becomes a deque. A set becomes a sorted set whose scores are 0, unless `keep_sets` is
+given. Strings and small collections are read in batches, each with one command, and so as they were at one moment. A
+large collection is read in pages. It is then read again, because only a comparison shows a read-only user that it has
+changed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from zkv.client.collections.base import parts_of
 from zkv.client.collections.elements import packed_element
 from zkv.client.collections.stored_items import Item
 from zkv.core.key_names import KeyName
-from zkv.core.protocol.collections import DEQUE, HASH, SORTED_SET
+from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.load_batches import BATCH_BYTES
 from zkv.text.render import counted
@@ -52,7 +53,7 @@ _TYPES: Final = {
     b"string": _Type(0, "strlen", ("get",)),
     b"hash": _Type(HASH, "hlen", ("hgetall",), "hscan"),
     b"list": _Type(DEQUE, "llen", ("lrange", 0, -1), "lrange"),
-    b"set": _Type(SORTED_SET, "scard", ("smembers",), "sscan"),
+    b"set": _Type(SET, "scard", ("smembers",), "sscan"),
     b"zset": _Type(SORTED_SET, "zcard", ("zrange", 0, -1, False, True), "zscan"),
 }
 _REMARKS: Final = {
@@ -77,13 +78,14 @@ class RedisSource:
     _now_ms: Callable[[], int]
     """These exist while `records` runs."""
 
-    def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float) -> None:
+    def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float, keep_sets: bool = False) -> None:
         self.name = without_credentials(url)
         self.skipped: Counter[str] = Counter()
         """The number of keys that were not copied, by Redis type or by cause. "vanished" means removed since."""
         self._url = url
         self._match = match
         self._binary = binary
+        self._keep_sets = keep_sets
         self._timeout_s = timeout_s
         self._not_text = 0
         self._remarks: Counter[str] = Counter()
@@ -225,11 +227,11 @@ class RedisSource:
         return Record(self._decode(key.name), b"", expires_ms=expires_ms)
 
     def _parts(self, record: Record, key: _Key, pages: Iterable[list[RawItem]]) -> Iterator[Record]:
-        kind = key.type.kind
+        kind = SORTED_SET if key.type.kind == SET and not self._keep_sets else key.type.kind
 
         def converted(name: bytes, value: Any) -> Item:
             packed = b"" if kind == DEQUE else packed_element(self._decode(name), "name")
-            return packed, value if kind == SORTED_SET else self._decode(value)
+            return packed, True if kind == SET else value if kind == SORTED_SET else self._decode(value)
 
         parts = (list(part) for page in pages for part in parts_of([converted(*item) for item in page]))
         return in_parts(record, kind, parts)

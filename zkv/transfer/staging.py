@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
@@ -18,10 +18,13 @@ from zkv.core.namespaces import is_reserved, split
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
 from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
-from zkv.dump.rebuilding import Copy
+from zkv.dump.rebuilding import Copy, ItemLimits
 from zkv.dump.selection import has_coordination_name
-from zkv.errors import UsageError
+from zkv.errors import TooLarge, UsageError
 from zkv.transfer.records import BadInput, CollectionPart, Record, starts_key
+
+if TYPE_CHECKING:
+    from zkv.client import Client
 
 
 class ImportStaging:
@@ -29,14 +32,21 @@ class ImportStaging:
 
     `settings` has the cluster's size limits; without it, the highest possible limits apply. `duplicates` says what to
     do if a key appears again with another value or expiry: "refuse", or keep the "first" or the "last".
+    `open_client` is as for `ItemLimits`.
     """
 
     def __init__(
-        self, db: sqlite3.Connection, settings: ClusterSettings | None, now_ms: Callable[[], int], duplicates: str
+        self,
+        db: sqlite3.Connection,
+        settings: ClusterSettings | None,
+        now_ms: Callable[[], int],
+        duplicates: str,
+        open_client: Callable[[], Client] | None = None,
     ) -> None:
         self._db = db
         self._key_limit = settings.key_limit_bytes if settings else MAX_KEY_BYTES
         self._value_limit = settings.value_limit_bytes if settings else MAX_VALUE_BYTES
+        self._item_limits = ItemLimits(self._key_limit, open_client)
         self._now_ms = now_ms
         self._duplicates = duplicates
         self.keys = 0
@@ -52,7 +62,7 @@ class ImportStaging:
         db.execute("CREATE TABLE parts (key BLOB, number INT, has_more INT, items BLOB, UNIQUE (key, number))")
 
     def add(self, record: Record) -> None:
-        """Check a record and keep it. Raises BadInput."""
+        """Check a record and keep it. Raises BadInput, and Unsupported for a set if the cluster has none."""
         key, value = _stored_key(record), record.value
         self._check(record, key)
         self._check_order(record)
@@ -172,7 +182,10 @@ class ImportStaging:
             raise BadInput(f"the key {record.name} expires in over 100 years: remove its expiry", record.line)
         sizes = [("the key", "key", stored_size(key))]
         if isinstance(record.value, CollectionPart):
-            sizes.append(("the name of an item", "key", max(len(item[0]) for item in record.value.items)))
+            try:
+                self._item_limits.check(key, record.value.kind, max(len(item[0]) for item in record.value.items))
+            except TooLarge as error:
+                raise BadInput(str(error), record.line) from None
             sizes.append(("an item", "value", max(stored_size(item[1]) for item in record.value.items)))
         else:
             sizes.append(("the value", "value", stored_size(record.value)))

@@ -19,6 +19,7 @@ from tests.support.processes import Children, free_ports
 from tests.support.services import missing, until
 from zkv import Client
 from zkv.cli.client import main
+from zkv.client.collections.elements import unpacked_element
 from zkv.core.protocol import wire
 from zkv.dump import loading
 from zkv.errors import TimedOut
@@ -89,6 +90,31 @@ def test_collections_round_trip_and_a_missing_part_is_refused(kv, run):
         assert contents(kv) == before
     run("import", "-", "--namespace", "shop", stdin=run("export", "--prefix", "ha").stdout)
     assert json.loads(run("export", "--namespace", "shop").stdout)["collection"] == "hash"
+
+
+@pytest.mark.parametrize("kind", ["deque", "sorted_set", "set"])
+def test_export_has_each_item_once_that_stays_in_a_changing_collection(kind, kv):
+    numbers, collection, warned = range(9000), getattr(kv, kind)("changing"), []
+    if kind == "deque":
+        collection.extend(numbers)
+    else:
+        collection.update(dict(zip(numbers, numbers, strict=True)))
+    change = {
+        "deque": lambda: collection.popleft_many(10),
+        "sorted_set": lambda: collection.update({0: 10**6, 8999: -1}),
+        "set": lambda: collection.discard(0, 1),
+    }[kind]
+    exported = []
+    for record in scan_records(kv, "", warned.append):
+        exported += [value if kind == "deque" else unpacked_element(name) for name, value in record.value.items]
+        change()
+    assert (exported, len(warned)) == (list(numbers), 1)
+
+
+def test_member_beyond_its_limit_stops_the_import_before_any_write(kv, run):
+    lines = [{"key": "a", "value": 1}, {"key": "b", "collection": "set", "items": [{"member": "x" * 70_000}]}]
+    result = run("import", "-", stdin="\n".join(map(json.dumps, lines)), status=2)
+    assert (json.loads(result.stdout)["line"], stored(kv)) == (2, {})
 
 
 def test_commands_and_mirrors_show_collections(kv, run):
@@ -165,6 +191,8 @@ def test_redis_strings_and_collections_are_copied_and_other_types_are_counted(kv
         assert (len(kv.sorted_set("zset")), kv.sorted_set("zset").top(2)) == (601, [("top", inf), ("m599", 299.5)])
         assert kv.mget(["k7", b"\xff", "session"]) == ["7", b"\xfe", "é"]
         assert (kv.ttl("session"), kv.ttl("k7")) == (pytest.approx(1000, abs=100), inf)
+        run("import", url, "--keep-sets", "--match", "*set")
+        assert (list(kv.set("set")), kv.kind("zset")) == (["a", "b"], "sorted set")
         run("import", url, "--binary", "--match", "k7")
         assert kv.keys(b"k") == [b"k7"]
         failed = run("import", url.replace("hunter2", "hunter3"), status=3)

@@ -96,6 +96,7 @@ def load(
     json_: bool,
 ) -> None:
     """Load the keys from FILE, or from standard input (-)."""
+    from zkv.client import Client
     from zkv.client.arguments import checked_prefix, warn_if_pattern
     from zkv.dump.loading import Spool, check_limits, count, verify
     from zkv.dump.selection import Selection
@@ -128,7 +129,10 @@ def load(
             cluster_ms = _wait_for_cluster_time(to, timeout, contents)
             source.seek(begin)
             with _key_bar("checked against the limits", json_) as show:
-                tally.total = check_limits(source, contents, settings, cluster_ms, selection=selection, show=show)
+                open_client = partial(Client, to, timeout_s=timeout)
+                tally.total = check_limits(
+                    source, contents, settings, cluster_ms, selection=selection, show=show, open_client=open_client
+                )
         should_confirm = not (dry_run or if_absent or yes or json_) and sys.stdin.isatty()
         if should_confirm and (held := describe_key_count(to)):
             what = f"{counted(tally.total or 0, 'key')} into the cluster at {to}, which holds {held}"

@@ -9,7 +9,7 @@ from zkv.client.arguments import checked_key
 from zkv.client.collections.elements import unpacked_element
 from zkv.client.collections.stored_items import ItemPages
 from zkv.client.results import Key
-from zkv.core.protocol.collections import HASH, SORTED_SET
+from zkv.core.protocol.collections import HASH, SET, SORTED_SET
 
 if TYPE_CHECKING:
     from zkv.client.sync_client import Client
@@ -18,10 +18,12 @@ SHOWN_ITEMS: Final = 20
 
 
 def first_items(kv: Client, key: Key, kind: int, decode: Callable[[Any], Any]) -> list[Any]:
-    """Return up to `SHOWN_ITEMS` (field, value) pairs, values, or (member, score) pairs. Raises ZkvError."""
+    """Return up to `SHOWN_ITEMS` (field, value) pairs, values, members, or (member, score) pairs. Raises ZkvError."""
     items = ItemPages(kv, checked_key(key), kind).first(SHOWN_ITEMS)
     if kind == SORTED_SET:
         return [(unpacked_element(member), score) for member, score in items]
+    if kind == SET:
+        return [unpacked_element(member) for member, _ in items]
     if kind == HASH:
         return [(unpacked_element(field), decode(value)) for field, value in items]
     return [decode(item[1]) for item in items]

@@ -13,16 +13,19 @@ from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import END, NUMBER_BYTES, unpack_elements
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SORTED_SET
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET
 from zkv.core.shardmap import ShardMap
-from zkv.errors import WrongType
+from zkv.errors import Unsupported, WrongType
 
 if TYPE_CHECKING:
     from zkv.client.sync_client import Client
 
 Item = tuple[Any, ...]
-"""Of a hash, (packed field, value). Of a deque, (b"", value). Of a sorted set, (packed member, score). Of a queue, (id,
-value, priority, delay in milliseconds, tries, whether it has no attempts left)."""
+"""Of a hash, (packed field, value). Of a deque, (b"", value). Of a sorted set, (packed member, score). Of a set,
+(packed member, True). Of a queue, (id, value, priority, delay in milliseconds, tries, whether it has no attempts
+left)."""
+_Page = tuple[list[Item], Any]
+"""Items, and the cursor of the next page or None. The first page has the cursor None too."""
 
 _ADDING_VERBS: Final = {HASH: "hash.update", SORTED_SET: "sorted.update", QUEUE: "queue.put"}
 
@@ -31,51 +34,77 @@ def adding_call(kind: int, items: Sequence[Item]) -> bytes:
     """Return the value of a COLLECTION operation that adds `items` after those that a collection has."""
     if kind == DEQUE:
         return wire.pack(("deque.push", [value for _, value in items], False, None))
+    if kind == SET:
+        return wire.pack(("set.add", [member for member, _ in items]))
     return wire.pack((_ADDING_VERBS[kind], items))
 
 
 class ItemPages:
-    """Iterates over the items of a collection in order, in pages that are not empty. Raises ZkvError."""
+    """Iterates over the items of a collection in pages that are not empty. Raises ZkvError.
+
+    Every item that stays is yielded once, unless it is a job or the nodes run zkv 0.2. A sorted set of several pages is
+    therefore ordered by its members.
+    """
 
     def __init__(self, kv: Client, key: StoredKey, kind: int, *, stored: bool = False) -> None:
         """`stored` means that `key` already includes its namespace."""
         self._kv, self._key, self._kind, self._stored = kv, key, kind, stored
         self._version: int | None = None
+        self._is_stable = False
+        """Whether a deque is read by position instead of by index, and a sorted set by member instead of by score."""
         self.has_changed = False
-        """Whether the collection was written between two pages, so that items may be missing or repeated."""
+        """Whether the collection was written between two pages, so that the items are not those of one moment."""
 
     def __iter__(self) -> Iterator[list[Item]]:
-        cursor: Any = 0 if self._kind == DEQUE else b""
-        while cursor is not None:
-            try:
+        try:
+            items, cursor = self._first_page()
+            while True:
+                if items:
+                    yield items
+                if cursor is None:
+                    return
                 items, cursor = self._page(cursor, None)
-            except WrongType:  # the key has been overwritten
-                self.has_changed = True
-                return
-            if items:
-                yield items
+        except WrongType:  # the key has been overwritten
+            self.has_changed = True
 
     def first(self, most: int) -> list[Item]:
         """Return up to `most` items of the first page. Of a queue, continue with the jobs in other states."""
-        items, cursor = self._page(0 if self._kind == DEQUE else b"", most)
+        items, cursor = self._page(None, most)
         for _ in range(3 * (self._kind == QUEUE)):
             if cursor is not None and len(items) < most:
                 more, cursor = self._page(cursor, most)
                 items += more
         return items[:most]
 
-    def _page(self, cursor: Any, stop: int | None) -> tuple[list[Item], Any]:
+    def _first_page(self) -> _Page:
+        """Return the first page. If more follow, start again in an order in which no change moves an item."""
+        page = self._page(None, None)
+        if page[1] is None or self._kind not in (DEQUE, SORTED_SET):
+            return page
+        version, self._version, self._is_stable = self._version, None, True
+        try:
+            return self._page(None, None)
+        except Unsupported:  # nodes of zkv 0.2
+            self._version, self._is_stable = version, False
+            return page
+
+    def _page(self, cursor: Any, stop: int | None) -> _Page:
         if self._kind == HASH:
-            fields, values, has_more = self._call("hash.page", cursor, True)
+            fields, values, has_more = self._call("hash.page", cursor or b"", True)
             return list(zip(fields, values, strict=True)), fields[-1] if has_more else None
+        if self._kind == SET:
+            members, has_more = self._call("set.page", cursor or b"")
+            return [(member, True) for member in members], members[-1] if has_more else None
         if self._kind == DEQUE:
-            values, cursor = self._call("deque.page", cursor, stop, 1)
+            call = ("deque.scan", None, stop, 1, cursor) if self._is_stable else ("deque.page", cursor, stop, 1)
+            values, cursor = self._call(*call)
             return [(b"", value) for value in values], cursor
         if self._kind == SORTED_SET:
-            places, remaining = self._call("sorted.page", cursor, END, None, stop, False)
+            verb, skipped = ("sorted.members", NUMBER_BYTES) if self._is_stable else ("sorted.page", 0)
+            places, remaining = self._call(verb, cursor or b"", END, None, stop, False)
             items = [(place[NUMBER_BYTES:], unpack_elements(place[:NUMBER_BYTES])[0]) for place in places]
-            return items, places[-1] + b"\0" if remaining else None
-        jobs, cursor = self._call("queue.page", cursor)
+            return items, places[-1][skipped:] + b"\0" if remaining else None
+        jobs, cursor = self._call("queue.page", cursor or b"")
         return list(map(tuple, jobs)), cursor
 
     def _call(self, *call: Any) -> Any:

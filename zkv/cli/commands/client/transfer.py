@@ -135,6 +135,7 @@ and can be repeated. A Redis password can be given in the URL or in REDISCLI_AUT
 @click.option("--tuple-keys", is_flag=True, help="""Parse each key as a tuple: ('events', 5) or ["events", 5].""")
 @click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
 @click.option("--binary", is_flag=True, help="Redis: store all keys and values as bytes, even if they are UTF-8.")
+@click.option("--keep-sets", is_flag=True, help="Redis: store sets as sets, not as sorted sets with the score 0.")
 def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, **options: Any) -> None:
     """Store the keys of a JSON or CSV file, or of Redis.
 
@@ -161,14 +162,21 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             from zkv.transfer.redis_source import RedisSource
 
             timeout_s = min(options["timeout"] or 5.0, 3600.0)
-            redis = RedisSource(source, match=options["match"], binary=options["binary"], timeout_s=timeout_s)
+            redis = RedisSource(
+                source,
+                match=options["match"],
+                binary=options["binary"],
+                timeout_s=timeout_s,
+                keep_sets=options["keep_sets"],
+            )
             source, fields["skipped"] = redis.name, redis.skipped
         fields["source"] = source
         settings, cluster_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
         now_ms = ClusterTime(cluster_ms).now_ms
         records = redis.records(now_ms, notes) if is_url else _read_file(stack, source, reading, notes)
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
-        staging = ImportStaging(stack.enter_context(temporary_database()), settings, now_ms, duplicates)
+        database = stack.enter_context(temporary_database())
+        staging = ImportStaging(database, settings, now_ms, duplicates, None if dry_run else context.open)
         adjust = _adjuster(context.named_namespace if dry_run else context.location.namespace, options)
         locks = 0
         with counter("{:,} entries checked") as show:
@@ -220,7 +228,7 @@ def _reporting_input(fields: dict[str, Any]) -> Iterator[None]:
 
 
 def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) -> None:
-    for name in reading._fields if is_url else ("match", "binary"):
+    for name in reading._fields if is_url else ("match", "binary", "keep_sets"):
         if options[name] != reading._field_defaults.get(name) and (is_url or options[name]):
             kind = "a Redis URL" if is_url else "a file"
             raise click.UsageError(f"--{name.replace('_', '-')} does not apply to {kind}: remove it")
