@@ -8,7 +8,6 @@ it is a transaction only with `atomic=True`.
 from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Iterable
-from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, cast
 
@@ -177,8 +176,7 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
 
 def _put_back(undos: list[Procedure[Any]]) -> Procedure[None]:
     for undo in reversed(undos):
-        with suppress(ZkvError):  # the items of other collections can still be saved
-            yield from undo
+        yield from undo
 
 
 class Pipeline(PipelineOperations):

@@ -4,7 +4,7 @@ import pytest
 
 from tests.process.support import STEADY
 from zkv import ConditionFailed, LocalCluster, OutOfMemory, TooLarge, UsageError, WrongType
-from zkv.core.protocol.collections import MAX_ITEMS
+from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
 from zkv.core.protocol.steps import SERIES_OPS
 
 pytestmark = pytest.mark.process
@@ -43,6 +43,15 @@ def test_pipeline_takes_one_request_for_each_node(cluster, kv):
             p.touch(f"c{number}", 60)
     requests, retries = (kv.stats()[name] - before[name] for name in ("requests", "retries"))
     assert requests - retries <= len(cluster.status()["nodes"])
+
+
+@both_modes
+def test_call_with_more_bytes_than_one_request_takes_is_refused(kv, atomic):
+    p = kv.pipeline(atomic=atomic)
+    with pytest.raises(TooLarge, match="more than one request"):
+        p.deque("c").extend([bytes(PAGE_BYTES // 2)] * 3)
+    p.deque("c").extend([bytes(PAGE_BYTES)])
+    assert p.execute() == [1]
 
 
 def test_each_call_of_a_plain_pipeline_has_its_own_result_or_error(kv):

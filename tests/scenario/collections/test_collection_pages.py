@@ -11,11 +11,13 @@ from tests.scenario.collection_calls import C, members
 from tests.scenario.transaction_calls import Runner, cluster
 from tests.support.collection_models import KINDS, outcome
 from zkv.client.collections import deques, hashes, sets, sorted_sets  # noqa: F401 - their limits are patched
+from zkv.client.collections.base import unless_empty
 from zkv.client.collections.calls import CollectionCalls
 from zkv.client.collections.factories import BlockingCollections
 from zkv.client.plans import One
 from zkv.core.keys import split_member
 from zkv.core.node.collections import collection
+from zkv.errors import OutOfMemory
 from zkv.values import TYPED
 
 
@@ -66,6 +68,26 @@ def test_transaction_commits_every_page_of_a_removal_from_a_deque_that_it_has_cr
 
     assert kv.transact(function) == (None, 5, 5)
     assert list(kv.deque(C)) == [5, 6]
+
+
+@pytest.mark.parametrize(("order", "ahead"), [(iter, -1), (reversed, 1)])
+def test_loop_that_inserts_ahead_of_itself_ends(monkeypatch, order, ahead):
+    shrink_pages(monkeypatch, "MAX_ITEMS", 2)
+    items, seen = CollectionRunner(cluster()).deque(C), []
+    items.extend(range(7))
+    for item in order(items):
+        seen.append(item)
+        assert items.insert(ahead, "new") < 50
+    assert [item for item in seen if item != "new"] == list(order(range(7)))
+
+
+def test_pop_that_cannot_be_undone_warns():
+    def undo(found):
+        yield from ()
+        raise OutOfMemory("the node is full")
+
+    with pytest.warns(RuntimeWarning, match="could not put its items back: the node is full"):
+        list(unless_empty(undo)(["item"]))
 
 
 def test_transaction_commits_after_it_has_not_found_a_value_to_remove():

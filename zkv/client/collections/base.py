@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from math import inf
@@ -148,11 +149,15 @@ class CollectionOperations:
 
 
 def unless_empty(undo: Undo) -> Undo:
-    """Return a procedure that runs `undo` only if a pop has removed something."""
+    """Return a procedure that runs `undo` only if a pop has removed something, and warns if that fails."""
 
     def steps(found: Any) -> Procedure[None]:
-        if found not in _NOTHING:
+        if found in _NOTHING:
+            return
+        try:
             yield from undo(found)
+        except ZkvError as error:  # the caller gets its cancellation instead
+            warnings.warn(f"a cancelled pop could not put its items back: {error}", RuntimeWarning, stacklevel=1)
 
     return steps
 

@@ -137,10 +137,8 @@ class DequeOperations(CollectionOperations):
         if isinstance(index, slice):
             wanted = _checked_slice(index)
             values, rest = yield from self._first_page(wanted)
-            while rest is not None:
-                more, rest = yield from self._scan(wanted, rest)
-                values += more
-            return values
+            more: list[Any] = yield from self._all_of(wanted, rest)
+            return values + more
         at = self._checked(index)
         for value in (yield from self._call("page", at, at + 1 or None, 1, is_required=True))[0]:
             return self._codec.decode(value)
@@ -276,6 +274,28 @@ class DequeOperations(CollectionOperations):
         values, rest = yield from self._call("scan", *wanted, rest)
         return self._decoded(values), rest
 
+    def _all_of(self, wanted: _Slice, rest: Any) -> Procedure[list[Any]]:
+        values: list[Any] = []
+        while rest is not None:
+            more, rest = yield from self._scan(wanted, rest)
+            values += more
+        return values
+
+    def _next_turn(self, wanted: _Slice, rest: Any = None, left: int = 0) -> Procedure[tuple[list[Any], Any, int]]:
+        """Return the next values for a loop, the rest, and how many more items the deque's first length accounts for.
+
+        Read page by page, because the values of a deque may overflow to disk, and so exceed the client's memory. Beyond
+        that length, read all the rest at once. Otherwise a loop that inserts ahead of itself would never end.
+        """
+        if rest is None:
+            values, rest = yield from self._first_page(wanted)
+            left = 0 if rest is None else (yield from self._call("length"))
+        elif left > 0:
+            values, rest = yield from self._scan(wanted, rest)
+        else:
+            values, rest = (yield from self._all_of(wanted, rest)), None
+        return values, rest, left - len(values)
+
 
 def _checked_slice(indices: slice) -> _Slice:
     start, stop, step = (checked_index(bound, "an index") for bound in (indices.start, indices.stop, indices.step))
@@ -310,11 +330,10 @@ class Deque(DequeOperations, Blocking):
         return self._values((None, None, -1))
 
     def _values(self, wanted: _Slice) -> Iterator[Any]:
-        """Read page by page, because the values of a deque may overflow to disk, and so exceed the client's memory."""
-        values, rest = self._owner._run(self._first_page(wanted))
+        values, rest, left = self._owner._run(self._next_turn(wanted))
         yield from values
         while rest is not None:
-            values, rest = self._owner._run(self._scan(wanted, rest))
+            values, rest, left = self._owner._run(self._next_turn(wanted, rest, left))
             yield from values
 
 
@@ -328,13 +347,13 @@ class AsyncDeque(DequeOperations, Awaiting):
         return self.get(index)
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        values, rest = await self._owner._run(self._first_page((None, None, 1)))
+        values, rest, left = await self._owner._run(self._next_turn((None, None, 1)))
         while True:
             for value in values:
                 yield value
             if rest is None:
                 return
-            values, rest = await self._owner._run(self._scan((None, None, 1), rest))
+            values, rest, left = await self._owner._run(self._next_turn((None, None, 1), rest, left))
 
     __iter__ = None  # otherwise `__getitem__` would make it iterable without end
 

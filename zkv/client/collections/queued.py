@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol, TypeVar, cast
 
-from zkv.client.collections.base import CollectionOperations, Undo, bind, unless_empty
+from zkv.client.collections.base import CollectionOperations, Undo, bind, parts_of, unless_empty
 from zkv.client.collections.calls import result_of, too_large_for_pipeline
 from zkv.client.collections.deques import DequeOperations, bind_deques
 from zkv.client.collections.hashes import HashOperations
@@ -15,7 +15,7 @@ from zkv.client.plans import One, Procedure, Queueing
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import ALONE, MAX_ITEMS, READS, REQUIRED, VERBS
+from zkv.core.protocol.collections import ALONE, READS, REQUIRED, VERBS
 from zkv.errors import UsageError
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ class QueuedCollection(CollectionOperations, Queueing):
         )
 
     def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
-        if len(items) > (most or MAX_ITEMS):
+        if len(next(parts_of(items, most), ())) < len(items):
             raise too_large_for_pipeline(self._key)
         return (items,)
 
