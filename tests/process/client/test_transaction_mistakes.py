@@ -17,6 +17,7 @@ import pytest
 from tests.process.support import WAIT_S
 from zkv import AsyncClient, TooLarge, UsageError
 from zkv.core.limits import TRANSACTION_BYTES
+from zkv.core.protocol.collections import NAME_BYTES
 from zkv.core.settings import ClusterSettings
 
 pytestmark = pytest.mark.process
@@ -458,13 +459,14 @@ def test_only_a_nested_transaction_of_the_same_client_warns(cluster, kv):
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 LONG = "x" * (ClusterSettings().key_limit_bytes + 1)
+LONG_MEMBER = "x" * NAME_BYTES
 BEYOND_LIMITS = {
     "key": lambda owner: owner.put(LONG, 1),
     "key with its namespace": lambda owner: owner.put(LONG[2:], 1),
     "tuple key": lambda owner: owner.put(("a", LONG), 1),
-    "field": lambda owner: owner.hash("h").put(LONG, 1),
-    "field that is read": lambda owner: owner.hash("h").incr(LONG),
-    "member": lambda owner: owner.sorted_set("s").add(LONG),
+    "field": lambda owner: owner.hash("h").put(LONG_MEMBER, 1),
+    "field that is read": lambda owner: owner.hash("h").incr(LONG_MEMBER),
+    "member": lambda owner: owner.sorted_set("s").add(LONG_MEMBER),
     "name": lambda owner: owner.deque(LONG).append(1),
 }
 
