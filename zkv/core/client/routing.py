@@ -34,6 +34,8 @@ flight.
 """
 BATCH_BYTES: Final = 1024 * 1024
 """Maximum size of the values in a batch, unless a single value is larger."""
+SERIES_BATCH_BYTES: Final = 16 * 1024
+"""The same for series. A node unpacks and checks all their operations, even those that it has no time to execute."""
 SMALL_OPS: Final = 64
 """Calls with at most this many operations share batches with other calls."""
 LARGE_RESULTS_BYTES: Final = 256 * 1024
@@ -116,10 +118,11 @@ class Router:
             by_target = {(self.primaries[shards[group[0]]], op): group for group in self._group_by_primary(shards)}
         # If a key occurs twice, send the batches for a node one after another, to keep its operations in order.
         ordered = isinstance(op, bytes) and len(set(keys)) < len(keys)
-        sized = None if values is None or are_small(values, BATCH_BYTES // BATCH_OPS) else values
+        max_bytes = SERIES_BATCH_BYTES if op in operations.ALL_SERIES else BATCH_BYTES
+        sized = None if values is None or are_small(values, max_bytes // BATCH_OPS) else values
         for (target, target_op), positions in by_target.items():
             last: Batch | None = None
-            for chosen in split_batches(positions, sized, even_length(len(positions), BATCH_OPS), BATCH_BYTES):
+            for chosen in split_batches(positions, sized, even_length(len(positions), BATCH_OPS), max_bytes):
                 whole = len(chosen) == len(keys)
                 pick = (lambda column: column) if whole else picker(chosen)
                 batch = Batch(
@@ -161,9 +164,10 @@ class Router:
                 queued = link.small_ops[kind] = queued.without_finished_calls()
                 break
         count = len(queued.calls)
-        large = queued.values and count > 1 and not are_small(queued.values, BATCH_BYTES // BATCH_OPS)
+        max_bytes = SERIES_BATCH_BYTES if kind.op in operations.ALL_SERIES else BATCH_BYTES
+        large = queued.values and count > 1 and not are_small(queued.values, max_bytes // BATCH_OPS)
         if count > BATCH_OPS or large:
-            queued = queued.take(BATCH_OPS, BATCH_BYTES)
+            queued = queued.take(BATCH_OPS, max_bytes)
         if queued is link.small_ops[kind] or not link.small_ops[kind]:
             del link.small_ops[kind]
         if not queued.calls:

@@ -22,10 +22,10 @@ from tests.unit.core.client.harness import (
     failure_of,
     map_of,
 )
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import REFUSED, Batch, BatchAttempt, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
-from zkv.core.client.routing import BATCH_OPS, SMALL_OPS
+from zkv.core.client.routing import BATCH_OPS, SERIES_BATCH_BYTES, SMALL_OPS
 from zkv.core.client.sending import ATTEMPT_MS, HOLD_MS, WINDOW
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
@@ -72,6 +72,15 @@ def test_large_call_is_split_into_even_batches() -> None:
     harness = ClientHarness()
     harness.call(operations.GET, [S] * (BATCH_OPS + 2))
     assert [len(request.keys) for request in harness.requests()] == [BATCH_OPS // 2 + 1] * 2
+
+
+@pytest.mark.parametrize("count", [SMALL_OPS, SMALL_OPS + 1])
+def test_series_are_sent_in_short_batches(count: int) -> None:
+    harness = ClientHarness()
+    harness.core.state.gate.learn(features.SUPPORTED, 0.0)
+    series = wire.pack([(operations.PUT, bytes(SERIES_BATCH_BYTES // 3), 0, 0)])
+    harness.call(operations.SERIES, [S] * count, values=[series] * count)
+    assert {len(request.keys) for request in harness.requests()} == {2}
 
 
 @pytest.mark.parametrize("count", [2, SMALL_OPS + 1])
