@@ -16,6 +16,7 @@ from tests.process.support import cluster_of_module, eventually, run, succeed
 from zkv import Client, CollectionInfo, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
 from zkv.core.protocol.messages import SuffixesPart
+from zkv.dump.format import BadDump, Reader
 from zkv.launcher.remote.data_locations import DataLocations
 from zkv.launcher.spec import Remote
 from zkv.runtime.transport.secret import read_secrets
@@ -211,6 +212,12 @@ def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
     assert {path.read_text().split()[-1] for path in run_dir.glob("data/server*/format")} == {"3"}
     assert SuffixesPart in map(type, wal_contents.records_in(run_dir))
     assert wal_contents.open_transactions(run_dir) == wal_contents.OPEN_TRANSACTIONS
+
+
+def test_fixture_with_sets_has_dump_format_3(monkeypatch):
+    monkeypatch.setattr("zkv.dump.format.FORMAT", 2)
+    with (FIXTURES / "sets" / "dump.zkv").open("rb") as file, pytest.raises(BadDump, match="has format 3"):
+        list(Reader(file))
 
 
 @pytest.mark.parametrize("version", versions_with("dump.zkv"))

@@ -126,7 +126,8 @@ def write_cluster(target, scratch):
         from tests.compat import wal_contents
 
         found = wal_contents.open_transactions(target / "run")
-        assert found == wal_contents.OPEN_TRANSACTIONS, f"the nodes have resolved a transaction, so try again: {found}"
+        expected = wal_contents.OPEN_TRANSACTIONS[has_sets:]  # since 0.3, the home finishes a committed intent itself
+        assert found == expected, f"the nodes have resolved a transaction, so try again: {found}"
     write_json(target / "facts.json", facts)
 
 

@@ -83,6 +83,11 @@ def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
         assert len(page.locator(".value", has_text=evil).inner_text().splitlines()) == 21
         assert not page.get_by_role("button", name="Edit", exact=True).is_visible()
         kv.delete("recent")
+        kv.set("tags").update([evil, "sale"])
+        page.get_by_label("Key prefix").fill("tags")
+        press("List")
+        assert page.locator(".value", has_text="sale").inner_text().splitlines() == ["'sale'", repr(evil)]
+        kv.delete("tags")
         kv.mput({f"user:{number:02}": number for number in range(12)} | {evil: 1, "other": 0}, ttl_s=600)
         page.get_by_label("Key prefix").fill("user:")
         press("List")
