@@ -8,6 +8,7 @@ from tests.scenario.requests.test_multi_shard_scan import survey
 from tests.scenario.transaction_calls import NEW, ROW1, ROW2, Steps, ask_range, cluster, put, read, read_range, values
 from zkv.core import operations
 from zkv.core.keys import PREFIX, internal_key
+from zkv.core.node.storage import expiration
 from zkv.core.node.transactions.lock_queue import MAX_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
@@ -90,6 +91,18 @@ def test_rule_44_locked_entry_expires_only_after_the_transaction():
     steps.abort("s")
     bench.advance(100)
     assert (bench.held_by("B", S2) or (0, None))[1] is None
+
+
+def test_locked_expired_entries_do_not_use_up_every_reclaim_run(monkeypatch):
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
+    bench = cluster()
+    for key, ttl_ms in ((S, 100), (S2, 200)):
+        bench.put("P", key, "old")
+        bench.touch("P", key, ttl_ms)
+    assert Steps(bench).prepare("s", put(S)).status == "OK"
+    bench.advance(400)
+    store = bench.node("P").state.storage.store
+    assert (bool(store.expires_ms(0, S)), bool(store.expires_ms(0, S2))) == (True, False)
 
 
 def test_rule_44_steps_and_ranges_do_not_see_an_expired_entry_that_is_locked():

@@ -72,7 +72,7 @@ class Expiration:
         index = members.index(state.boot) if state.boot in state.map.members else 0
         self._phase_ms = INTERVAL_MS * index // max(len(members), 1)
         self._due_ms = state.now_ms + self._next_slot_ms(cluster_ms + 1) - cluster_ms
-        if self._blocked:
+        if self._blocked and not self._has_leftovers:  # entries that stay locked must not use up every run
             free = {shard for shard in self._blocked if not self._is_blocked(shard)}
             self._blocked -= free
             for shard in sorted(free):
