@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from string import Template
+from textwrap import fill
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
@@ -165,6 +166,10 @@ def transactions() -> str:
     )
 
 
+HELD_MS: Final = 50
+"""A request that takes a node longer is named."""
+
+
 def collections() -> str:
     (calls,), (sizes,), (crash,) = (lines_of("collections", part=part) for part in ("calls", "sizes", "failover"))
 
@@ -175,6 +180,11 @@ def collections() -> str:
         )
         return table(head, rows)
 
+    (growth,), (largest,) = (lines_of("collections", part=part) for part in ("growth", "largest"))
+    factors = {name: us["large"] / us["small"] for name, us in growth["median_us"].items()}
+    steepest = max(factors, key=factors.__getitem__)
+    held_ms = sorted(largest["median_ms"].items(), key=lambda call: -call[1])
+    slow = ", ".join(f"{number(ms)} ms ({name})" for name, ms in held_ms if ms > HELD_MS)
     by_size = [
         (name, number(sizes[field]["small"]), number(sizes[field]["large"]))
         for name, field in (
@@ -189,6 +199,13 @@ def collections() -> str:
         beside_redis(["calls", "zkv, µs", "Redis, µs"], calls["median_us"]),
         beside_redis(["item of a", "zkv, bytes", "Redis, bytes"], calls["item_bytes"]),
         table(["µs, on one node", *(f"{count:,} items" for count in sizes["items"])], by_size),
+        fill(
+            f"Of {len(factors)} further operations, the one that grows most between these sizes ({steepest}) takes "
+            f"{number(factors[steepest])} times as long. The largest request of each kind costs the node at most "
+            f"{number(max(ms for _, ms in held_ms if ms <= HELD_MS))} ms of processor time"
+            + (f", except for {slow}." if slow else "."),
+            120,
+        ),
         f"The members of the larger sorted set are freed {number(sizes['collected_s'])} s after it is deleted. "
         f"The longest get of another key\nin that time takes {number(sizes['longest_get_ms'])} ms.",
         f"After a crash of a queue's primary, a put in its shard returns after {crash['median_ms'][0]} ms, and after "

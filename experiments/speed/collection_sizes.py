@@ -120,7 +120,7 @@ class Collections:
             "sorted set: remove of 4,096": lambda: scores.remove(*new),
             "sorted set: pop": lambda: scores.pop_max(MAX_ITEMS),
             "queue: put": lambda: self.jobs.put_many(range(PUT_AT_ONCE)),
-            "queue: take": lambda: self.jobs.take_many(MAX_ITEMS),
+            "queue: take": lambda: self.jobs.take_many(BRIEF_ITEMS),
         }
 
 

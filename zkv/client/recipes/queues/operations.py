@@ -21,7 +21,7 @@ from zkv.client.recipes.raw_ops import checked_ms
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import DUE_JOBS, MAX_ITEMS, PAGE_BYTES, STATES, is_delivered_alone
+from zkv.core.protocol.collections import BRIEF_ITEMS, DUE_JOBS, PAGE_BYTES, STATES, is_delivered_alone
 from zkv.errors import TimedOut, Unavailable, Unsupported, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
@@ -179,7 +179,7 @@ class QueueOperations:
         """
         letters: list[Job] = []
         left = yield from self._migration.finish()
-        while len(letters) < most and (page := (yield from self._call("dead", len(letters), min(most, MAX_ITEMS)))):
+        while len(letters) < most and (page := (yield from self._call("dead", len(letters), min(most, BRIEF_ITEMS)))):
             letters += self._jobs_of(page[: most - len(letters)], -math.inf)
         if left["dead"] and len(letters) < most:
             old = yield from self._old.find("dead")
@@ -385,8 +385,8 @@ class QueueOperations:
         current = [job for job in held if type(job._claim) is int]
         changed: list[Job] = []
         try:
-            for start in range(0, len(current), MAX_ITEMS):
-                part = current[start : start + MAX_ITEMS]
+            for start in range(0, len(current), BRIEF_ITEMS):
+                part = current[start : start + BRIEF_ITEMS]
                 claims = [(job.id.encode(), job._claim, *each) for job in part]
                 changed += compress(part, (yield from self._call(verb, claims, *arguments)) or ())
             if old := [job._claim for job in held if isinstance(job._claim, OldJob)]:
