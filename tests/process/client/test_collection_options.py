@@ -122,3 +122,8 @@ def test_invalid_argument_is_refused(kv, call):
     with pytest.raises(UsageError):
         call(kv)
     assert not kv.exists("c")
+
+
+def test_update_without_items_sets_the_ttl(kv):
+    kv.hash("c").put("a", 1)
+    assert (kv.hash("c", ttl_s=1000).update({}), kv.ttl("c") <= 1000) == (0, True)

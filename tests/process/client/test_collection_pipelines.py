@@ -131,3 +131,16 @@ def test_full_node_refuses_only_the_calls_of_a_series_that_need_memory():
         items = p.deque("d")
         items.append("a"), items.append(bytes(1_000_000)), items.append("b"), items.popleft()
         assert (kinds(p.execute()), list(kv.deque("d"))) == ([1, OutOfMemory, 2, "a"], ["b"])
+
+
+def test_items_of_a_cancelled_pop_are_put_back_although_other_writes_have_taken_their_room():
+    with LocalCluster(1, shards=1, memory_limit="1MiB", **STEADY) as cluster, cluster.client(timeout_s=30) as kv:
+        items, item = kv.deque("d"), bytes(100_000)
+        stored = kv.mput(dict.fromkeys(map(str, range(20)), item), return_exceptions=True)
+        assert isinstance(stored[-1], OutOfMemory)
+        with pytest.raises(OutOfMemory):
+            items.append(item)
+        kv._run(items._put_back([item], left=True))
+        with pytest.raises(OutOfMemory):  # the exemption has a limit of its own
+            [kv._run(items._put_back([item], left=True)) for _ in range(10)]
+        assert 1 <= len(items) < 10

@@ -15,7 +15,7 @@ from zkv.client.collections.calls import CollectionCalls, call_plan
 from zkv.client.plans import Awaiting, Plan, Procedure, Step, bind_operations, operation
 from zkv.client.results import Key, StoredKey
 from zkv.core.durations import Duration, seconds
-from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
+from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, PUT_BACK
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.values import Encoding
@@ -93,7 +93,7 @@ class CollectionOperations:
         return steps if convert is None else _converted(steps, convert)
 
     def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
-        return parts_of(items, most)
+        return parts_of(items, most) if items or not self._ttl_ms else (items,)
 
     def _call_in_parts(
         self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False, most: int | None = None
@@ -117,6 +117,12 @@ class CollectionOperations:
         """Make a call that removes what it returns. If its task is cancelled, pass what it has removed to `undo`."""
         pop = self._call(verb, *arguments, is_required=is_required)
         return self._owner._pop_or_undo(pop, unless_empty(undo)) if isinstance(self, Awaiting) else pop
+
+    def _call_to_put_back(self, verb: str, *arguments: Any) -> Procedure[Any]:
+        """Make a call that undoes a pop, which a full node does not refuse. Transactions never need one."""
+        plan = call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), ttl_ms=self._ttl_ms)
+        plan.operand = PUT_BACK
+        return (yield plan)
 
     def _pop_within(self, timeout_s: Duration | None, pop: Callable[[], Procedure[T]]) -> Procedure[T]:
         """Repeat a pop until it removes something, or `timeout_s` has passed."""

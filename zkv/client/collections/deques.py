@@ -245,7 +245,7 @@ class DequeOperations(CollectionOperations):
         return values
 
     def _put_back(self, values: list[Any], left: bool) -> Procedure[Any]:
-        return self._call("push", values[::-1], left, None, is_blind=True)
+        return self._call_to_put_back("push", values[::-1], left, None)
 
     def _remove(self, value: Any, most: int | None, reverse: bool, *, is_required: bool = False) -> Procedure[int]:
         encoded = self._codec.encode(value)

@@ -149,7 +149,7 @@ class HashOperations(CollectionOperations):
         return (yield from self._read(with_values=False))[0]
 
     def _put_back(self, found: tuple[bytes, Any]) -> Procedure[Any]:
-        return self._call("setdefault", *found)
+        return self._call_to_put_back("setdefault", *found)
 
 
 class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[misc]  # `update` returns a count

@@ -122,7 +122,7 @@ class SetOperations(CollectionOperations):
         return list(map(unpacked_element, members))
 
     def _put_back(self, members: list[bytes]) -> Procedure[Any]:
-        return self._call("add", members)
+        return self._call_to_put_back("add", members)
 
 
 def _can_be_member(item: Any) -> bool:

@@ -305,7 +305,7 @@ class SortedSetOperations(CollectionOperations):
 
     def _put_back(self, places: list[bytes]) -> Procedure[Any]:
         items = [(place[NUMBER_BYTES:], unpack_elements(place[:NUMBER_BYTES])[0]) for place in places]
-        return self._call("add", items, IF_ABSENT)
+        return self._call_to_put_back("add", items, IF_ABSENT)
 
     def _places(self, selection: Selection) -> Procedure[list[bytes]]:
         verb = "members" if selection.is_by_member else "page"

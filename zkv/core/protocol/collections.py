@@ -102,11 +102,13 @@ def is_delivered_alone(attempt: int, max_tries: int | None) -> bool:
 
 # --- calls ------------------------------------------------------------------------------------------------------------
 
-# The bits of the operand of a call in a step or a series
+# The bits of the operand of a call
 ALONE: Final = 1
 """The call is a whole operation of a pipeline. Its result is wanted, and it fails if it would need further calls."""
 REQUIRED: Final = 2
 """The call fails with UNMET if it lacks the item that it needs, or if its condition does not hold."""
+PUT_BACK: Final = 4
+"""Outside a step or a series: the call returns the items of a cancelled pop, and so may exceed the memory limit."""
 
 # The bits of the conditions of `sorted.add`
 IF_ABSENT: Final = 1

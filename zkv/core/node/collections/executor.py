@@ -7,6 +7,7 @@ change their order. The primary executes as many as it has time for, and the cli
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from math import inf
 from typing import Any, Final
 
 from msgpack import ExtType
@@ -23,7 +24,7 @@ from zkv.core.node.transactions.room import admit_writes
 from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.node.transactions.step_executor import StepExecutor, Writer
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import CODE_POPPED, PAGE_BYTES
+from zkv.core.protocol.collections import CODE_POPPED, PAGE_BYTES, PUT_BACK
 from zkv.core.protocol.steps import DraftCall, Op, StepResult
 
 # A request is executed until its work amounts to copying `MAX_REPLY_BYTES`, which with these weights takes about 20 ms.
@@ -33,6 +34,8 @@ SERIES_OP_BYTES: Final = 12 * KIB
 """The same for an operation of a series, apart from its entries."""
 WORK_WEIGHT: Final = 8
 """The factor for `Staging.work_bytes`."""
+PUT_BACK_FACTOR: Final = 1.25
+"""Items are put back until a node uses this multiple of its memory limit."""
 DRAFT_ROW_BYTES: Final = 512
 """Memory of a staged entry, without its value."""
 
@@ -100,7 +103,7 @@ class CollectionExecutor:
         if writes and staging.rows:
             if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
                 raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
-            if steps.memory.limited:
+            if steps.memory.limited and not self._may_put_back(request, at):
                 admit_writes(steps.memory, staging, [request.keys[at]])
         packed = self._packed(result if results is None else StepResult(steps.next_version(shard), results))
         if not writes:
@@ -109,6 +112,12 @@ class CollectionExecutor:
             raise Failed(wire.UNMET, packed)  # only the latest attempt may report that nothing changed (SAFETY 24)
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
+
+    def _may_put_back(self, request: ClientRequest, at: int) -> bool:
+        """Return whether a call is exempt from the memory limit. Other writes may have taken the room of its items."""
+        storage = self.state.storage
+        is_put_back = request.op == operations.COLLECTION and bool(request.operands and request.operands[at] & PUT_BACK)
+        return is_put_back and storage.used_bytes <= PUT_BACK_FACTOR * (storage.limit_bytes or inf)
 
     def _evaluate_series(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
         """Stage the first operations, at least one, and return their results. One that fails changes nothing."""

@@ -52,6 +52,8 @@ class MemberOrder:
     def _at(self, position: int) -> bytes:
         self.visited += 1
         added = self._added
+        if not (added or self._deleted):
+            return self._index.at(self._shard, position)[len(self._prefix) :]
         before = bisect_left(added, position, key=self._position)
         if before < len(added) and self._position(added[before]) == position:
             return added[before]
