@@ -508,6 +508,7 @@ PUT_VALUE_IF_PRESENT: Final = add(
     feature=features.KIND_AND_VALUE,
 )
 """PUT_IF_PRESENT that leaves the entry's expiry as it is."""
+KEEPING_TTL: Final = PUT_KEEPING_TTL, PUT_VALUE, PUT_VALUE_IF_PRESENT
 SERIES: Final = add(
     40,
     "series",

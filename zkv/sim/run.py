@@ -326,7 +326,7 @@ class SimRun:
             value = None if values is None else values[place]
             recorded.append(sim.history.begin(client.pid, kind, key, _recorded_value(kind, value), now_ms))
             recorded[-1].ttl_ms = 0.0 if ttls is None else ttls[place]
-            recorded[-1].keeps_ttl = op_code == operations.PUT_KEEPING_TTL
+            recorded[-1].keeps_ttl = op_code in operations.KEEPING_TTL
         writes = not operations.WRITES.isdisjoint(ops)
         client.submit(
             bytes(ops) if isinstance(op, list) else op,

@@ -1,7 +1,7 @@
 """A simulation run for the operations whose effect on the expiry depends on the existing entry.
 
 Its counters behave like those of a rate limiter: INCR_WITH_TTL creates them, INCR_IF_PRESENT never does, and they
-expire. Other expiring keys are also overwritten with PUT_KEEPING_TTL.
+expire. Other expiring keys are also overwritten by the puts that keep the expiry.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS
 
-OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.PUT_KEEPING_TTL)
+OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, *operations.KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]
 
 
@@ -26,7 +26,11 @@ class LimiterRun(SimRun):
         if self.workload.counter_keys:
             self.workload.counter_keys = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
         self.workload.kinds += [COUNT, EXPIRE] * 2
-        self.workload.expiring_writes = (*EXPIRING_WRITES, *(operations.PUT_KEEPING_TTL,) * 6)
+        self.workload.expiring_writes = (
+            *EXPIRING_WRITES,
+            *(operations.PUT_KEEPING_TTL,) * 4,
+            *operations.KEEPING_TTL * 2,
+        )
         self.workload.ttls_ms = (50, 300, 1000, 2500)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
