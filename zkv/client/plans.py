@@ -172,7 +172,7 @@ class Protected:
     """A procedure step that runs a procedure to its end even if the calling task is cancelled, and returns its result.
 
     If the cancellation keeps the result from the caller, the procedure that `undo` returns for it runs too. Without
-    `undo`, the step is a cleanup, for which `AsyncClient.close` waits. A `Client` runs `steps` like any procedure.
+    `undo`, the step is a cleanup, for which `AsyncClient.close` waits. A `Client` treats Ctrl-C and SIGTERM alike.
     """
 
     __slots__ = ("steps", "undo")

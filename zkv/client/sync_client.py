@@ -11,6 +11,8 @@ import os
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
@@ -49,7 +51,8 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ClosedError, Unavailable
+from zkv.errors import ClosedError, Unavailable, ZkvError
+from zkv.runtime.client.deferred_stops import run_deferring_stops
 from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.client.sync_connection import Connection
 from zkv.runtime.clock import now_ms
@@ -439,7 +442,15 @@ class Client(
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
             return None
-        return self._run_procedure(plan.steps if kind is Protected else plan)
+        if kind is Protected:
+            return run_deferring_stops(
+                partial(self._run_procedure, plan.steps), plan.undo and partial(self._undo, plan)
+            )
+        return self._run_procedure(plan)
+
+    def _undo(self, plan: Any, result: Any) -> None:
+        with suppress(ZkvError):  # the caller gets the exception of its signal handler instead
+            self._run(plan.undo(result))
 
     def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_connection()

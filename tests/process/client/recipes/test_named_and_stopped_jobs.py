@@ -3,6 +3,7 @@
 import asyncio
 import signal
 import sys
+import time
 from contextlib import suppress
 from functools import partial
 
@@ -10,6 +11,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import AsyncClient, JobStatus, LocalCluster, LockLost, UsageError
+from zkv.runtime.client import deferred_stops
 
 pytestmark = pytest.mark.process
 LONG_S = 600
@@ -207,3 +209,47 @@ def test_last_attempt_is_alone_in_a_batch_of_several_pages(kv):
     jobs.put(large, id="after")
     batches = [[(job.id, job.tries) for job in jobs.take_many(9, 0)] for _ in range(3)]
     assert batches == [[("before", 1)], [("failed", 2)], [("after", 1)]]
+
+
+def test_job_that_awaits_a_cancelled_task_has_failed(shared, kv):
+    async def main():
+        async with AsyncClient(shared.manager, timeout_s=WAIT_S) as client:
+            with suppress(asyncio.CancelledError):
+                async with await client.queue("jobs", tries=1).take():
+                    other = asyncio.create_task(asyncio.sleep(LONG_S))
+                    other.cancel()
+                    await other
+
+    kv.queue("jobs").put(1, id="a")
+    asyncio.run(main())
+    assert kv.queue("jobs").get("a").state == "dead"
+
+
+@pytest.mark.parametrize("moment", ["_jobs_of", "_done_steps"])
+def test_ctrl_c_during_take_or_completion_leaves_no_job_taken(kv, monkeypatch, moment):
+    jobs, former = kv.queue("jobs", tries=1), signal.signal(signal.SIGINT, signal.default_int_handler)
+    method = getattr(jobs, moment)
+    monkeypatch.setattr(jobs, moment, lambda *arguments: signal.raise_signal(signal.SIGINT) or method(*arguments))
+    jobs.put(1)
+    try:
+        with pytest.raises(KeyboardInterrupt), jobs.take():
+            pass
+    finally:
+        assert signal.signal(signal.SIGINT, former) is signal.default_int_handler
+    assert jobs.counts() == {"ready": moment == "_jobs_of", "delayed": 0, "taken": 0, "dead": 0}
+
+
+@pytest.mark.parametrize("signals", [1, 2])
+def test_delayed_signal_gets_through_after_the_grace_or_when_it_is_repeated(monkeypatch, signals):
+    def work():
+        for _ in range(signals):
+            signal.raise_signal(signal.SIGTERM)
+        time.sleep(LONG_S)
+
+    monkeypatch.setattr(deferred_stops, "GRACE_S", 0.01 if signals == 1 else LONG_S)
+    former = signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    try:
+        with pytest.raises(SystemExit):
+            deferred_stops.run_deferring_stops(work, None)
+    finally:
+        signal.signal(signal.SIGTERM, former)

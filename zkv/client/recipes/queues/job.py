@@ -121,12 +121,11 @@ class Job:
             raise
         return self
 
-    def _exit_steps(self, error: BaseException | None, *, failed: bool) -> Generator[Step, Any, None]:
+    def _exit_steps(self, *, failed: bool, is_unused: bool) -> Generator[Step, Any, None]:
         if self._block.process != this_process():
             return
         self._stop_extending()
         if failed:
-            is_unused = error is not None and is_stop(error)
             delay_ms = 0 if is_unused else self._queue._backoff_after(self.tries)
             with suppress(ZkvError):  # the job is delivered again when it times out
                 yield from self._queue._release_steps([self], delay_ms, is_unused=is_unused)
@@ -146,12 +145,17 @@ class Job:
     def __enter__(self) -> Self:
         if self._is_overdue(Blocking, "async with") and not self._queue.extend(self):
             raise self._lost_error()
-        return self._start_extending()
+        try:
+            return self._start_extending()
+        except BaseException:  # starting a thread takes long enough for a signal to arrive, and no `__exit__` follows
+            with suppress(ZkvError):
+                self._queue._client._run(self._queue._unclaim_steps([self]))
+            raise
 
     @tracked_exit
     def __exit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        self._queue._client._run(self._exit_steps(error, failed=kind is not None))
+        self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_unused=is_stop(error))))
 
     async def __aenter__(self) -> Self:
         if self._is_overdue(Awaiting, "with") and not await self._queue.extend(self):
@@ -160,7 +164,7 @@ class Job:
 
     async def __aexit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        await self._queue._client._run(Protected(self._exit_steps(error, failed=kind is not None)))
+        await self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_unused=is_stop(error))))
 
 
 def checked_jobs(jobs: Sequence[Job], name: str, namespace: str | None) -> list[Job]:

@@ -1,33 +1,45 @@
 """Tell whether an exception means that a worker is being stopped, or that its job has failed.
 
-No signal handler is installed, because the signals belong to the application. Without one, SIGTERM ends the process
-like a crash.
+The signals belong to the application. Without a handler, SIGTERM ends the process like a crash.
 """
 
 from __future__ import annotations
 
 import sys
 from itertools import chain, pairwise
-from signal import SIGINT, SIGTERM
 from traceback import walk_tb
 from typing import Final
 
-STOP_SIGNALS: Final = SIGINT, SIGTERM
+from zkv.runtime.client.deferred_stops import STOP_SIGNALS
+
 STOP_STATUSES: Final = None, 0, *(128 + number for number in STOP_SIGNALS)
 """Any other exit status is a failure, so that a job that calls `sys.exit(1)` is not delivered for ever."""
 
 
-def is_stop(error: BaseException) -> bool:
+def is_stop(error: BaseException | None) -> bool:
     """Return whether an exception that ends the block of a job is no fault of that job."""
+    if error is None:
+        return False
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stop, error.exceptions))
-    asyncio = sys.modules.get("asyncio")
     return (
         isinstance(error, KeyboardInterrupt)
-        or (asyncio is not None and isinstance(error, asyncio.CancelledError))
+        or _is_cancellation(error)
         or (isinstance(error, SystemExit) and error.code in STOP_STATUSES)
         or _is_from_stop_handler(error)
     )
+
+
+def _is_cancellation(error: BaseException) -> bool:
+    """Return whether the worker's task is being cancelled. A job that awaits another, cancelled task has failed."""
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is None or not isinstance(error, asyncio.CancelledError):
+        return False
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # a blocking worker
+        return False
+    return task is not None and task.cancelling() > 0
 
 
 def _is_from_stop_handler(error: BaseException) -> bool:
