@@ -113,7 +113,7 @@ class Collections:
             "set: pop many": lambda: members.pop_many(MAX_ITEMS),
             "sorted set: update of 4,096": lambda: scores.update(zip(new, new, strict=True)),
             "sorted set: update if present": lambda: scores.update(
-                zip(brief, brief[::-1], strict=True), if_present=True
+                zip(brief[::2], brief[::-2], strict=True), if_present=True
             ),
             "sorted set: range by member": lambda: scores.range_by_member(limit=MAX_ITEMS),
             "sorted set: pipeline": pipeline,

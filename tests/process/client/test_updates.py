@@ -122,14 +122,15 @@ def test_local_cluster_accepts_timedelta():
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-@pytest.mark.parametrize(("name", "ours"), [("set", "put"), ("expire", "touch")])
-def test_method_of_other_stores_is_missing_and_points_to_ours(kind, name, ours):
+def test_method_of_other_stores_is_missing_and_points_to_ours(kind):
     client = kind("127.0.0.1:1")
     for front_end in (client, client.pipeline()):
-        assert not hasattr(front_end, name)
-        assert name not in dir(front_end)
-        with pytest.raises(AttributeError, match=rf"{ours}\("):
-            getattr(front_end, name)
+        assert not hasattr(front_end, "expire")
+        assert "expire" not in dir(front_end)
+        with pytest.raises(AttributeError, match=r"touch\("):
+            front_end.expire("key", 60)
+        with pytest.raises(AttributeError, match=r"put\("):
+            front_end.set("key", "value")
 
 
 def test_update_does_not_change_a_default_that_the_function_mutates(kv):

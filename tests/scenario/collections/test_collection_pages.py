@@ -34,7 +34,9 @@ class CollectionRunner(Runner, CollectionCalls, BlockingCollections):
 
 def shrink_pages(monkeypatch, limit, size):
     for name, module in list(sys.modules.items()):
-        for constant in (limit, "BRIEF_ITEMS") if limit == "MAX_ITEMS" else (limit,):  # it is the lower of the two
+        for constant in (
+            (limit, "BRIEF_ITEMS", "SCORED_ITEMS") if limit.endswith("ITEMS") else (limit,)
+        ):  # they are lower
             if name.startswith("zkv.") and "collections" in name and hasattr(module, constant):
                 monkeypatch.setattr(module, constant, size)
     monkeypatch.setattr(collection, "_RUN_ITEMS", 2)

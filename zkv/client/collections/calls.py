@@ -17,7 +17,7 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.key_names import name_of
 from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES, READS, VERBS
+from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES, READS, SCORED_ITEMS, VERBS
 from zkv.core.protocol.steps import StepResult
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.core.units import exact_size
@@ -51,7 +51,7 @@ def too_large_for_pipeline(key: StoredKey) -> TooLarge:
     """Return the error for an operation of a pipeline that would take several requests."""
     return TooLarge(
         f"a queued operation on {name_of(key).describe()} needs more than one request: split it into parts of up to "
-        f"{BRIEF_ITEMS:,} items and {exact_size(PAGE_BYTES)}, or call it outside the pipeline"
+        f"{SCORED_ITEMS:,} items and {exact_size(PAGE_BYTES)}, or call it outside the pipeline"
     )
 
 

@@ -12,7 +12,7 @@ from zkv.client.collections.selections import Selection, by_member, by_rank, by_
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.durations import Duration
 from zkv.core.keys import NUMBER_BYTES, Element, unpack_elements
-from zkv.core.protocol.collections import BRIEF_ITEMS, IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT
+from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORED_ITEMS
 from zkv.errors import Unsupported, UsageError
 
 Scored = tuple[Any, Any]
@@ -87,7 +87,7 @@ class SortedSetOperations(CollectionOperations):
         """
         items = [_item(member, score) for member, score in pairs_of(scores)]
         if (conditions := _conditions(if_absent, if_present, if_greater, if_less)) or count_changed:
-            counts = yield from self._call_in_parts("add", items, conditions, most=BRIEF_ITEMS)
+            counts = yield from self._call_in_parts("add", items, conditions, most=SCORED_ITEMS)
             return sum(new + moved * bool(count_changed) for new, moved, _ in counts)
         return total_of((yield from self._call_in_parts("update", items, is_blind=True)))
 
@@ -113,7 +113,7 @@ class SortedSetOperations(CollectionOperations):
     def pop_min(self, n: int = 1, *, timeout_s: Duration | None = 0) -> Generator[Step, Any, list[Scored]]:
         """Remove and return (member, score) for up to `n` members with the lowest scores, lowest first.
 
-        It returns at most 1,024 items and about 1 MiB. If the set is empty, wait up to `timeout_s` seconds for a
+        It returns at most 512 items and about 1 MiB. If the set is empty, wait up to `timeout_s` seconds for a
         member, or indefinitely if it is None. The list is empty if there is none by then.
 
         >>> kv.sorted_set("scores").update({"ada": 30, "bob": 20}), kv.sorted_set("scores").pop_min()

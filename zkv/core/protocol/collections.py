@@ -37,6 +37,8 @@ MAX_ITEMS: Final = 4096
 BRIEF_ITEMS: Final = 1024
 """The same for most verbs that write, because writing `MAX_ITEMS` holds up a node for about 0.1 s. Those of release 0.2
 keep that limit, up to which programs rely on them to be atomic."""
+SCORED_ITEMS: Final = BRIEF_ITEMS // 2
+"""The same for a sorted set, in which each item is two entries."""
 PAGE_BYTES: Final = 1024 * 1024
 """A call returns no further item once its result has this size."""
 MEMBER_BYTES: Final = 32 * 1024

@@ -13,7 +13,7 @@ from typing import Any, Final
 from zkv.core.keys import END, NUMBER_BYTES, pack_number
 from zkv.core.node.collections.collection import FIRST, Collection
 from zkv.core.node.collections.hashes import sum_of
-from zkv.core.protocol.collections import BRIEF_ITEMS, IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORE
+from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORE, SCORED_ITEMS
 
 _ORDER: Final = b"O"
 
@@ -151,14 +151,14 @@ def remove_members(
 ) -> Removal:
     """Remove the first items of what `members` returns."""
     ranks = range(count_members(scores, low, high))[start:stop]
-    places = members(scores, low, high, ranks.start, min(ranks.stop, ranks.start + BRIEF_ITEMS), reverse)[0]
+    places = members(scores, low, high, ranks.start, min(ranks.stop, ranks.start + SCORED_ITEMS), reverse)[0]
     scores.is_partial = len(places) < len(ranks)
     return _remove_places(scores, places, len(ranks) - len(places))
 
 
 def pop(scores: Collection, most: int, reverse: bool) -> list[bytes]:
     """Remove and return a page of up to `most` of the lowest places, or with `reverse` of the highest."""
-    found = scores.page(_ORDER, _ORDER + END, min(most, BRIEF_ITEMS), reverse=reverse)
+    found = scores.page(_ORDER, _ORDER + END, min(most, SCORED_ITEMS), reverse=reverse)
     places = [suffix[len(_ORDER) :] for suffix in found]
     _remove_places(scores, places)
     return places
