@@ -75,7 +75,7 @@ class CollectionInfo(NamedTuple):
     """
 
     kind: str
-    """One of "hash", "deque", "sorted set" and "queue"."""
+    """One of "hash", "deque", "set", "sorted set" and "queue"."""
     length: int
 
 
