@@ -48,6 +48,9 @@ _INTERNAL_KINDS: Final = (
 )
 """The messages that only nodes, managers and launchers exchange. The page leaves them to `messages`."""
 
+_VERBS_OF_EVERY_KIND: Final = ("length", "clear")
+"""The page describes these once, above the table of verbs."""
+
 _LIMITS: Final = {
     "core.protocol.wire": "FRAGMENT_BYTES",
     "core.transport.reassembly": "FRAGMENTS_LIMIT",
@@ -106,7 +109,10 @@ def _operation_name(number: int) -> str:
 def _features() -> Iterator[Row]:
     for feature in sorted(features.SUPPORTED):
         guarded = [_operation_name(number) for number, needed in operations.FEATURE_OF.items() if needed == feature]
-        guarded += [f"`{name}`" for name, verb in VERBS.items() if verb.feature == feature]
+        if feature == features.FULL_COLLECTIONS:
+            guarded.append("the [verbs](#collections) with an asterisk")
+        else:
+            guarded += [f"`{name}`" for name, verb in VERBS.items() if verb.feature == feature]
         yield ", ".join(guarded) or "none", f"`{feature}`"
 
 
@@ -114,8 +120,9 @@ def _verbs() -> Iterator[Row]:
     """Yield each verb with its effect, and with the names that its function gives to the arguments."""
     effects = {code: str(name).lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
     for name, verb in sorted(VERBS.items(), key=lambda item: item[1].kind):
-        _, *arguments = inspect.signature(FUNCTIONS[name]).parameters
-        yield effects[verb.effect], name, ", ".join(arguments)
+        if name.partition(".")[2] not in _VERBS_OF_EVERY_KIND:
+            _, *arguments = inspect.signature(FUNCTIONS[name]).parameters
+            yield effects[verb.effect], name + "*" * (verb.feature == features.FULL_COLLECTIONS), ", ".join(arguments)
 
 
 def _limits() -> Iterator[Row]:

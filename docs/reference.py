@@ -87,6 +87,15 @@ LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
 """The methods of a transaction that return what the client's do."""
 TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's, without the keyword-only arguments."
 
+COLLECTIONS: Final = "`Hash`, `Deque`, `Set` and `SortedSet` all have these methods, in addition to their own:"
+
+IN_EVERY_COLLECTION: Final = ["length", "clear"]
+
+TRANSACTION_QUEUE: Final = """\
+`put`, `put_many`, `add`, `get`, `cancel` and `done` take the same arguments as those of [`WorkQueue`](#workqueue).
+Their changes take effect when the transaction commits. `done` returns None.
+"""
+
 LOCAL_CLUSTER: Final = """\
 The arguments work like the [flags of `zkv start`](settings.md), but the default `port` is any free one, and the data is
 in memory only unless `data_dir` is given. `settings` are cluster settings by name, such as `shards=64` or
@@ -147,25 +156,18 @@ def to_markdown() -> str:
                 [name for name in _public(Transaction) if name not in (*vars(BlockingCollections), *LIKE_CLIENT)],
             ),
         ],
-        **{
-            cls.__name__: [
-                *_class(cls, _doc(cls), signature=False),
-                *_methods(cls, [name for name in _public(cls) if hasattr(cls.__bases__[0], name)]),
-            ]
-            for cls in (Hash, Deque, Set, SortedSet)
-        },
+        "Collections": ["## Collections", COLLECTIONS, *_methods(Hash, IN_EVERY_COLLECTION)],
+        **{cls.__name__: _collection(cls) for cls in (Hash, Deque, Set, SortedSet)},
         **{
             cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, _public(cls))]
             for cls in (Lock, Watch, WorkQueue)
         },
-        **{
-            cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, names)]
-            for cls, names in (
-                (Job, ["value"]),
-                (TransactionQueue, _public(TransactionQueue)),
-                (Mirror, ["wait_for", "age_s", "close"]),
-            )
-        },
+        "Job": _class(Job, _summary(Job), signature=False),
+        "TransactionQueue": _class(TransactionQueue, _summary(TransactionQueue), [TRANSACTION_QUEUE], signature=False),
+        "Mirror": [
+            *_class(Mirror, _summary(Mirror), signature=False),
+            *_methods(Mirror, ["wait_for", "age_s", "close"]),
+        ],
         "Map": _class(Map, _doc(Map)),
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
         "Codecs": ["## Codecs", CODECS],
@@ -187,6 +189,12 @@ def _class(cls: type, *about: Section, signature: bool = True) -> Section:
     if signature:
         parts.append(f"`{_signature(cls.__name__, inspect.signature(cls))}`")
     return parts + [part for section in about for part in section]
+
+
+def _collection(cls: type) -> Section:
+    """Format a kind of collection, without the methods that all kinds have."""
+    names = [name for name in _public(cls) if hasattr(cls.__bases__[0], name) and name not in IN_EVERY_COLLECTION]
+    return [*_class(cls, _doc(cls), signature=False), *_methods(cls, names)]
 
 
 def _introduction(cls: type) -> str:

@@ -57,6 +57,8 @@ Flags of `zkv manager`, which stores these settings and sends them to each node.
 
 ## Constraints between settings
 
+If one of these does not hold, the error gives the reason for it.
+
 {constraints}
 
 ## Exit statuses
@@ -84,7 +86,7 @@ def to_markdown() -> str:
         cluster=_settings_table(ClusterSettings),
         manager=_settings_table(ManagerConfig),
         node=_settings_table(NodeConfig, skip=("secret", "insecure")),
-        constraints=_table("relation|why", ((f"`{constraint.text}`", constraint.reason) for constraint in CONSTRAINTS)),
+        constraints="\n".join(f"- `{constraint.text}`" for constraint in CONSTRAINTS),
         statuses=_table("status|meaning", re.findall(r"(?m)^ +(\d+) +(.*)", options.__doc__ or "")),
         limits=_table(
             "limit|maximum|when exceeded",

@@ -13,6 +13,10 @@ from zkv.cli.common import options
 PAGES = Path(__file__).parents[2] / "docs/reference"
 
 
+def section_of(heading):
+    return reference.to_markdown().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
 @pytest.mark.parametrize(
     ("name", "generator", "limit"), [("api.md", reference, 35_000), ("settings.md", settings, 15_000)]
 )
@@ -32,9 +36,14 @@ def test_every_exported_name_is_described():
 
 @pytest.mark.parametrize("cls", [zkv.Client, zkv.LocalCluster, zkv.Deque, zkv.SortedSet])
 def test_every_public_method_is_listed(cls):
-    section = reference.to_markdown().partition(f"\n## {cls.__name__}\n")[2].partition("\n## ")[0]
+    section = section_of(cls.__name__) + (section_of("Collections") if cls in (zkv.Deque, zkv.SortedSet) else "")
     hints = {"set", "expire"}  # Redis's names, which only point to ours
     assert {name for name in dir(cls) if not name.startswith("_")} - hints <= set(re.findall(r"(?m)^- `(\w+)", section))
+
+
+def test_every_method_of_a_transaction_queue_is_named():
+    methods = {name for name in dir(zkv.TransactionQueue) if not name.startswith("_")}
+    assert methods <= set(re.findall(r"`(\w+)`", section_of("TransactionQueue")))
 
 
 def test_every_link_within_the_page_has_a_target():
