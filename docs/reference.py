@@ -113,8 +113,7 @@ OPTIONS: Final = """\
 OPTIONS_NOT_IN_GUIDE: Final = ("subscribe", "secret", "on_call")
 
 CODECS: Final = """\
-A `Codec` is any object with the methods `encode` and `decode`; see [Codecs](../guide/client.md#codecs). `PickleCodec`
-stores any picklable object. **Use it only if you trust every client that can write to the cluster.**
+See [Codecs](../guide/client.md#codecs). **Use `PickleCodec` only if you trust every client that can write.**
 """
 
 GUIDES: Final[dict[type, tuple[int, str]]] = {

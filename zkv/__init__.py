@@ -17,7 +17,7 @@ The names in `__all__` are the public interface. Each is imported on first use, 
     checkers            check that histories are linearizable and serializable
     launcher            starts and supervises the processes of a cluster
     cli, text           the commands, and the formatting of their output
-    dump                backup and restore
+    dump, transfer      backup and restore; import and export
     monitor, web        cluster monitoring and the dashboard
     bench               the load generator and the chaos test
 """

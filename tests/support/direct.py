@@ -32,7 +32,7 @@ def offer_of(endpoint, keys=None):
 
 
 def connect(offer):
-    """Return a socket to the direct port. If that is encrypted, follow docs/internals/protocol.md up to the token."""
+    """Return a socket to the direct port. If that is encrypted, follow `zkv.core.transport.direct` up to the token."""
     connection = socket.create_connection(("127.0.0.1", offer.port), WAIT_S)
     if offer.token is None:
         return connection

@@ -2,6 +2,21 @@
 
 `zkv.core.node.transactions.dump_barrier` is the nodes' part. This module does no I/O: its methods are procedures
 (`zkv.client.plans`).
+
+A dump's operations (docs/internals/protocol.md) name their shards, have the empty prefix as their key, and are
+reads. A shard's *mark* is the version of its internal key with the id `mark`, or 0.
+
+1. Send BARRIER to all shards, once for each round. The reply's version is the mark, and its value is
+   `[has prepared transactions, has tuple keys]`. For the milliseconds in the operand, at most 5000, the node answers
+   BUSY to a LOCK or PREPARE that would create a record.
+2. Send RELEASE to one shard of each primary, which ends the block. The operand is the lowest shard that the dump still
+   needs. Repeat this every few seconds, and at the end with the number of shards. A node keeps copies
+   of shards for the clients that have most recently sent BARRIER or RELEASE.
+3. Read each shard with SCAN_FROZEN, adding 2**42 to the value. The *count* of a page is then the mark of its snapshot.
+   If that is not the mark from step 1, start again.
+
+With 2**42, the prefix of a namespace selects all its keys; the empty name stands for those outside namespaces. A
+SCAN_FROZEN of `keys.EPHEMERAL_LIST` lists the ephemeral keys, with the value false for those already deleted.
 """
 
 from __future__ import annotations

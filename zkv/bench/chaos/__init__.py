@@ -12,6 +12,9 @@
 - `outages`: measures how long each kind of fault made clients wait.
 - `history_export`: writes the history for external checkers.
 
+The *bank* uses plain keys, and the *warehouse* a range, collections and a work queue. Their violations count in the
+totals.
+
 The bank and the warehouse add 30% and 45% to the calls of `--per-s`. These fields of the JSON report count violations
 of the following conditions; their other fields count what was checked.
 

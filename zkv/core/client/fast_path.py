@@ -6,6 +6,10 @@ reply with OK completes it. So does one with UNMET, as for a pop that finds noth
 
 On any other event (another frame, another call, a timeout), `hand_over` registers the call as the first attempt of a
 batch, which is what it looks like on the wire. The general path handles it from then on.
+
+On ZeroMQ, a single call passes through four threads in sequence: the caller, the I/O threads at both ends, and the
+node's loop. The direct connection avoids the I/O threads. The rest is system calls, and Python code that runs with cold
+CPU caches, since each process sleeps between requests. The amount of distinct code on the path therefore matters most.
 """
 
 from __future__ import annotations

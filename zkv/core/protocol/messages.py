@@ -9,6 +9,10 @@ record's fields.
 but the receiver must check that a shard, member or epoch exists.
 
 The shard map has its own encoding (`ShardMap.to_wire`, `Delta.to_wire`), because its parts are also stored in files.
+
+ADMIN carries an operator's command, and may be repeated. *arguments* and *result* are maps, but *result* is an
+error text if *ok* is false. After the result `{planning: true}`, send the command again. The manager's STATUS is
+the object that `zkv status --json` prints, and a node's has its counters and latency histograms.
 """
 
 from __future__ import annotations

@@ -14,6 +14,24 @@ The runtime tells its core whether the connection is up, and the core chooses it
   therefore overtakes an unanswered one (SAFETY 24). The node treats the repetition like any duplicate (SAFETY 25).
 - A stream sends a batch on one connection only if no batch is unacknowledged on the other, so that switching causes no
   gap (SAFETY 7). Retransmissions take the DEALER.
+
+A peer opens the connection as follows; docs/internals/protocol.md specifies the messages.
+
+1. Send HELLO with the body `"direct"` on the DEALER. A node that has a direct listener replies with DIRECT_PORT, and
+   any other with HELLO_ACK.
+2. Connect to that port at the DEALER's IP address. Send nothing until the listener has sent its greeting, because the
+   port may lead to another program.
+3. Continue as a DEALER in ZMTP 3.0 with the NULL mechanism; a libzmq socket works too. Send HELLO, and use the
+   connection once the expected boot id has replied.
+
+With a secret, the body in step 1 is `"direct-tls"`, and only then does DIRECT_PORT have a certificate (DER) and a
+token. The listener first sends `zkv tls` and a newline. Perform a TLS 1.3 handshake that trusts only that certificate,
+send the token as one record, and wait for the greeting inside TLS. The token is valid once, for 5 seconds, and gives
+the connection the DEALER's role. The handshake may take 5 seconds and 4 KiB.
+
+The listener accepts HELLO, REQUEST and BATCH, in single frames of at most 16 KiB. It closes the connection on any other
+message, if replies are not read, and after 10 to 20 seconds without a frame. It closes a connection beyond its
+limit (`zkv.core.limits`) at once. It replies with TOO_LONG if the values do not fit, so send GETSET on the DEALER.
 """
 
 from __future__ import annotations

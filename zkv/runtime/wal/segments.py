@@ -8,9 +8,20 @@
     00000001.wal …    the segments (`.log` in format 2); only the last one is appended to
     damaged1/ …       segments that a node could not use
 
-A segment starts with the number and size of its predecessor. Records follow, each consisting of a length, a checksum
-and a body. A body holds the core's encoded WAL records of one step, or in format 3 a `Checkpoint`. The first body from
-the core in each segment is the *segment header*: the node's state apart from its entries.
+Integers are little-endian. `extent` is a record with the first and last segment and the last one's size (three u64), as
+far as they are synced. A further byte 1 marks a clean stop.
+
+A segment starts with the number and size of its predecessor (two u64). Records follow, each with the length and CRC-32
+of its body (two u32) and the body. A body is a MessagePack array of the `[type, field, …]` items of one step, which
+`zkv.core.node.wal.records` defines; the first types are the parts of a BATCH (`zkv.core.protocol.messages`). The first
+such body of a segment is the *segment header*: the node's state apart from its entries.
+
+In format 3, a body may instead be a `Checkpoint`: the byte `c1`, the oldest segment that a replay needs, and the WAL's
+creation time in nanoseconds (two u64). Checkpoints let a copy be verified without `extent`. Type 15, which holds
+appends as suffixes, occurs only in format 3.
+
+A running node migrates from format 2 by replacing `format` and then renaming the segments. The next start completes an
+interrupted migration.
 """
 
 from __future__ import annotations

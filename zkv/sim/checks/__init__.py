@@ -10,4 +10,12 @@
 - `step_work`: the work of a node's step is bounded.
 - `write_ledger`: dumps are consistent snapshots.
 - `rule_coverage`: which safety rules a run has exercised.
+
+The checks rest on these records:
+
+- every lease, in true time, which shows a node that may serve a shard while another still may;
+- every entry and the time of its commit, which show an in-sync replica that lacks an entry, a read of an uncommitted
+  entry, and a write that is applied twice;
+- every request and reply, which show a write that was reported as not done and is applied;
+- every access to a table or index, which shows a step whose work exceeds a bound, or that never ends.
 """

@@ -5,4 +5,9 @@
 - `overrides`: very small limits, overload and other overrides of the cores' constants.
 - `rare_schedules`: directed schedules for situations that random faults rarely produce.
 - `forged_frames`: frames from a client that pretends to be a member.
+
+Crashes alone only shrink the sets of replicas, so in many seeds the manager also makes random legal changes to the map.
+A third of the seeds play a schedule that random faults rarely produce (`rare_schedules`). In most
+seeds, a peer with a client secret forges frames. Four fifths of the seeds have direct connections, which may stall,
+break, or overtake the other links.
 """

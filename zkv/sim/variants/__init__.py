@@ -6,4 +6,8 @@
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `standby_run`: several managers share an unreliable state store.
 - `transaction_run`: transactions and ranges, in some seeds together with disks or standby managers.
+
+With `--transactions`, the production client's code runs beside plain operations on the same keys. The run checks that
+transactions are strictly serializable, and that every call on a collection or queue agrees with a model in plain
+Python.
 """

@@ -1,9 +1,12 @@
 """Encode the manager's durable state as named pages of bytes, so that a change rewrites only a few of them.
 
-    cluster      the cluster's id and settings, the map's version, and other small fields
+    head         [leader, serial, changed, managers, is_sure]; every compare-and-swap replaces it
+    cluster      the format (8, or 7 until a feature is enabled), cluster id, settings, map version, placement, features
     members      the table of members
-    shards/N     a range of shard entries
-    events/N     a ring buffer of events, in which the newest page replaces the oldest
+    shards/N     the entries of 1,024 shards
+    events/N     200 events of a ring buffer, in which the newest page replaces the oldest
+
+All pages but `head` are compressed with zlib.
 
 A state store (`zkv.runtime.manager.stores`) holds the pages. Each change is validated before it is written: it must be
 based on the stored version, and no epoch may decrease (SAFETY 30).

@@ -5,6 +5,8 @@ history hold whole values, so takeovers, backfills and watches never see a suffi
 its *base*. A version names exactly one value in its shard, so a base is identified by its version.
 
 Each append copies the value in memory at every replica. Replay copies it once per batch.
+
+Only an append to a value of at least 1,024 bytes or characters is shortened.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Serve QUEUES, which lists the work queues of a shard with their sizes, without a look at any other key."""
+"""Serve QUEUES, which lists the work queues of a shard with their sizes, without a look at any other key.
+
+QUEUES names a shard, an empty key, and a cursor as its operand, at first 0. It returns `[[[stored key, summary…], …],
+next cursor or nil]`, or nil without queues. Its version is the number of the shard's entries. It is for monitoring, so
+it needs no lease, may show uncommitted writes, and does not end idle mode.
+"""
 
 from __future__ import annotations
 
