@@ -3,6 +3,11 @@
 Invariant: a *draft* is the first `count` writes of one attempt to one key, evaluated on the stored collection. It is
 used only while the header has the same version, which covers every member (SAFETY 50). A draft is only a cache: the
 commit evaluates all writes again, and a client whose draft is gone sends them again.
+
+DRAFT is an EVALUATE whose value holds `[transaction id, start, ops]`. The primary keeps all ops but the last as a
+*draft*, for at least 2 s unless it has too many. *start* is the number of such ops that earlier requests with this id
+and key have sent. If the primary lacks them, or the key has changed, the status is UNMET without a value; send all ops
+again with the start 0.
 """
 
 from __future__ import annotations
