@@ -15,7 +15,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from zkv.client.arguments import checked_prefix
-from zkv.client.collections.calls import CollectionCalls
 from zkv.client.collections.factories import AwaitingCollections
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
@@ -44,8 +43,9 @@ from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import check_call, run_function
 from zkv.client.transactions.interface import AsyncTransaction
-from zkv.client.translate import call_of, outcome_of
+from zkv.client.translate import call_of, end_in_doubt, outcome_of
 from zkv.client.watch import AsyncWatch
+from zkv.client.watching.first import FirstOperations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
@@ -74,7 +74,7 @@ class AsyncClient(
     ScanOperations,
     UpdateOperations,
     WaitOperations,
-    CollectionCalls,
+    FirstOperations,
     AwaitingCollections,
     Awaiting,
 ):
@@ -380,11 +380,32 @@ class AsyncClient(
             self._start_stats(connection.core)
         return connection
 
+    def _get_wait_connection(self) -> AsyncConnection:
+        """Return a usable connection for waits."""
+        main = self._get_connection()
+        if self._waiting is None or self._waiting[0] is not main or self._waiting[1].is_unusable:
+            options = {"loop": asyncio.get_running_loop(), **self._connection_options(), "for_waits": True}
+            seed = self._seed_for_waits(main)
+            self._waiting = main, acquire_connection(self._user, AsyncConnection, self.manager, seed, **options)
+            self._start_stats(self._waiting[1].core)
+        connection: AsyncConnection = self._waiting[1]
+        return connection
+
+    async def _wait_shared(self, plan: Many[Any]) -> Any:
+        connection, (sent, call) = self._get_wait_connection(), self._waiting_call(plan)
+        try:
+            await connection.perform(call, self._user)
+        except ConnectionRetired:
+            end_in_doubt(call)
+        return outcome_of(sent, call, connection.map, self.manager)
+
     async def _run(self, plan: Any) -> Any:
         """Run a plan and return its result."""
         kind = type(plan)
         if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
+        if kind is Many and plan.ack == wire.SHARED_WAIT:
+            return await self._wait_shared(plan)
         if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
@@ -423,10 +444,7 @@ class AsyncClient(
         if kind is WaitAny:
             return await self._wait_any(plan)
         if kind is Begin:
-            connection = self._get_connection()
-            sent = plan.plan if self.namespace is None else in_namespace(self.namespace, plan.plan)
-            call = call_of(sent, now_ms(), self._timeout_ms(sent.timeout_s))
-            return connection.begin(call, self._user)
+            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._user)
         if kind is Cancel:
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
@@ -434,7 +452,7 @@ class AsyncClient(
         return await self._run_procedure(plan)
 
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
-        connection = self._get_connection()
+        connection = self._get_wait_connection()
         if any(pending.connection is not connection for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
         await connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)

@@ -14,14 +14,18 @@ from textwrap import dedent
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import ack_level, read_op
+from zkv.client.namespaces import in_namespace
+from zkv.client.plans import Many
 from zkv.client.results import CallReport
 from zkv.client.transactions.decided import DecidedTransactions
+from zkv.client.translate import call_of
 from zkv.core import features
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.durations import Duration, seconds
 from zkv.core.locations import Location, checked_namespace, parse_location
 from zkv.core.operations import INCR_WITH_TTL, label_of
+from zkv.core.protocol import wire
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
 from zkv.errors import SettingError, UsageError, ZkvError
@@ -131,6 +135,8 @@ class ClientBase:
         self._numbers: Encoding = TYPED
         self._user = ConnectionUser()
         self._decided = DecidedTransactions(partial(_has_feature, self._user, features.HOME_FINISHES))
+        self._waiting: tuple[Any, Any] | None = None
+        """(the connection for calls, the connection for waits that belongs to it), once this client has waited."""
         self._local_cluster: Any = None
         """The `LocalCluster` that created this client, if any. This reference keeps the cluster alive."""
         self._stats_baselines: dict[int, Counter[str]] = {}
@@ -180,6 +186,20 @@ class ClientBase:
         """Return whether a node may run zkv 0.1: the cluster has not confirmed a feature that all later nodes have."""
         return any(INCR_WITH_TTL in host.core.state.gate.closed_ops for host in self._user.connections[-1:])
 
+    def _shares_waits(self) -> bool:
+        """Return whether the cluster is known to serve all waits through one long poll to each node."""
+        return _has_feature(self._user, features.SHARED_WAITS)
+
+    def _waiting_call(self, plan: Many[Any]) -> tuple[Many[Any], Call]:
+        """Return a plan for the connection for waits as it is sent, and its call. A shared wait may last for long."""
+        sent: Any = plan if self.namespace is None else in_namespace(self.namespace, plan)
+        timeout_ms = 1000 * sent.timeout_s if plan.ack == wire.SHARED_WAIT else self._timeout_ms(sent.timeout_s)
+        return sent, call_of(sent, now_ms(), timeout_ms)
+
+    def _seed_for_waits(self, main: BaseConnection) -> ClientCore | None:
+        """Return the core from which a new connection for waits takes its map, unless the cluster was gone."""
+        return None if self._waiting is not None and self._waiting[1].core.gone else main.core
+
     def _disconnect(self) -> None:
         self._user.leave()
         self._local_cluster = None
@@ -190,9 +210,11 @@ class ClientBase:
 
     def _collect_stats(self, core: ClientCore) -> dict[str, int]:
         """Return the result of `stats`."""
-        counts = core.counts
-        baseline = self._stats_baselines.get(core.client, counts)
-        return {name: counts[name] - baseline[name] for name in STAT_NAMES}
+        total: Counter[str] = Counter()
+        for used in (core,) if self._waiting is None else (core, self._waiting[1].core):
+            counts = used.counts
+            total += counts - self._stats_baselines.get(used.client, counts)
+        return {name: total[name] for name in STAT_NAMES}
 
     @contextmanager
     def _reporting(self, call: Call) -> Iterator[None]:

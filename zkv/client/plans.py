@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import wraps
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
@@ -216,6 +216,16 @@ class Cancel:
         self.pending = pending
 
 
+LONGEST_WAIT_S: Final = 600.0
+"""The longest timeout of a shared wait. One that its owner has forgotten ends after this time."""
+
+
+def as_shared_wait(plan: Many[T], wait_s: float) -> Many[T]:
+    """Make a WATCH or AWAIT wait through the long poll that all waits share (`zkv.core.client.waits`)."""
+    plan.ack, plan.timeout_s = wire.SHARED_WAIT, min(wait_s, LONGEST_WAIT_S)
+    return plan
+
+
 Step = (
     One[Any] | Many[Any] | FetchMap | Pause | Invoke | Protected | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
 )
@@ -233,6 +243,12 @@ class ClientIdentity(Protocol):
     timeout_s: float
 
 
+class WaitingClient(ClientIdentity, Protocol):
+    """What a wait needs of its client."""
+
+    def _shares_waits(self) -> bool: ...
+
+
 class Committer(ClientIdentity, Protocol):
     """What the commit of a transaction needs of its client."""
 
@@ -248,7 +264,7 @@ class PlanRunner(Committer, Protocol):
         """Execute a plan, and return its result. An asyncio client returns a coroutine."""
 
 
-class FullClient(PlanRunner, Protocol):
+class FullClient(PlanRunner, WaitingClient, Protocol):
     """What pipelines, watches and recipes need of their client, which is a `Client` or an `AsyncClient`."""
 
     _ack: int
@@ -256,7 +272,7 @@ class FullClient(PlanRunner, Protocol):
     _subscribe: bool
 
     def _timeout_ms(self, timeout_s: Duration | None) -> float: ...
-    def _get_connection(self) -> object: ...
+    def _get_wait_connection(self) -> object: ...
     def _wait_steps(self, wanted: Sequence[StoredKey], limit_s: float) -> Procedure[None]: ...
     def _call_collection(self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ...) -> Procedure[Any]: ...
     def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...

@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from zkv.client.arguments import checked_prefix
-from zkv.client.collections.calls import CollectionCalls
 from zkv.client.collections.factories import BlockingCollections
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
@@ -45,8 +44,9 @@ from zkv.client.scan import Scan, ScanOperations
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import check_call, run_blocking
-from zkv.client.translate import call_of, outcome_of
+from zkv.client.translate import call_of, end_in_doubt, outcome_of
 from zkv.client.watch import Watch
+from zkv.client.watching.first import FirstOperations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
@@ -71,7 +71,7 @@ class Client(
     ScanOperations,
     UpdateOperations,
     WaitOperations,
-    CollectionCalls,
+    FirstOperations,
     BlockingCollections,
     Blocking,
 ):
@@ -396,11 +396,40 @@ class Client(
             connection = self._connect(aside=aside)
         return connection
 
+    def _get_wait_connection(self) -> Connection:
+        """Return a usable connection for waits."""
+        main, options = self._get_connection(), self._connection_options
+
+        def connect(aside: int) -> Connection:
+            seed = self._seed_for_waits(main)
+            return acquire_connection(
+                self._user, Connection, self.manager, seed, **options(), aside=aside, for_waits=True
+            )
+
+        if self._waiting is None or self._waiting[0] is not self._connection or self._waiting[1].is_unusable:
+            self._waiting = self._connection, connect(0)
+            self._start_stats(self._waiting[1].core)
+        connection: Connection = self._waiting[1]
+        aside = 0
+        while connection.leader and connection.is_reentered():
+            connection = connect(aside := aside + 1)
+        return connection
+
+    def _wait_shared(self, plan: Many[Any]) -> Any:
+        connection, (sent, call) = self._get_wait_connection(), self._waiting_call(plan)
+        try:
+            connection.perform(call, self._user)
+        except ConnectionRetired:
+            end_in_doubt(call)
+        return outcome_of(sent, call, connection.map, self.manager)
+
     def _run(self, plan: Any) -> Any:
         """Run a plan in the calling thread and return its result."""
         kind = type(plan)
         if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
+        if kind is Many and plan.ack == wire.SHARED_WAIT:
+            return self._wait_shared(plan)
         if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = 1000 * self.timeout_s if plan.timeout_s is None else self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
@@ -434,10 +463,7 @@ class Client(
         if kind is WaitAny:
             return self._wait_any(plan)
         if kind is Begin:
-            connection = self._get_connection()
-            sent = plan.plan if self.namespace is None else in_namespace(self.namespace, plan.plan)
-            call = call_of(sent, now_ms(), self._timeout_ms(sent.timeout_s))
-            return connection.begin(call, self._user)
+            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._user)
         if kind is Cancel:
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
@@ -453,7 +479,7 @@ class Client(
             self._run(plan.undo(result))
 
     def _wait_any(self, plan: WaitAny) -> ShardMap:
-        connection = self._get_connection()
+        connection = self._get_wait_connection()
         if any(pending.connection is not connection for pending in plan.pending):
             raise Unavailable("connection closed with calls pending")
         connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)

@@ -42,6 +42,8 @@ HOME_FINISHES: Final = "home-finishes"
 """The home finishes the participants of a transaction as soon as it is committed, and a PREPARE may name `decided`."""
 FULL_COLLECTIONS: Final = "full-collections"
 """Nodes store sets and deques with gaps, and execute SERIES, READ_SERIES, and calls with a TTL or an operand."""
+SHARED_WAITS: Final = "shared-waits"
+"""Nodes execute the operation POLL."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -57,6 +59,7 @@ SUPPORTED: Final = frozenset(
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,
+        SHARED_WAITS,
         TRANSACTIONS,
         WAL_3,
     )

@@ -96,6 +96,12 @@ must be able to delete entries from a full node.
 DRAFTS: Final = 1024
 DRAFT_BYTES: Final = 64 * MIB
 """Number and size of the uncommitted changes of collections that a node keeps between the calls of transactions."""
+WAITS: Final = 50_000
+"""Keys and prefixes for which the clients of one process wait at once. A watch counts once for each node."""
+WAITING_CLIENTS: Final = 2 * CONNECTIONS
+SUBSCRIPTION_INTEREST_BYTES: Final = 32 * MIB
+INTEREST_TOTAL_BYTES: Final = 256 * MIB
+"""Memory of the shared waits of one client at a node, and of all clients."""
 
 
 class Limit(NamedTuple):
@@ -161,5 +167,7 @@ TABLE: Final = (
     Limit("Open transactions on one node", OPEN_TRANSACTION_BYTES, "bytes", "BUSY, with a retry delay"),
     Limit("Drafts of transactions on one node", DRAFTS, "", "the oldest is dropped, and its client sends it again"),
     Limit("Size of these drafts", DRAFT_BYTES, "bytes", "the oldest is dropped, and its client sends it again"),
+    Limit("Waits of one process", WAITS, "", "UsageError"),
+    Limit("Waits at one node; a client may use an eighth", INTEREST_TOTAL_BYTES, "bytes", "further ones poll"),
     Limit("File descriptors reserved for other uses", RESERVED_DESCRIPTORS, "", "the newest connection is closed"),
 )

@@ -219,11 +219,12 @@ Kind = Literal[
     "dump control",
     "watch",
     "wait",
+    "poll",
     "step",
     "collection",
     "queue list",
 ]
-_SHARD_READ_KINDS: Final = ("scan", "multi-shard scan", "dump control", "watch", "queue list")
+_SHARD_READ_KINDS: Final = ("scan", "multi-shard scan", "dump control", "watch", "poll", "queue list")
 
 
 class Operation(NamedTuple):
@@ -533,7 +534,9 @@ READ_SERIES: Final = add(
 ALL_SERIES: Final = frozenset((SERIES, READ_SERIES))
 PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT}
 """Operations whose values hold further operations."""
-LONG_POLLS: Final = frozenset((WATCH, AWAIT))
+POLL: Final = add(42, "poll", kind="poll", value=True, result="the interests that fired", feature=features.SHARED_WAITS)
+"""The long poll that all waits of a client at one node share (`zkv.core.protocol.waits`)."""
+LONG_POLLS: Final = frozenset((WATCH, AWAIT, POLL))
 
 
 def label_of(op: int) -> str:

@@ -129,7 +129,14 @@ REQUIRED_COUNTERS: Final = (
         op_counter(op)
         for op in operations.TABLE
         if op
-        not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW, operations.QUEUES)
+        not in (
+            *limiter_run.OPS,
+            *transaction_run.OPS,
+            *operations.DUMP_CONTROL,
+            operations.RENEW,
+            operations.QUEUES,
+            operations.POLL,
+        )
     ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""

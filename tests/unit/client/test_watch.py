@@ -59,6 +59,9 @@ class FakeFrontEnd:
         self.pauses: list[float] = []
         self.cancelled: list[Any] = []
 
+    def _shares_waits(self) -> bool:
+        return False
+
     def begin(self, plan: Many[Any], timeout_ms: float = 2000.0) -> Call:
         call = self.harness.core.submit(call_of(plan, self.harness.now_ms, timeout_ms))
         self.harness.step()

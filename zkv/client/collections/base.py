@@ -49,6 +49,8 @@ class CollectionOperations:
 
     _PREFIX: ClassVar[str]
     """The prefix of its verbs."""
+    _IS_POPPED: ClassVar[bool] = True
+    """Whether an item goes to one client, so that those that wait for one form a line."""
 
     def __init__(self, owner: CollectionOwner, name: Key, *, ttl_s: Duration | None = None) -> None:
         self.name = name
@@ -91,6 +93,13 @@ class CollectionOperations:
             return call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), convert=convert, ttl_ms=self._ttl_ms)
         steps = self._call(verb, *arguments)
         return steps if convert is None else _converted(steps, convert)
+
+    def _item_call_steps(self, *after: Any) -> Procedure[Sequence[Any]]:
+        """Return the call whose result tells `wait_any` whether there is an item."""
+        if after:
+            raise UsageError(f"only a stream can be waited for together with an id, not {self!r}")
+        yield from ()
+        return (f"{self._PREFIX}.length",)
 
     def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
         return parts_of(items, most) if items or not self._ttl_ms else (items,)

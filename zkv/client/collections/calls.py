@@ -4,12 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgpack import ExtType
 
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import ClientIdentity, FetchMap, Many, One, Procedure, Protected, Step
+from zkv.client.plans import (
+    ClientIdentity,
+    FetchMap,
+    Many,
+    One,
+    Procedure,
+    Protected,
+    Step,
+    WaitingClient,
+    as_shared_wait,
+)
 from zkv.client.results import StoredKey
 from zkv.client.translate import call_error, rejection_of
 from zkv.core import operations
@@ -100,10 +110,11 @@ def has_item(poll: Call) -> bool:
     return bool(poll.columns()[0][0])
 
 
-def await_plan(client: ClientIdentity, key: StoredKey, shards: int, wait_s: float) -> Many[bool]:
+def await_plan(client: WaitingClient, key: StoredKey, shards: int, wait_s: float) -> Many[bool]:
     """Return a long poll whose result says whether a deque or queue may have an item.
 
-    It ends with an item or after about `wait_s`, but lasts at most ten seconds.
+    It ends with an item or after about `wait_s`, but may end sooner. A very short one is a request of its own, so that
+    it lasts until the node has answered.
     """
 
     def finish(call: Call, _: ShardMap) -> bool:
@@ -115,7 +126,36 @@ def await_plan(client: ClientIdentity, key: StoredKey, shards: int, wait_s: floa
     allowed_ms = max(1000, 1000 * client.timeout_s - wire.AWAIT_MARGIN_MS)  # a cluster can refuse longer timeouts
     timeout_s = (min(1000 * wait_s, wire.IDLE_POLL_MS, allowed_ms) + wire.AWAIT_MARGIN_MS) / 1000
     shard = shard_of(stored_key(client.namespace, key), shards)
-    return Many(operations.AWAIT, [key], finish, timeout_s=timeout_s, shards=[shard])  # `shards`: a request of its own
+    plan = Many(operations.AWAIT, [key], finish, timeout_s=timeout_s, shards=[shard])  # `shards`: a request of its own
+    return as_shared_wait(plan, wait_s) if 1000 * wait_s > wire.AWAIT_MARGIN_MS and client._shares_waits() else plan
+
+
+class Change(NamedTuple):
+    """The state of a key after a wait for its change."""
+
+    version: int
+    result: Any
+    is_known: bool
+    """False after a failover or another doubt. The key may then be unchanged, and the caller must read it."""
+    observed_s: float
+    """When the result arrived, by `now_s`."""
+
+
+def change_plan(
+    client: ClientIdentity, key: StoredKey, shards: int, version: int, call: Sequence[Any] | None, wait_s: float
+) -> Many[Change | None]:
+    """Return the shared wait of `CollectionCalls._await_change`."""
+
+    def finish(done: Call, _: ShardMap) -> Change | None:
+        if done.failures:
+            raise call_error(done, client.manager)
+        (has_fired,), (changed,), *_others = done.columns()
+        if changed is None:
+            return Change(version, None, False, now_s()) if has_fired else None
+        return Change(changed.version, changed.packed and wire.unpack(changed.packed), True, changed.received_ms / 1000)
+
+    shard, wanted = shard_of(stored_key(client.namespace, key), shards), (version, call and wire.pack(call))
+    return as_shared_wait(Many(operations.AWAIT, [key], finish, values=[wanted], shards=[shard]), wait_s)
 
 
 class CollectionCalls:
@@ -124,6 +164,10 @@ class CollectionCalls:
     manager: str
     namespace: str | None
     timeout_s: float
+
+    def _shares_waits(self) -> bool:
+        """Return whether the cluster is known to serve all waits through one long poll to each node."""
+        return False
 
     def _on_partial_failure(self, error: ZkvError) -> None:
         """Record that an operation fails after a part of it has been executed."""
@@ -150,3 +194,15 @@ class CollectionCalls:
             if (wait_s := until_s - now_s()) <= 0:
                 return False
         return True
+
+    def _await_change(
+        self, key: StoredKey, version: int, call: Sequence[Any] | None, wait_s: float
+    ) -> Procedure[Change | None]:
+        """Wait until `key` no longer has `version`, which is 0 if it is missing. Return None if it has not changed.
+
+        The primary then evaluates `call`, which must only read. Equal waits of one process share their request and its
+        result. The wait lasts up to `wait_s`, but at most `LONGEST_WAIT_S`.
+        """
+        shard_map: ShardMap = yield FetchMap(None)
+        change: Change | None = yield change_plan(self, key, len(shard_map.shards), version, call, wait_s)
+        return change

@@ -50,7 +50,7 @@ class FeedWatch(WatchOperations):
         self._allow_idle_polls = client._subscribe  # without map updates, only a timeout reveals a failed node
 
     def _max_wait_s(self) -> float:
-        if self._backoff or self._unpolled:
+        if self._backoff or self._unpolled or self._only_shares_waits():
             return super()._max_wait_s()
         return IDLE_CHECK_S if all(poll.is_idle_poll for poll in self._polls.values()) else CHECK_S
 
@@ -65,6 +65,8 @@ class FeedWatch(WatchOperations):
 
     def catch_up_steps(self) -> Generator[Step, Any, None]:
         """Fetch all events that were committed before this call. Raise WatchLost if that is not possible."""
+        for poll in list(self._polls.values()):
+            self._advance_silently(poll)
         shards = list(self._watched_shards(len(self._tokens)))
         for _ in range(MAX_CATCH_UP_ROUNDS):
             if (yield FetchMap(None)).cluster != self._cluster:

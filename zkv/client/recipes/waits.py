@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
 from zkv.client.arguments import checked_keys
 from zkv.client.events import events_of, tokens_plan, watch_plan
 from zkv.client.namespaces import stored_key, user_key
-from zkv.client.plans import FetchMap, Many, Pause, Step, operation
+from zkv.client.plans import FetchMap, Many, Pause, Step, as_shared_wait, operation
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error
 from zkv.core import operations
@@ -32,6 +32,7 @@ class WaitOperations:
     manager: str
     namespace: str | None
     timeout_s: float
+    _shares_waits: Callable[[], bool]
 
     @operation
     def wait(
@@ -67,18 +68,21 @@ class WaitOperations:
                 what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
                 raise TimedOut(f"{what} not exist after {limit_s:g} s: {names}", outcome_unknown=False)
             try:
-                found = yield from self._find_steps(list(missing), watched, min(left_s, self.timeout_s))
+                found = yield from self._find_steps(list(missing), watched, left_s)
             except TimedOut:
                 continue  # the loop checks whether the overall deadline has passed too
             for key in found:
                 del missing[key]
 
     def _find_steps(
-        self, missing: list[StoredKey], watched: _KeyWatch, timeout_s: float
+        self, missing: list[StoredKey], watched: _KeyWatch, left_s: float
     ) -> Generator[Step, Any, list[StoredKey]]:
         """Return those of the `missing` keys that exist or are written during one long poll."""
+        timeout_s = min(left_s, self.timeout_s)
         if watched.tokens is not None:
-            found = yield watched.plan(missing, self.manager, timeout_s)
+            plan = watched.plan(missing, self.manager, timeout_s)
+            is_shared = not watched.is_in_doubt and timeout_s >= MIN_LONG_POLL_S and self._shares_waits()
+            found = yield as_shared_wait(plan, left_s) if is_shared else plan
             if not found and timeout_s < MIN_LONG_POLL_S:
                 yield Pause(min(timeout_s, POLL_S))  # nodes reply at once to such a short poll
             return list(found)
@@ -110,6 +114,8 @@ class _KeyWatch:
     def __init__(self) -> None:
         self.has_checked = False
         """Whether the keys have been checked once."""
+        self.is_in_doubt = False
+        """Whether the last shared wait has asked for an ordinary request."""
         self.shards: dict[StoredKey, int] = {}
         self.tokens: dict[StoredKey, int] | None = None
         """Key -> watch token.
@@ -148,6 +154,7 @@ class _KeyWatch:
         created: list[StoredKey] = []
         gone = False
         versions, values, statuses, _ = call.columns()
+        self.is_in_doubt = wire.NOT_READY in statuses
         for index, keys in enumerate(requested):
             if index in call.failures:
                 continue

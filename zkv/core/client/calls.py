@@ -184,6 +184,10 @@ class Call:
         versions, values, statuses, sources = self._allocated_columns()
         statuses[position], versions[position], values[position], sources[position] = result
 
+    def store_columns(self, versions: Sequence[int], values: Sequence[Any], statuses: Sequence[int]) -> None:
+        """Store the results of all operations, which no single node has sent."""
+        self._columns = versions, values, statuses, [0] * self.count
+
     def store_successes(
         self, positions: Sequence[int], new_versions: Sequence[int], new_values: Sequence[Any] | None, sender: int
     ) -> None:

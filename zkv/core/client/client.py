@@ -38,6 +38,7 @@ from zkv.core.client.sending import Sender
 from zkv.core.client.state import ClientState
 from zkv.core.client.turns import Turns
 from zkv.core.client.unanswered import Unanswered
+from zkv.core.client.waits.waits import Waits
 from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
@@ -83,6 +84,7 @@ class ClientCore:
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
         self.send_fast, self.receive_fast = self.fast_path.send_call, self.fast_path.receive_call
         self.turns = Turns(self.state, self.router, self.calls, self._admit, self.submit)
+        self.waits = Waits(self.state, self.submit, self.abandon)
         self._next_wake_ms = 0.0
         self.gone = False
         """Whether the whole cluster is gone. A core is tied to one cluster, so the runtime then needs a new one."""
@@ -131,6 +133,11 @@ class ClientCore:
         return self.state.finished
 
     @property
+    def calls_of_users(self) -> list[Call]:
+        """The unfinished calls that the runtime has submitted, which the polls of `waits` are not."""
+        return [*(call for call in self.calls if call.op != operations.POLL), *self.waits.calls]
+
+    @property
     def counts(self) -> Counter[str]:
         """Counters of requests, operations, retries and hedged reads."""
         counts = self.state.counts.copy()  # in one operation, because another thread may be adding a counter
@@ -145,6 +152,9 @@ class ClientCore:
 
     def submit(self, call: Call) -> Call:
         """Start a call. Its requests are sent by the next `step`."""
+        if call.ack == wire.SHARED_WAIT:
+            self.waits.add(call)
+            return call
         self._admit(call)
         primaries, op, gate = self.router.primaries, call.op, self.state.gate
         plain = type(op) is int and op not in operations.REPLICA_READS and op not in gate.closed_ops
@@ -218,7 +228,9 @@ class ClientCore:
         """Fail a call whose caller was interrupted, and retry none of its operations."""
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
-        if not call.done:
+        if call in self.waits.calls:
+            self.waits.fail([call], Failure(TIMED_OUT, "abandoned by the caller", unknown=False))
+        elif not call.done:
             self._fail(call, lambda shard, _, unknown: Failure(TIMED_OUT, "abandoned by the caller", unknown, shard))
         self.calls.pop(call, None)
 
@@ -230,7 +242,19 @@ class ClientCore:
         for call in [call for call in self.calls if not call.done]:
             self._fail(call, lambda shard, _, unknown: Failure(kind, reason, unknown, shard))
             self.calls.pop(call, None)
+        if self.waits.is_active:
+            self.waits.fail(self.waits.calls, Failure(kind, reason, unknown=False))
+            self._hide_polls()
         self.liveness.reset()
+
+    def _hide_polls(self) -> None:
+        self.state.finished[:] = [call for call in self.state.finished if call.op != operations.POLL]
+
+    def inherit(self, other: ClientCore) -> None:
+        """Start with the map and the features that another core has, so that this one works without the manager."""
+        self.state.gate.learn(other.state.gate.enabled, self.state.now_ms, undecided=True)
+        self.liveness.map_endpoint = other.map_endpoint
+        self._install(other.map)
 
     def _fail(self, call: Call, make_failure: Callable[[int | None, Batch | None, bool], Failure]) -> None:
         """Fail the unfinished operations of a call with `make_failure(shard, batch, unknown)`.
@@ -293,6 +317,8 @@ class ClientCore:
         state.tick_due = False
         if should_tick:
             self.sender.tick()
+        if has_waits := self.waits.is_active:
+            self.waits.step()
         if self._unrouted:
             self._route()
         if self.releases.due:
@@ -306,6 +332,9 @@ class ClientCore:
             self.calls.pop(call, None)
         out, state.out = state.out, []
         deadline_ms = self._deadline_ms if self.calls else float("inf")
+        if has_waits:
+            self._hide_polls()
+            deadline_ms = min(deadline_ms, self.waits.next_ms())
         self._next_wake_ms = now_ms if has_more else max(now_ms + 1.0, min(state.due_ms, deadline_ms))
         return self._fragments.outgoing(out, now_ms)
 
@@ -555,6 +584,7 @@ class ClientCore:
         self.unanswered.unavailable = failure_outcome.unavailable_shards(new)
         self.router.follow_map()
         self.sender.follow_map()
+        self.waits.follow_map(old)
         if self.pending_peers.awaited:
             self.pending_peers.keep_only(
                 {MANAGER, *(boot for boot, member in new.members.items() if member.state == UP)}

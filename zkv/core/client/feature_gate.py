@@ -22,7 +22,7 @@ class FeatureGate:
     """The operations that one client may not send yet."""
 
     def __init__(self) -> None:
-        self._enabled: frozenset[str] = frozenset()
+        self.enabled: frozenset[str] = frozenset()
         self.closed_ops = frozenset(operations.FEATURE_OF)
         """The operations that need, or can carry, a feature that is not known to be enabled."""
         self.holds_tuples = True
@@ -35,24 +35,24 @@ class FeatureGate:
 
         A manager that has lost its state lists none for a while. It is then `undecided`, and calls keep waiting.
         """
-        if not enabled <= self._enabled:
-            self._enabled |= enabled
-            self.closed_ops = frozenset(op for op in self.closed_ops if not _may_need(op) <= self._enabled)
+        if not enabled <= self.enabled:
+            self.enabled |= enabled
+            self.closed_ops = frozenset(op for op in self.closed_ops if not _may_need(op) <= self.enabled)
         self.holds_tuples &= features.TRANSACTIONS not in enabled
         if not undecided:
             self._learned_ms = now_ms
 
     def has(self, feature: str) -> bool:
         """Return whether a feature is known to be enabled."""
-        return feature in self._enabled
+        return feature in self.enabled
 
     def missing(self, call: Call) -> str | None:
         """Return a feature that the call needs and that is not known to be enabled, or None."""
         for op in sorted(self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)):
-            if operations.FEATURE_OF[op] not in self._enabled:
+            if operations.FEATURE_OF[op] not in self.enabled:
                 return operations.FEATURE_OF[op]
             for packed, ttl_ms in zip(call.values or (), call.ttls or repeat(0), strict=False):
-                if lacking := features_within(op, packed, ttl_ms) - self._enabled:
+                if lacking := features_within(op, packed, ttl_ms) - self.enabled:
                     return min(lacking)
         # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.
         return features.TRANSACTIONS if self.holds_tuples and call.shards is None and any_special(call.keys) else None

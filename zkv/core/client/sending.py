@@ -249,7 +249,7 @@ class Sender:
         if len(body) + wire.HEADER.size > wire.SMALL_BYTES:
             attempt.large, attempt.timeout_ms = True, ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8)
         is_idle_watch = attempt.op == operations.WATCH and batch.ack == wire.WATCH_IDLE_POLL and attempt.number == 1
-        if is_idle_watch or attempt.op == operations.AWAIT:
+        if is_idle_watch or attempt.op in (operations.AWAIT, operations.POLL):
             attempt.timeout_ms += min(wire.IDLE_POLL_MS, deadline_ms - state.now_ms)
         attempt.timeout_ms += len(body) // 2**20 * MIB_MS
         if direct is None or len(body) + wire.HEADER.size > DIRECT_BYTES:

@@ -14,6 +14,7 @@
 - `serving/`: client requests, from validation and deduplication to the reply.
 - `replication/`: primary, backup, leases, takeover and backfill.
 - `transactions/`: the steps of transactions, the requests that wait for locks, and the cleanup after dead clients.
+- `waits/`: the one long poll of each client that waits for something.
 - `collections/`: hashes, deques, sets, sorted sets and work queues.
 - `storage/`: entries, expiration and the memory limit.
 - `eviction/`: the choice of the entries to evict.

@@ -163,6 +163,8 @@ ACK_PRIMARY: Final = 2
 WATCH_NO_WAIT: Final = ACK_PRIMARY
 """As the `ack` of a WATCH: reply without waiting for events."""
 WATCH_IDLE_POLL: Final = 3
+SHARED_WAIT: Final = 4
+"""As the `ack` of a client's WATCH or AWAIT: it is not sent, but waits through a POLL (`zkv.core.client.waits`)."""
 IDLE_POLL_MS: Final = 10_000.0
 """How long the first attempt of a WATCH with the `ack` WATCH_IDLE_POLL waits. It does not prevent idle mode."""
 AWAIT_MARGIN_MS: Final = 50.0

@@ -68,7 +68,7 @@ class Poller:
         # The alarm is set up first, so that a change either is seen below or ends the wait.
         self._awaited = frozenset()
         self._changed.clear()
-        self._alarm = self._kv._get_connection().alarm(self._kv._user)
+        self._alarm = self._kv._get_wait_connection().alarm(self._kv._user)
         sources = self._awaited = frozenset(source for source in self._sources if not source.is_ready)
         if self._closed.is_set():
             return

@@ -161,6 +161,8 @@ class AsyncConnection(BaseConnection):
         """Abandon a call whose result is no longer wanted."""
         if not call.done:
             self.core.abandon(call)
+            if self.for_waits and not (self._closed or self._loop.is_closed()):
+                self._schedule()  # tell the node, so that the wait leaves its line
 
     async def wait_any(self, pending: Sequence[AsyncPendingCall], timeout_ms: float, user: ConnectionUser) -> None:
         """Wait until one of the calls is done or abandoned, or the timeout expires. Cancelling the wait does not cancel
@@ -245,7 +247,7 @@ class AsyncConnection(BaseConnection):
 
     def _fail_calls(self, text: str, cause: BaseException | None = None) -> None:
         self._wake_answered()
-        for call in (*self.core.calls, *self.core.finished, *self.gathering.values()):
+        for call in (*self.core.calls_of_users, *self.core.finished, *self.gathering.values()):
             for waiter in [row[WAITER] for row in call.rows] if type(call) is Turn else [call.waiter]:
                 if not waiter.done():
                     failure = Unavailable(text, outcome_unknown=True)
@@ -315,7 +317,7 @@ class AsyncConnection(BaseConnection):
         step.
         """
         due_ms = self.core.next_wake_ms
-        if self._scheduled or not self.core.calls:
+        if self._scheduled or not (self.core.calls or self.core.waits.is_active):
             return
         is_frozen = timers.is_time_replaced()
         if self._timer is not None:
@@ -328,7 +330,7 @@ class AsyncConnection(BaseConnection):
 
     def _on_timer(self) -> None:
         self._timer = None
-        if self.core.calls:
+        if self.core.calls or self.core.waits.is_active:
             self._schedule()
 
     def remove_user(self, user: ConnectionUser) -> None:
@@ -338,7 +340,7 @@ class AsyncConnection(BaseConnection):
             for turn in (*self.gathering.values(), *turns.running):
                 if any(row[USER] is user for row in turn.rows):
                     turns.split(turn)
-            for call in [call for call in self.core.calls if call.user is user]:
+            for call in [call for call in self.core.calls_of_users if call.user is user]:
                 self._abandon(call)
                 if not call.waiter.done():
                     call.waiter.set_exception(

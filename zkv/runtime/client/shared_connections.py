@@ -40,6 +40,8 @@ FRESH_MS: Final = 500.0
 """Probe results older than this are ignored."""
 RELEASE_WAIT_MS: Final = 250.0
 """The longest time for which closing a client waits until the nodes confirm the release of its results."""
+UNSUBSCRIBED_POLL_MS: Final = 2000.0
+"""The timeout of shared polls without broadcasts of the map."""
 NO_DESCRIPTORS: Final = (
     "cannot connect: this process has no file descriptors left; close unused files or raise the limit with `ulimit -n`"
 )
@@ -60,7 +62,7 @@ class ConnectionUser:
     def __init__(self) -> None:
         self.closed = False
         self.connections: list[BaseConnection] = []
-        """The connections on which this user is registered."""
+        """The connections on which this user is registered. Those for waits come first."""
 
     def leave(self) -> None:
         """Leave all connections permanently. Calls in flight fail with ClosedError."""
@@ -80,10 +82,22 @@ class BaseConnection:
 
     `hedging` and `sticky` are passed to `ClientCore`. `secret` is the path of the secret file, or empty if there is
     none, and `role` is the role in which to authenticate (see `Keyring`).
+
+    A client waits on a second connection, which is `for_waits`. A long poll on the first would keep its other calls off
+    the fast path, and would make their threads hand over to one that waits. `seed` is the core of the first.
     """
 
     def __init__(
-        self, manager: str, *, subscribe: bool, hedging: bool, sticky: bool, secret: str = "", role: str = CLIENT
+        self,
+        manager: str,
+        *,
+        subscribe: bool,
+        hedging: bool,
+        sticky: bool,
+        secret: str = "",
+        role: str = CLIENT,
+        for_waits: bool = False,
+        seed: ClientCore | None = None,
     ) -> None:
         self.links = Links(
             sockets.process_context(), manager, Keyring(secret, role) if secret else None, detect_breaks=True
@@ -95,6 +109,9 @@ class BaseConnection:
             hedging=hedging,
             sticky=sticky,
         )
+        self.for_waits = for_waits
+        if not subscribe:
+            self.core.waits.poll_timeout_ms = UNSUBSCRIBED_POLL_MS
         self.users: dict[ConnectionUser, None] = {}
         self.failed = False
         """Whether the connection is known to be unusable, because an exception interrupted a step, its cluster no
@@ -113,6 +130,8 @@ class BaseConnection:
         """
         self._probe_results: deque[tuple[int, Diagnosis, float]] = deque()
         """Results of finished probes, as (peer, diagnosis, time)."""
+        if seed is not None and seed.map.version:
+            self.core.inherit(seed)
         _connections.add(self)
 
     @property
@@ -135,7 +154,7 @@ class BaseConnection:
 
     def add_user(self, user: ConnectionUser) -> bool:
         """Add a user unless the connection is unusable or retiring. Return whether the user was added."""
-        user.connections.append(self)
+        user.connections.insert(0 if self.for_waits else len(user.connections), self)
         self.users[user] = None
         if not self.is_unusable and not self.retiring:
             return True
@@ -329,16 +348,18 @@ def open_connection(kind: type[H], manager: str, **options: Any) -> H:
         raise UsageError(f"invalid endpoint {manager!r} ({error.strerror}): use tcp://HOST:PORT") from error
 
 
-def acquire_connection(user: ConnectionUser, kind: type[H], manager: str, **options: Any) -> H:
+def acquire_connection(
+    user: ConnectionUser, kind: type[H], manager: str, seed: ClientCore | None = None, **options: Any
+) -> H:
     """Add a user to the shared connection with these options, opening it if necessary, and return the connection.
 
     Raises the same errors as `open_connection`.
     """
-    name = (kind, manager, *options.values())
+    name = (kind, manager, *options.items())
     while True:
         connection = _shared.get(name)
         if connection is None:
-            new = open_connection(kind, manager, **options)
+            new = open_connection(kind, manager, seed=seed, **options)
             connection = _shared.setdefault(name, new)  # atomic, so only one of several threads wins
             if connection is not new:
                 new.close()

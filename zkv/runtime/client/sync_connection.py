@@ -26,6 +26,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Sequence
+from itertools import islice
 from typing import Any, Final
 
 from zkv.core import operations
@@ -52,6 +53,8 @@ TOO_MANY_CALLS: Final = (
 )
 RECHECK_S: Final = 0.25
 """Interval at which a sleeping thread checks for a lost wakeup."""
+RECHECK_THREADS: Final = 32
+"""The interval grows by `RECHECK_S` for each this many sleeping threads, so that they cost nothing together."""
 GRACE_MS: Final = 2000.0
 """A thread abandons its own call if the call is still unfinished this long after its deadline."""
 MANY_CALLS_POLL_MS: Final = 1
@@ -65,7 +68,7 @@ STALE_MS: Final = 20.0
 class PendingCall:
     """The handle of a call that is queued, in flight or done."""
 
-    __slots__ = ("abandoned", "call", "connection", "submitted", "user")
+    __slots__ = ("abandoned", "call", "connection", "submitted", "user", "watcher")
 
     def __init__(self, connection: Connection, user: ConnectionUser, call: Call | None) -> None:
         self.connection = connection
@@ -76,6 +79,8 @@ class PendingCall:
         """Whether the leader has passed the call to the core."""
         self.abandoned = False
         """Whether the caller has abandoned the call."""
+        self.watcher: _Watcher | None = None
+        """The thread that is waiting for a pending call."""
 
     @property
     def done(self) -> bool:
@@ -172,6 +177,8 @@ class Connection(BaseConnection):
         self._polled_ms = float("-inf")
         """Time of the last step."""
         self._closing = False
+        self._many_calls = CALLS_LIMIT if self.for_waits else MANY_CALLS
+        """Waits get no replies that would wake the leader, however many there are."""
         self._sockets_closed = False
         self._wakeups_fd = self._wakeups.fileno()
         self._wakeups.setblocking(False)
@@ -288,9 +295,11 @@ class Connection(BaseConnection):
         Unavailable if the connection becomes unusable. The calls are lost in both cases.
         """
         self._check_admission()
-        if any(pending_call.done for pending_call in pending):
-            return
         watcher = _Watcher(self, user, pending, now_ms() + timeout_ms)
+        for pending_call in pending:
+            pending_call.watcher = watcher
+        if any(pending_call.done or pending_call.abandoned for pending_call in pending):
+            return
         try:
             try:
                 self._watchers[watcher] = None
@@ -314,8 +323,8 @@ class Connection(BaseConnection):
             if not pending_call.abandoned:
                 pending_call.abandoned = True
                 self._inbox.append(pending_call)
-        for watcher in list(self._watchers):
-            watcher.wake()
+            if pending_call.watcher is not None:
+                pending_call.watcher.wake()
         if self._polling:
             self._wake_leader()
 
@@ -356,7 +365,7 @@ class Connection(BaseConnection):
             # From here on, a thread that adds a call to the inbox wakes the leader, unless MANY_CALLS are in flight.
             # Calls that are already in the inbox would not wake it, so do not block if there are any.
             wait_ms = 0 if self._inbox or timeout_ms <= 0 or self.links.direct.changes else int(timeout_ms) + 1
-            if len(self._waiters) >= MANY_CALLS:
+            if len(self._waiters) >= self._many_calls:
                 wait_ms = min(wait_ms, MANY_CALLS_POLL_MS)
             events = self.links.poller.poll(wait_ms)
             self._polling = False
@@ -375,9 +384,8 @@ class Connection(BaseConnection):
             waiter = self._waiters.pop(call, None)
             if waiter is not None:
                 waiter.wake()
-            elif self._pending.pop(call, None) is not None:
-                for watcher in list(self._watchers):
-                    watcher.wake()
+            elif (pending_call := self._pending.pop(call, None)) is not None and pending_call.watcher is not None:
+                pending_call.watcher.wake()
         self._in_step = False
 
     def _submit(self, pending_call: PendingCall) -> None:
@@ -418,6 +426,11 @@ class Connection(BaseConnection):
             waiter.abandoned = True
             self._inbox.append(waiter)  # so that the leader removes the call from the core
         if self.leader.get(0) is not waiter:
+            if self.for_waits and not self.leader:  # the last leader may have chosen this thread as its successor
+                for other in (*self._first_sleeper(), *list(self._watchers)[:1]):
+                    other.wake()
+            elif self.for_waits and waiter.abandoned:
+                self._wake_leader()
             waiter.has_left = True
             return
         if self._in_step:
@@ -427,12 +440,12 @@ class Connection(BaseConnection):
             self._close_sockets()
             sleepers = [*self._waiters.values(), *_waiters_in(self._inbox), *list(self._watchers)]
         else:
-            sleepers = [
-                pending_call
-                for pending_call in list(self._waiters.values())
-                if not pending_call.done and not pending_call.abandoned
-            ][:1]
+            sleepers = self._first_sleeper()
         self._hand_over(waiter, sleepers)
+
+    def _first_sleeper(self) -> list[_Waiter]:
+        """Return a thread whose call is in flight, if there is one."""
+        return list(islice((other for other in list(self._waiters.values()) if not (other.done or other.abandoned)), 1))
 
     def _hand_over(self, waiter: _Waiter, sleepers: Sequence[_Waiter] = ()) -> None:
         """Release the leadership, and wake `sleepers` and a possible successor."""
@@ -449,17 +462,19 @@ class Connection(BaseConnection):
     # --- the followers -------------------------------------------------------------------------------------------
 
     def _sleep(self, waiter: _Waiter) -> None:
-        """Sleep until the results arrive or the leader hands over, for at most `RECHECK_S`."""
+        """Sleep until the results arrive or the leader hands over, or it is time to check for a lost wakeup."""
         self._check_usable(waiter)
-        if self._polling and waiter.needs_submit and len(self._waiters) < MANY_CALLS:
+        if self._polling and waiter.needs_submit and len(self._waiters) < self._many_calls:
             self._wake_leader()
         left_ms = waiter.deadline_ms - now_ms()
+        sleepers = len(self._waiters) + len(self._watchers) if self.for_waits else 0
+        recheck_s = RECHECK_S * (1 + sleepers // RECHECK_THREADS)
         if isinstance(waiter, _Watcher):
-            waiter.signal.acquire(timeout=min(RECHECK_S, max(left_ms, 0.0) / 1000))
+            waiter.signal.acquire(timeout=min(recheck_s, max(left_ms, 0.0) / 1000))
             return
         if left_ms < -GRACE_MS:
             raise TimedOut("the call did not finish by its deadline")
-        waiter.signal.acquire(timeout=RECHECK_S)
+        waiter.signal.acquire(timeout=recheck_s)
 
     def request_step(self) -> None:
         """Wake the leader, so that it runs a step."""

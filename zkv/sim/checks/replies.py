@@ -71,7 +71,7 @@ class ReplyChecker:
         cluster_ms = core.state.cluster_ms if earlier is None else earlier.cluster_ms
         # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
         # That to an AWAIT has no data: it only prompts the client to try a pop.
-        leased = () if op in (operations.GET_STALE, operations.WATCH, operations.SURVEY, operations.AWAIT) else of
+        leased = () if op in (operations.GET_STALE, operations.SURVEY, *operations.LONG_POLLS) else of
         newest = list(map(self._commits.newest_version, leased, keys)) if shows and not batch else ()
         newest = () if op == operations.RANGE else newest  # its key is only a bound
         self._requests[route, number, attempt] = SeenRequest(

@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any, Final
 
 import zkv.client.watch
+import zkv.client.watching.polls
 import zkv.core.client.client
 import zkv.runtime.client.sync_connection
 from zkv import AsyncClient, Client, ClosedError, TimedOut, UsageError
@@ -173,7 +174,9 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
         kv.put("key", 1)
         events = kv.watch("key")
         written = [writer.put("key", 1).version for _ in range(3)]
-        line = Line(number, RUNTIME | {zkv.client.watch.__file__}, KeyboardInterrupt())
+        line = Line(
+            number, RUNTIME | {zkv.client.watch.__file__, zkv.client.watching.polls.__file__}, KeyboardInterrupt()
+        )
         seen = []
         try:
             with line:

@@ -1,4 +1,4 @@
-"""Wait for a job in any of several queues, with one long poll for each."""
+"""Wait for a job in any of several queues, with a pending wait for each."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _poll_steps(
 ) -> Generator[Step, Any, list[WorkQueue]]:
     """Return the queues that have a ready job. Return none at `until_s`, on an alarm, or when a poll has ended."""
     client, started_s = queues[0]._client, now_s()
-    shards, connection = len((yield FetchMap(None)).shards), client._get_connection()
+    shards, connection = len((yield FetchMap(None)).shards), client._get_wait_connection()
     for queue in queues:
         poll = _POLLS.get(queue)
         if not poll or poll.until_s <= now_s() or poll.pending.connection is not connection:
@@ -87,8 +87,9 @@ def _poll_steps(
         for queue in ended:
             poll = polls.pop(queue)
             del _POLLS[queue]
-            is_certain = poll.started_s == started_s and poll.pending.call.done and not poll.pending.call.failures
-            if has_item(poll.pending.call) if is_certain else (yield from queue._count_steps())["ready"]:
+            call = poll.pending.call
+            is_certain = poll.started_s == started_s and not call.failures and not any(call.columns()[2])
+            if has_item(call) if is_certain else (yield from queue._count_steps())["ready"]:
                 ready.append(queue)
         if ready or any(alarm.abandoned for alarm in alarms):
             return ready

@@ -1,16 +1,20 @@
-"""Hold the long polls (AWAIT) of clients that wait for an item in a deque or a ready job in a queue.
+"""Keep the lines of the clients that wait for an item in a collection or a ready job in a queue.
 
-The reply is only a hint: its version is 1 if a pop is worth trying, and 0 if the poll has merely timed out. A poll
-therefore needs no lease and does not end idle mode.
+A waiter is a shared wait (`zkv.core.node.waits`) or a long poll of its own (AWAIT). It gets only a hint that a pop is
+worth trying, and so needs no lease and does not end idle mode.
 
-The primary wakes as many waiters as there are items, in their order of arrival. It is not told when a wait is cancelled
-or a client dies, so a woken client may never pop. For as long as items remain, it therefore wakes further waiters every
-`RECHECK_MS`, and twice as many each time. `MAX_POLLS` abandoned polls thus delay an item by 13 of these rounds.
+The primary wakes as many waiters as there are items, in their order of arrival. A cancelled shared wait leaves the
+line, but the primary is not told when a client dies, so a woken one may never pop. For as long as items remain, it
+therefore wakes further waiters every `RECHECK_MS`, and twice as many each time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count, islice
 from math import inf
 from typing import Final
 
@@ -23,21 +27,24 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import QUEUE, header_of
 
 MAX_POLLS: Final = 8192
-"""Further polls are refused as BUSY."""
+"""A further AWAIT is refused as BUSY."""
 FULL_RETRY_MS: Final = 200
 RECHECK_MS: Final = 20.0
 
+Waiter = Callable[[int, bool], None]
+"""Is called once, with OK or MOVED, and whether there is an item."""
 
-class _Waiters:
-    """The polls on one key."""
 
-    __slots__ = ("due_ms", "polls", "recheck_ms", "round_size", "shard", "woken")
+class _Line:
+    """The waiters on one key."""
+
+    __slots__ = ("recheck_ms", "round_size", "shard", "timer_ms", "waiters", "woken")
 
     def __init__(self, shard: int) -> None:
         self.shard = shard
-        self.polls: list[tuple[float, PendingReply]] = []
-        """(end of the wait, reply), oldest first."""
-        self.due_ms = -inf
+        self.waiters: OrderedDict[Waiter, None] = OrderedDict()
+        self.timer_ms = inf
+        """When it is checked without a write."""
         self.woken = 0
         """How many of the items are left to clients that have been woken."""
         self.recheck_ms = inf
@@ -47,74 +54,101 @@ class _Waiters:
 
 
 class ItemWaits:
-    """The long polls of one node."""
+    """The lines of one node."""
 
     def __init__(self, primary: Primary) -> None:
         self.state = primary.state
         self.primary = primary
-        self.by_key: dict[Key, _Waiters] = {}
+        self.by_key: dict[Key, _Line] = {}
         """Read-only for other classes."""
-        self._count = 0
-        self._due_ms = inf
+        self._due: dict[Key, None] = {}
+        self._timers: list[tuple[float, int, Key, Waiter | None]] = []
+        """A heap of the times at which a line is checked or an AWAIT ends. None is more than `IDLE_POLL_MS` ahead."""
+        self._numbers = count()
+        self._polls = 0
         self._map_version = 0
 
     def add(self, reply: PendingReply, key: Key) -> None:
-        """Hold a poll until there is an item, for at most `wire.IDLE_POLL_MS`, and not beyond its deadline."""
-        if self._count >= MAX_POLLS:
+        """Hold an AWAIT until there is an item, for at most `wire.IDLE_POLL_MS`, and not beyond its deadline."""
+        self._polls += 1
+        if self._polls > MAX_POLLS:
             reply.busy_ms = FULL_RETRY_MS
-            self._send(reply, wire.BUSY)
+            self._send(reply, wire.BUSY, False)
             return
         until_ms = min(self.state.now_ms + wire.IDLE_POLL_MS, reply.deadline_ms - wire.AWAIT_MARGIN_MS)
         reply.timing = None  # the wait is not a latency
-        self.by_key.setdefault(key, _Waiters(reply.shards[0])).polls.append((until_ms, reply))
-        self._count += 1
+        waiter = partial(self._send, reply)
+        self.join(reply.shards[0], key, waiter)
+        heappush(self._timers, (until_ms, next(self._numbers), key, waiter))
+
+    def join(self, shard: int, key: Key, waiter: Waiter) -> None:
+        """Put a waiter at the end of a line."""
+        if key not in self.by_key:
+            self.by_key[key] = _Line(shard)
+        self.by_key[key].waiters[waiter] = None
         self.on_writes((key,))
 
+    def leave(self, key: Key, waiter: Waiter) -> bool:
+        """Take a waiter out of its line, and return whether it was still there."""
+        if (line := self.by_key.get(key)) is None or waiter not in line.waiters:
+            return False
+        del line.waiters[waiter]
+        if not line.waiters:
+            del self.by_key[key]
+        return True
+
     def on_writes(self, keys: Iterable[Key]) -> None:
-        """Have the polls on these keys checked at the end of this step."""
-        for key in self.by_key.keys() & keys:
-            self._due_ms = self.by_key[key].due_ms = -inf
-            self.state.timer.request()
+        """Have the lines of these keys checked at the end of this step."""
+        for key in keys:
+            if key in self.by_key:
+                self._due[key] = None
+                self.state.timer.request()
 
     def tick(self) -> float:
-        """Reply to the polls that have an item, have timed out or are at the wrong node. Return the next due time."""
-        state = self.state
-        has_moved, self._map_version = self._map_version != state.map.version, state.map.version
-        if has_moved or state.now_ms >= self._due_ms:
-            for key, waiters in list(self.by_key.items()):
-                if has_moved or state.now_ms >= waiters.due_ms:
-                    self._count -= len(waiters.polls)
-                    self._check(key, waiters)
-                    self._count += len(waiters.polls)
-                    if not waiters.polls:
-                        del self.by_key[key]
-            self._due_ms = min((waiters.due_ms for waiters in self.by_key.values()), default=inf)
-        return self._due_ms
+        """Wake the waiters that have an item, have timed out or are at the wrong node. Return the next due time."""
+        state, timers, ended = self.state, self._timers, []
+        if self._map_version != state.map.version:
+            self._map_version, self._due = state.map.version, dict.fromkeys(self.by_key)
+        while timers and timers[0][0] <= state.now_ms:
+            due_ms, _, key, waiter = heappop(timers)
+            line = self.by_key.get(key)
+            if line is not None and waiter is None and line.timer_ms == due_ms:
+                line.timer_ms, self._due[key] = inf, None
+            elif line is not None and waiter is not None:
+                ended.append((line.shard, key, waiter))
+        if self._due:
+            due, self._due = self._due, {}
+            for key in filter(self.by_key.__contains__, due):
+                self._check(key, self.by_key[key])
+        for shard, key, waiter in ended:
+            if self.leave(key, waiter):
+                waiter(wire.OK, self._items(shard, key)[0] > 0)
+        return timers[0][0] if timers else inf
 
-    def _check(self, key: Key, waiters: _Waiters) -> None:
+    def _check(self, key: Key, line: _Line) -> None:
         now_ms = self.state.now_ms
-        if self.state.map.shards[waiters.shard].primary != self.state.boot:
-            for _, reply in waiters.polls:
-                self._send(reply, wire.MOVED)
-            waiters.polls = []
+        if self.state.map.shards[line.shard].primary != self.state.boot:
+            self._wake(key, line, len(line.waiters), wire.MOVED)
             return
-        items, due_ms = self._items(waiters.shard, key)
-        wanted, waiters.woken = max(0, items - waiters.woken), items
+        items, due_ms = self._items(line.shard, key)
+        wanted, line.woken = max(0, items - line.woken), items
         if not items:
-            waiters.recheck_ms, waiters.round_size = inf, 0
-        elif now_ms >= waiters.recheck_ms:
-            waiters.recheck_ms, waiters.round_size = now_ms + RECHECK_MS, max(items, 2 * waiters.round_size)
-            wanted = max(wanted, waiters.round_size)
+            line.recheck_ms, line.round_size = inf, 0
+        elif now_ms >= line.recheck_ms:
+            line.recheck_ms, line.round_size = now_ms + RECHECK_MS, max(items, 2 * line.round_size)
+            wanted = max(wanted, line.round_size)
         else:
-            waiters.recheck_ms = min(waiters.recheck_ms, now_ms + RECHECK_MS)
-        left = []
-        for rank, (until_ms, reply) in enumerate(waiters.polls):
-            if rank < wanted or now_ms >= until_ms:
-                self._send(reply, wire.OK, has_item=items > 0)
-            else:
-                left.append((until_ms, reply))
-        waiters.polls = left
-        waiters.due_ms = min(due_ms, waiters.recheck_ms, *(until_ms for until_ms, _ in left))
+            line.recheck_ms = min(line.recheck_ms, now_ms + RECHECK_MS)
+        self._wake(key, line, wanted, wire.OK)
+        due_ms = min(due_ms, line.recheck_ms)
+        if line.waiters and due_ms < line.timer_ms:
+            line.timer_ms = min(due_ms, now_ms + wire.IDLE_POLL_MS)
+            heappush(self._timers, (line.timer_ms, next(self._numbers), key, None))
+
+    def _wake(self, key: Key, line: _Line, wanted: int, status: int) -> None:
+        for waiter in list(islice(line.waiters, min(wanted, len(line.waiters)))):
+            self.leave(key, waiter)
+            waiter(status, status == wire.OK)
 
     def _items(self, shard: int, key: Key) -> tuple[int, float]:
         """Return the number of items that a pop could get, and when that may change without a write."""
@@ -127,7 +161,8 @@ class ItemWaits:
         queue = Collection(state, shard, header)
         return queues.counts(queue)[0], state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
 
-    def _send(self, reply: PendingReply, status: int, *, has_item: bool = False) -> None:
+    def _send(self, reply: PendingReply, status: int, has_item: bool) -> None:
+        self._polls -= 1
         reply.versions = [int(has_item)]
         if status:
             reply.set_status(0, status)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import attrgetter, ge, itemgetter, or_
 from typing import Any, Final
 
@@ -53,6 +53,8 @@ class Primary:
         """The shards that are reconciled under their current epoch and not fenced."""
         self.fenced: set[int] = set()
         """The shards for which a replica has reported a newer epoch. They are not served until that epoch is known."""
+        self.before_write: Callable[[WritesPart], None] | None = None
+        """Is told of each write while clients have shared waits here."""
         self.deactivated: set[int] = set()
         """The shards that this node has stopped serving since the last `Watches.tick`."""
         self.groups: dict[Group, None] = {}
@@ -158,6 +160,8 @@ class Primary:
 
         Every write of a primary passes through here (SAFETY 9). `short` is `part` with appends as their suffixes.
         """
+        if self.before_write is not None:
+            self.before_write(part)
         if short is None:
             self.state.storage.apply(part)
             self._replicate(waits, part)

@@ -28,7 +28,7 @@ from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.serving.handlers.replica_reads import ReplicaReadHandler
 from zkv.core.node.serving.handlers.scans import ScanHandler
 from zkv.core.node.serving.handlers.steps import StepHandler
-from zkv.core.node.serving.handlers.waits import WaitHandler
+from zkv.core.node.serving.handlers.waits import PollHandler, WaitHandler
 from zkv.core.node.serving.handlers.watches import WatchHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
@@ -39,6 +39,7 @@ from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.step_executor import StepExecutor
+from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.access import ONLY_READS
 from zkv.core.protocol.addresses import ReaderRoute
@@ -66,6 +67,7 @@ class Dispatcher:
         self.scans = Scans(state, memory.evictor.protected.ephemeral_table)
         self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
         self.collections = CollectionExecutor(self.steps)
+        self.subscriptions = Subscriptions(self.steps, watches)
         keys = KeyHandler(admission, Executor(primary, expiration, memory, admission.deduplicator), read_leases)
         self.handlers: dict[operations.Kind, RequestHandler] = {
             "key": keys,
@@ -76,6 +78,7 @@ class Dispatcher:
             "dump control": DumpControlHandler(admission, self.scans.dumps),
             "watch": WatchHandler(admission, watches, self.steps),
             "wait": WaitHandler(admission, self.steps.item_waits),
+            "poll": PollHandler(admission, self.subscriptions),
             "step": StepHandler(admission, self.steps),
             "collection": CollectionHandler(admission, self.collections),
             "queue list": QueueListHandler(admission),

@@ -185,14 +185,27 @@ class Watches:
 
     def _collect_shard_events(self, poll: Poll, shard: int, index: int) -> int:
         """Add one shard's new events, or the status GONE, to the reply. Return the size added, or 0 for nothing."""
-        reply, track = poll.reply, self.state.storage.history.tracks.get(shard)
-        token = poll.tokens[index]
-        if track is None or not self._is_in_history(shard, track, token):
+        reply = poll.reply
+        if (found := self.events_after(shard, poll.prefixes[index], poll.tokens[index])) is None:
             reply.set_status(index, wire.GONE)
             reply.versions[index] = self.state.storage.history.floor(shard)
             return 1
-        committed, prefix = self.committed(shard), poll.prefixes[index]
-        kind, hidden = type(prefix), hidden_from(prefix)
+        token, events, size = found
+        poll.tokens[index] = reply.versions[index] = token
+        if events is not None:
+            assert reply.values is not None
+            reply.values[index] = events
+        return size
+
+    def events_after(self, shard: int, prefix: Key, token: int) -> tuple[int, WatchEvents | None, int] | None:
+        """Return the next token, the committed events before it and their size, or None if the history lacks `token`.
+
+        The shard must be tracked.
+        """
+        track = self.state.storage.history.tracks.get(shard)
+        if track is None or not self._is_in_history(shard, track, token):
+            return None
+        committed, kind, hidden = self.committed(shard), type(prefix), hidden_from(prefix)
         found: list[Event] = []
         size = 0
         for event in track.after(token):
@@ -204,15 +217,11 @@ class Watches:
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:
                     break
-        poll.tokens[index] = reply.versions[index] = token
-        if found:
-            assert reply.values is not None
-            versions, kinds, keys, values, expiries = zip(*found, strict=True)
-            shown = with_stand_ins(self.state.settings, prefix, values)
-            reply.values[index] = WatchEvents(
-                wire.pack_u64(versions), bytes(kinds), keys, shown, wire.pack_u64(expiries)
-            )
-        return size
+        if not found:
+            return token, None, 0
+        versions, kinds, keys, values, expiries = zip(*found, strict=True)
+        shown = with_stand_ins(self.state.settings, prefix, values)
+        return token, WatchEvents(wire.pack_u64(versions), bytes(kinds), keys, shown, wire.pack_u64(expiries)), size
 
     def _send_reply(self, poll: Poll) -> None:
         """Send the reply. For a shard that is no longer served here, it holds only events that were committed here."""

@@ -1,0 +1,123 @@
+"""Wait for the first of several collections to have an item, or for a change of one key.
+
+Each reads the present state with an ordinary request, and then makes a shared wait, whose end is only a hint to read
+again. Failovers and their errors are thus those of ordinary requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Sequence
+from math import inf
+from typing import Any
+
+from zkv.client.arguments import checked_key, checked_version
+from zkv.client.collections.calls import CollectionCalls, result_of
+from zkv.client.namespaces import stored_key
+from zkv.client.plans import FetchMap, Many, One, Procedure, Step, as_shared_wait, operation
+from zkv.client.recipes.waits import checked_wait_s
+from zkv.client.results import Key, StoredKey
+from zkv.client.translate import call_error
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.durations import Duration
+from zkv.core.protocol import wire
+from zkv.core.shardmap import ShardMap, shards_of
+from zkv.errors import UsageError
+from zkv.runtime.clock import now_s
+from zkv.values.codes import short
+
+
+class FirstOperations(CollectionCalls):
+    """The client operations that wait for whatever happens first."""
+
+    @operation
+    def wait_any(self, collections: Iterable[Any], *, timeout_s: Duration | None = None) -> Generator[Step, Any, Any]:
+        """Wait until one of several deques, sets, sorted sets or streams has an item, and return the first that has.
+
+        A stream counts when it gets a new entry. Pass `(stream, id)` to ask for any entry after that id. Nothing is
+        removed, so another client may pop the item first. Returns None after `timeout_s`, by default never.
+
+        >>> urgent, normal = kv.deque("urgent"), kv.deque("normal")
+        >>> kv.wait_any([urgent, normal], timeout_s=0.01) is None, normal.append("mail")
+        (True, 1)
+        >>> kv.wait_any([urgent, normal]).popleft()
+        'mail'
+        """
+        until_s = now_s() + checked_wait_s(timeout_s, inf)
+        if not isinstance(collections, Iterable) or hasattr(collections, "_owner"):
+            raise UsageError(f"expected a list of collections, not {short(collections)}")
+        handles, calls = [], []
+        for source in collections:
+            handle, *after = source if type(source) is tuple and len(source) == 2 else (source,)
+            if getattr(handle, "_owner", None) is not self or not hasattr(handle, "_item_call_steps"):
+                raise UsageError(f"cannot wait for {short(handle)}: it is no collection of this client")
+            handles.append(handle)
+            calls.append((yield from handle._item_call_steps(*after)))
+        if not handles:
+            raise UsageError("cannot wait for an empty list of collections")
+        keys = [handle._key for handle in handles]
+        while True:
+            found = yield self._calls_plan(keys, calls)
+            for handle, (_, has_item) in zip(handles, found, strict=True):
+                if has_item:
+                    return handle
+            if (left_s := until_s - now_s()) <= 0:
+                return None
+            changes = [
+                None if handle._IS_POPPED else (version, None)
+                for handle, (version, _) in zip(handles, found, strict=True)
+            ]
+            yield from self._await_first(keys, changes, left_s)
+
+    @operation
+    def wait_for_change(
+        self, key: Key, version: int | None = None, *, timeout_s: Duration | None = None
+    ) -> Generator[Step, Any, bool]:
+        """Wait until `key` no longer has `version`, and return True. Return False after `timeout_s`, by default never.
+
+        The version 0 means that the key is missing, and None stands for its present version. Every write counts, also
+        one to a collection, as do expiry and eviction.
+
+        >>> put = kv.put("state", "starting")
+        >>> kv.wait_for_change("state", put.version, timeout_s=0.01), kv.wait_for_change("state", 0)
+        (False, True)
+        """
+        checked, until_s = checked_key(key), now_s() + checked_wait_s(timeout_s, inf)
+        expected = None if version is None else checked_version(version)
+        read = One(operations.EXISTS, checked, lambda reply, _: (bool(reply.value), reply.version))
+        existed, before = yield read
+        if expected is not None and not operations.matches_version(before, existed or None, expected):
+            return True
+        while (left_s := until_s - now_s()) > 0:
+            change = yield from self._await_change(checked, before * existed, None, left_s)
+            if change is None and now_s() >= until_s:
+                break
+            exists, current = yield read
+            # The version of a missing key is that of its tombstone, and falls to 0 when that is dropped.
+            if exists != existed or (current != before if exists else current > before):
+                return True
+        return False
+
+    def _calls_plan(self, keys: Sequence[StoredKey], calls: Sequence[Any]) -> Many[list[tuple[int, Any]]]:
+        """Return a plan whose result is the version of each key and the result of its call."""
+
+        def finish(call: Call, shard_map: ShardMap) -> list[tuple[int, Any]]:
+            if call.failures:
+                raise call_error(call, self.manager)
+            rows = zip(keys, *call.columns(), strict=True)
+            return [
+                (version, result_of(OpResult(status, version, value, source), key, shard_map))
+                for key, version, value, status, source in rows
+            ]
+
+        values = [wire.pack([(operations.COLLECTION, wire.pack(call), 0)]) for call in calls]
+        return Many(operations.EVALUATE, keys, finish, values=values)
+
+    def _await_first(self, keys: Sequence[StoredKey], changes: Sequence[Any], wait_s: float) -> Procedure[None]:
+        def finish(call: Call, _: ShardMap) -> None:
+            if call.failures:
+                raise call_error(call, self.manager)
+
+        shard_map: ShardMap = yield FetchMap(None)
+        shards = shards_of([stored_key(self.namespace, key) for key in keys], len(shard_map.shards))
+        yield as_shared_wait(Many(operations.AWAIT, keys, finish, values=changes, shards=shards), wait_s)

@@ -1,0 +1,105 @@
+"""Give a call that waits its results, and keep the recent results that other calls may ask for.
+
+A shared WATCH gets the columns of an ordinary one. A shared AWAIT gets the version 1 for each key that has fired, and
+for a key whose change was awaited, a `Changed`. The status NOT_READY means that an ordinary request must find out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import Final, NamedTuple
+
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.waits.subscription import UNFIRED, Interest
+from zkv.core.protocol import wire
+from zkv.core.protocol.waits import KEY, PREFIX
+
+RECENT_MS: Final = 2000.0
+RECENT_BYTES: Final = 8 * 1024 * 1024
+RESULT_BYTES: Final = 512
+"""Memory of a recent result, besides its data."""
+
+Share = tuple[Interest, Sequence[int]]
+"""An interest, and the positions of a call's operations that it stands for."""
+
+
+class Changed(NamedTuple):
+    """The state of a key after a change."""
+
+    version: int
+    packed: bytes | None
+    """The result of the interest's call."""
+    received_ms: float
+
+
+def silent_tokens(call: Call, shares: Sequence[Share]) -> list[int]:
+    """Return the tokens of a WATCH, advanced as far as it is known to have no events."""
+    tokens, shards = list(call.operands or ()), call.shards or ()
+    for interest, positions in shares:
+        marks = interest.marks or interest.subscription.marks
+        if interest.number <= marks.number:
+            for at in positions:
+                tokens[at] = max(tokens[at], marks.tokens.get(shards[at], 0))
+    return tokens
+
+
+def store_results(call: Call, shares: Sequence[Share]) -> None:
+    """Put the state of its interests into the columns of a call."""
+    is_watch = any(interest.fields[0] == PREFIX for interest, _ in shares)
+    versions = silent_tokens(call, shares) if is_watch else [0] * call.count
+    values: list[object] = [None] * call.count
+    statuses = [wire.OK] * call.count
+    for interest, positions in shares:
+        if interest.result is UNFIRED:
+            continue
+        if not interest.result:
+            for at in positions:
+                statuses[at], versions[at] = wire.NOT_READY, versions[at] if is_watch else 1
+        elif is_watch:
+            assert call.shards is not None and call.operands is not None
+            position_of = {call.shards[at]: at for at in positions}
+            for shard, token, events in interest.result:
+                at = position_of[shard]
+                versions[at], values[at] = max(token, call.operands[at]), events
+        else:
+            (at,) = positions
+            versions[at], values[at] = 1, interest.result if interest.fields[0] == KEY else None
+    call.store_columns(versions, values, statuses)
+
+
+def store_recent(call: Call, position: int, result: Changed) -> None:
+    """Put a recent result into the columns of a call."""
+    call.store_result(position, OpResult(wire.OK, 1, result, 0))
+
+
+class RecentResults:
+    """The latest results of calls on changed keys.
+
+    Followers of one stream make the same calls, but not at the same moment. A result stays true, because it names the
+    version that it was read from, so one that comes later needs no request.
+    """
+
+    def __init__(self) -> None:
+        self._by_identity: dict[Hashable, Changed] = {}
+        """Oldest first."""
+        self._size = 0
+
+    def get(self, identity: Hashable, now_ms: float) -> Changed | None:
+        """Return the result of an equal wait, if that is recent."""
+        result = self._by_identity.get(identity)
+        return result if result is not None and now_ms < result.received_ms + RECENT_MS else None
+
+    def add(self, identity: Hashable, result: Changed) -> None:
+        """Keep a result, and drop those that are too old or too many."""
+        self._drop(identity)
+        self._by_identity[identity] = result
+        self._size += RESULT_BYTES + len(result.packed or b"")
+        while self._by_identity:
+            name, oldest = next(iter(self._by_identity.items()))
+            if self._size <= RECENT_BYTES and result.received_ms < oldest.received_ms + RECENT_MS:
+                return
+            self._drop(name)
+
+    def _drop(self, identity: Hashable) -> None:
+        if (result := self._by_identity.pop(identity, None)) is not None:
+            self._size -= RESULT_BYTES + len(result.packed or b"")

@@ -1,0 +1,292 @@
+"""Serve the calls whose `ack` is `wire.SHARED_WAIT` through one long poll to each node (SAFETY 55).
+
+Such a call is never sent. Its operations become interests at the primaries of their shards, and it finishes when one of
+them fires, or without a failure at its deadline. Each value of an AWAIT is None to wait for an item, or `(version,
+call)` to wait for a change. A WATCH has its usual columns.
+
+Nothing is retried here. After a failover, a lost poll or any other doubt, the call finishes with the status NOT_READY.
+Its caller then makes an ordinary request, which has the usual retries and errors, and waits again.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from heapq import heapify, heappop, heappush
+from itertools import count
+from math import inf
+from typing import Any, Final
+
+from zkv.core import operations
+from zkv.core.client.calls import REFUSED, TIMED_OUT, UNAVAILABLE, Call, Failure
+from zkv.core.client.state import ClientState
+from zkv.core.client.waits.results import Changed, RecentResults, Share, silent_tokens, store_recent, store_results
+from zkv.core.client.waits.subscription import UNFIRED, Interest, Marks, Subscription
+from zkv.core.limits import WAITS
+from zkv.core.protocol import wire
+from zkv.core.protocol.waits import FULL, ITEM, KEY, PREFIX, Fired
+from zkv.core.shardmap import UP, ShardMap
+
+POLL_TIMEOUT_MS: Final = wire.IDLE_POLL_MS + 2000
+LEAST_POLL_TIMEOUT_MS: Final = 200.0
+"""The timeout of polls falls to this if the cluster refuses longer ones."""
+DOUBT_MS: Final = 50.0
+FULL_MS: Final = 1000.0
+"""A call that ends in doubt, or at a node without room for it, lasts at least this long, so that no caller spins."""
+TOO_MANY: Final = f"too many waits: the clients of a process can wait for at most {WAITS:,} keys and prefixes at once"
+
+
+class Waits:
+    """The shared waits of one client."""
+
+    def __init__(self, state: ClientState, submit: Callable[[Call], object], abandon: Callable[[Call], None]) -> None:
+        """`submit` and `abandon` start and end the polls, which are ordinary calls of the core."""
+        self.state = state
+        self._submit, self._abandon = submit, abandon
+        self.calls: dict[Call, list[Share]] = {}
+        """The unfinished calls, with their interests. One that has its results and only pauses has none."""
+        self._new: dict[Call, None] = {}
+        self._map_call: Call | None = None
+        """Fetches the first map for the new calls."""
+        self._subscriptions: dict[int, Subscription] = {}
+        self._shared: dict[Hashable, Interest] = {}
+        self._recent = RecentResults()
+        self._deadlines: list[tuple[float, int, Call]] = []
+        """A heap, which may also hold finished calls."""
+        self._numbers = count(1)
+        self.poll_timeout_ms = POLL_TIMEOUT_MS
+        """A client that gets no broadcasts lowers it, because only a timeout tells it that a node has been replaced."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether `step` has anything to do."""
+        return bool(self.calls or self._subscriptions or self._map_call)
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def add(self, call: Call) -> None:
+        """Start a call with the next step."""
+        self.calls[call], self._new[call] = [], None
+        self._finish_by(call, call.deadline_ms)
+
+    def fail(self, calls: Iterable[Call], failure: Failure) -> None:
+        """Fail unfinished calls, and remove their interests."""
+        for call in list(calls):
+            call.failures = dict.fromkeys(range(max(call.count, 1)), failure)
+            self._finish(call)
+
+    def tokens_of(self, call: Call) -> Sequence[int] | None:
+        """Return how far an unfinished WATCH has no events, or None. Any thread may call this."""
+        if not (shares := self.calls.get(call)):
+            return None
+        tokens = silent_tokens(call, shares)
+        is_silent = all(interest.result is UNFIRED for interest, _ in shares) and self.calls.get(call) is shares
+        return tokens if is_silent else None  # otherwise the marks may have passed its events meanwhile
+
+    def _finish_by(self, call: Call, due_ms: float) -> None:
+        if len(self._deadlines) > 2 * len(self.calls) + 64:
+            self._deadlines = [entry for entry in self._deadlines if entry[2] in self.calls]
+            heapify(self._deadlines)
+        heappush(self._deadlines, (due_ms, next(self._numbers), call))
+
+    def _detach(self, call: Call) -> None:
+        """Store the results of a call, and remove the interests that no other call has."""
+        if not (shares := self.calls[call]):
+            return
+        store_results(call, shares)
+        self.calls[call] = []
+        for interest, _ in shares:
+            interest.calls.pop(call, None)
+            if not interest.calls:
+                interest.subscription.remove(interest)
+                self._unshare(interest)
+
+    def _unshare(self, interest: Interest) -> None:
+        if self._shared.get(interest.identity) is interest:
+            del self._shared[interest.identity]
+
+    def _finish(self, call: Call) -> None:
+        self._detach(call)
+        del self.calls[call]
+        self._new.pop(call, None)
+        call.pending = 0
+        self.state.finished.append(call)
+
+    def _conclude(self, fired: Iterable[Interest]) -> None:
+        """Finish the calls of interests that have their results, or let them pause first."""
+        pauses_ms: dict[Call, float] = {}
+        for interest in fired:
+            self._unshare(interest)
+            pause_ms = 0.0 if interest.result else FULL_MS if interest.result is FULL else DOUBT_MS
+            for call in interest.calls:
+                pauses_ms[call] = min(pause_ms, pauses_ms.get(call, inf))
+        for call, pause_ms in pauses_ms.items():
+            if not pause_ms or self.state.now_ms >= call.started_ms + pause_ms:
+                self._finish(call)
+            else:
+                self._detach(call)
+                self._finish_by(call, call.started_ms + pause_ms)
+
+    # --- interests ----------------------------------------------------------------------------------------------------
+
+    def _start(self, call: Call, room: int) -> int:
+        """Create the interests of a new call unless there are more than `room`, and return their number."""
+        assert call.shards is not None
+        wanted = list(_interests_of(call, self.state.map)) if max(call.shards) < len(self.state.map.shards) else []
+        if len(wanted) > room or not wanted:
+            failure = Failure(REFUSED, TOO_MANY, False) if wanted else Failure(UNAVAILABLE, "no such shard", False)
+            self.fail([call], failure)
+            return 0
+        for _, _, identity, positions in wanted:
+            if identity is not None and (recent := self._recent.get(identity, self.state.now_ms)) is not None:
+                store_recent(call, positions[0], recent)
+                self._finish(call)
+                return 0
+        shares = []
+        for boot, fields, identity, positions in wanted:
+            interest = self._shared.get(identity) or self._new_interest(boot, fields, identity)
+            interest.calls[call] = None
+            shares.append((interest, positions))
+        self.calls[call] = shares
+        return len(wanted)
+
+    def _new_interest(self, boot: int, fields: Sequence[Any], identity: Hashable) -> Interest:
+        if boot not in self._subscriptions:
+            self._subscriptions[boot] = Subscription(boot, next(self._numbers))
+        interest = Interest(self._subscriptions[boot], next(self._numbers), fields, identity)
+        interest.subscription.add(interest)
+        if identity is not None:
+            self._shared[identity] = interest
+        return interest
+
+    def follow_map(self, old: ShardMap) -> None:
+        """End the waits for the shards that have another primary than in `old`."""
+        pairs = enumerate(zip(old.shards, self.state.map.shards, strict=False))
+        moved = {shard for shard, (before, now) in pairs if before.primary != now.primary}
+        self._doubt(
+            [
+                interest
+                for call, shares in (self.calls.items() if moved else ())
+                for interest, positions in shares
+                if call.shards is not None and not moved.isdisjoint(map(call.shards.__getitem__, positions))
+            ]
+        )
+
+    def _doubt(self, interests: Sequence[Interest]) -> None:
+        for interest in interests:
+            interest.result = None
+        self._conclude(interests)
+
+    # --- polls --------------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """Handle the replies to polls, start and end calls, and submit the polls that are due."""
+        now_ms = self.state.now_ms
+        for subscription in list(self._subscriptions.values()):
+            self._read_replies(subscription)
+        self._start_new_calls()
+        while self._deadlines and self._deadlines[0][0] <= now_ms:
+            if (call := heappop(self._deadlines)[2]) in self.calls:
+                self._finish(call)
+        for subscription in list(self._subscriptions.values()):
+            if subscription.needs_poll:
+                self._send_poll(subscription)
+            elif not subscription.polls:
+                del self._subscriptions[subscription.boot]
+        if not self.calls:
+            self._deadlines.clear()
+
+    def next_ms(self) -> float:
+        """Return when `step` is next due."""
+        due_ms = self._deadlines[0][0] if self._deadlines else inf
+        for subscription in self._subscriptions.values():
+            is_due = subscription.needs_poll or not subscription.polls or subscription.polls[0][1].done
+            due_ms = min(due_ms, 0.0 if is_due else subscription.overdue_ms)
+        return 0.0 if self._map_call is not None and self._map_call.done else due_ms
+
+    def _start_new_calls(self) -> None:
+        state = self.state
+        if self._map_call is not None and self._map_call.done:
+            failure, self._map_call = self._map_call.failure, None
+            if failure is not None:
+                self.fail(self._new, failure)
+        if self._new and state.map.version:
+            room = WAITS - sum(len(subscription.interests) for subscription in self._subscriptions.values())
+            new, self._new = self._new, {}
+            for call in new:
+                room -= self._start(call, room)
+        elif self._new and self._map_call is None:
+            self._map_call = Call(operations.POLL, (), None, state.now_ms, state.now_ms + POLL_TIMEOUT_MS, shards=())
+            self._submit(self._map_call)
+
+    def _send_poll(self, subscription: Subscription) -> None:
+        shard_map, timeout_ms = self.state.map, self.poll_timeout_ms
+        member, shards = shard_map.members.get(subscription.boot), shard_map.by_primary.get(subscription.boot)
+        if member is None or member.state != UP or not shards:
+            self._end(subscription)
+            return
+        hold_ms = max(timeout_ms / 2, timeout_ms - 2000)
+        self._submit(subscription.next_poll(min(shards), self.state.now_ms, hold_ms, timeout_ms))
+
+    def _read_replies(self, subscription: Subscription) -> None:
+        """Handle the replies in the order of their polls, or end the subscription if one is missing."""
+        while subscription.polls and subscription.polls[0][1].done:
+            number, poll = subscription.polls.popleft()
+            subscription.overdue_ms = inf
+            if poll.failures or (reply := poll.single_result()).status:
+                self._end(subscription, poll.failure)
+                return
+            try:
+                self._on_fired(subscription, number, Fired(*reply.value))
+            except wire.UNPARSABLE:
+                self._end(subscription)
+                return
+        if self.state.now_ms >= subscription.overdue_ms:
+            self._end(subscription)
+
+    def _on_fired(self, subscription: Subscription, number: int, fired: Fired) -> None:
+        marks = subscription.marks
+        if fired.marks is not None:
+            marks = Marks(number, marks.tokens | dict(fired.marks) if fired.marks else marks.tokens)
+        interests = []
+        for name, result in fired.results:
+            if (interest := subscription.interests.pop(name, None)) is None:
+                continue
+            interests.append(interest)
+            interest.result, interest.marks = result, marks if result else None
+            if result and interest.fields[0] == KEY:
+                interest.result = Changed(result[0], result[1], self.state.now_ms)
+                if interest.fields[2] and interest.fields[3] is not None:  # a key can be missing more than once
+                    self._recent.add(interest.identity, interest.result)
+        self._conclude(interests)
+        subscription.marks = marks  # last, because they may lie beyond the events of those calls (see `tokens_of`)
+
+    def _end(self, subscription: Subscription, failure: Failure | None = None) -> None:
+        """Drop a subscription. Its calls end in doubt, unless its poll has failed for a reason that would last."""
+        del self._subscriptions[subscription.boot]
+        for _, poll in subscription.polls:
+            self._abandon(poll)
+        interests = list(subscription.interests.values())
+        if failure is not None and failure.kind == REFUSED and self.poll_timeout_ms > LEAST_POLL_TIMEOUT_MS:
+            self.poll_timeout_ms = max(LEAST_POLL_TIMEOUT_MS, self.poll_timeout_ms / 4)
+        elif failure is not None and failure.kind not in (TIMED_OUT, UNAVAILABLE):
+            self.fail({call: None for interest in interests for call in interest.calls}, failure)
+        self._doubt(interests)
+
+
+def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequence[Any], Hashable, Sequence[int]]]:
+    """Yield the node, the fields, the identity and the positions in `call` of each of its interests."""
+    shards, entries = call.shards or (), shard_map.shards
+    if call.op == operations.AWAIT:
+        for at, key in enumerate(call.keys):
+            change = call.values[at] if call.values else None
+            fields = (ITEM, key) if change is None else (KEY, key, *change)
+            yield entries[shards[at]].primary, fields, None if change is None else fields, (at,)
+        return
+    groups: dict[tuple[int, Any], list[int]] = defaultdict(list)
+    for at, (shard, prefix) in enumerate(zip(shards, call.keys, strict=True)):
+        groups[entries[shard].primary, prefix].append(at)
+    tokens = call.operands or ()
+    for (boot, prefix), positions in groups.items():
+        packed = wire.pack_u16([shards[at] for at in positions]), wire.pack_u64([tokens[at] for at in positions])
+        yield boot, (PREFIX, prefix, *packed), None, positions

@@ -1,0 +1,9 @@
+"""The shared waits of clients at a node: one long poll for each client, whatever it waits for (SAFETY 55).
+
+- `subscriptions`: holds the polls, and replies to them.
+- `interests`: what all kinds of interests share, and the turn of a blocking pop.
+- `keys`: the interests in a change of one key, which followers of streams have.
+- `prefixes`: the interests of watches.
+
+A write finds its interests by its key, so its cost does not depend on the others.
+"""

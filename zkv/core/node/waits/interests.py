@@ -1,0 +1,102 @@
+"""Define a client's subscription, what the kinds of its interests have in common, and the interest in an item."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Any, Final
+
+from zkv.core.node.collections.item_waits import ItemWaits
+from zkv.core.node.serving.replies import PendingReply
+from zkv.core.node.storage.locks import Key
+from zkv.core.node.storage.sizes import size_of
+from zkv.core.node.tick_timer import TickTimer
+from zkv.core.protocol import wire
+
+INTEREST_BYTES: Final = 512
+"""Memory of an interest, besides its key."""
+SILENT: Final = object()
+"""What `Interest.examine` returns if there is nothing to report."""
+UNCOMMITTED: Final = object()
+"""What it returns if there may be something once further writes have been committed."""
+
+
+class Subscription:
+    """The interests of one client, and its poll."""
+
+    def __init__(self, epoch: int, awake: dict[Subscription, None], timer: TickTimer) -> None:
+        """`awake` is the set of the node's subscriptions that the next tick must look at."""
+        self.epoch = epoch
+        self._awake, self._timer = awake, timer
+        self.number = 0
+        """The number of the last poll."""
+        self.poll: PendingReply | None = None
+        self.until_ms = 0.0
+        """When the poll must be answered, or if there is none, when the subscription expires."""
+        self.interests: dict[int, Interest] = {}
+        self.size = 0
+        self.due: dict[Interest, None] = {}
+        """The interests that may have fired. They are examined only while there is a poll to carry their results."""
+        self.refused: list[tuple[int, Any]] = []
+        """(id, result) of the interests of the last poll that were not added."""
+        self.marks: dict[int, int] = {}
+        """Shard that a watch has named -> the last mark that the client has got for it, or 0."""
+        self.marked_ms = 0.0
+        self.marked_writes = 0
+        """When the marks were sent, and the node's count of writes that they cover."""
+
+    def wake(self, interest: Interest | None = None) -> None:
+        """Have this subscription served at the end of the step, and `interest` examined."""
+        if interest is not None:
+            self.due[interest] = None
+        if self.poll is not None:
+            self._awake[self] = None
+            self._timer.request()
+
+
+class Interest:
+    """Something that a client waits for. It is registered from its construction until `remove`."""
+
+    __slots__ = ("id", "is_lost", "key", "size", "subscription")
+
+    def __init__(self, subscription: Subscription, name: int, key: Key) -> None:
+        self.subscription, self.id, self.key = subscription, name, key
+        self.size = INTEREST_BYTES + size_of(key)
+        self.is_lost = False
+        """Whether this node has stopped serving one of its shards, and so may have missed a write."""
+
+    def is_in(self, shards: Container[int]) -> bool:
+        """Return whether it concerns one of these shards."""
+        raise NotImplementedError
+
+    def examine(self, room_bytes: int) -> tuple[Any, int]:
+        """Return its result, `SILENT` or `UNCOMMITTED`, and the size of the data that it has read for the reply."""
+        raise NotImplementedError
+
+    def remove(self) -> None:
+        """Remove it from the index of its kind."""
+        raise NotImplementedError
+
+
+class ItemInterest(Interest):
+    """A place in the line of the clients that wait for an item."""
+
+    __slots__ = ("_lines", "_result", "_shard")
+
+    def __init__(self, subscription: Subscription, name: int, key: Key, shard: int, lines: ItemWaits) -> None:
+        super().__init__(subscription, name, key)
+        self._shard, self._lines = shard, lines
+        self._result: bool | None = None
+        lines.join(shard, key, self)
+
+    def __call__(self, status: int, has_item: bool) -> None:
+        self._result = True if status == wire.OK else None
+        self.subscription.wake(self)
+
+    def is_in(self, shards: Container[int]) -> bool:
+        return self._shard in shards
+
+    def examine(self, room_bytes: int) -> tuple[Any, int]:
+        return self._result, 0
+
+    def remove(self) -> None:
+        self._lines.leave(self.key, self)

@@ -1,0 +1,98 @@
+"""Tell clients that a key has changed, together with the result of a call that reads it (SAFETY 55).
+
+The call is evaluated when the key has changed, and its result is sent once that state is committed. It therefore needs
+no lease: the reply does not claim that there is no newer state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Any
+
+from zkv.core import operations
+from zkv.core.node.serving.watch import Watches
+from zkv.core.node.storage.locks import Key
+from zkv.core.node.transactions.staging import Failed, Staging
+from zkv.core.node.transactions.step_executor import StepExecutor
+from zkv.core.node.waits.interests import UNCOMMITTED, Interest, Subscription
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import read_call
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.steps import Op
+
+
+class KeyInterests:
+    """The interests of all clients in single keys."""
+
+    def __init__(self, steps: StepExecutor, watches: Watches) -> None:
+        self.state, self.watches = steps.state, watches
+        self._steps = steps
+        self.by_key: dict[Key, dict[KeyInterest, None]] = {}
+        self.results: dict[tuple[Key, int, bytes], bytes | None] = {}
+        """(key, version, call) -> its result in the current tick, so that it is evaluated once for all clients."""
+
+    def before_write(self, part: WritesPart) -> None:
+        """Wake the interests in the keys of `part`."""
+        for key in self.by_key.keys() & part.keys:
+            for interest in self.by_key.pop(key):
+                interest.subscription.wake(interest)
+
+    def read(self, shard: int, key: Key, call: bytes | None) -> tuple[int, bytes | None] | None:
+        """Return the version of a key and the packed result of `call`, or None if that needs an ordinary request."""
+        version = self.state.storage.store.version(shard, key)
+        if call is None:
+            return version, None
+        if (key, version, call) not in self.results:
+            self.results[key, version, call] = self._evaluate(shard, key, call)
+        return None if (packed := self.results[key, version, call]) is None else (version, packed)
+
+    def _evaluate(self, shard: int, key: Key, call: bytes) -> bytes | None:
+        steps = self._steps
+        if steps.expiration.is_behind or not self.state.cluster_ms:
+            return None  # the key may have expired (SAFETY 28)
+        staging = Staging(steps.primary, steps.memory, shard, is_dry=True)
+        try:
+            return wire.pack(staging.evaluate(Op(operations.COLLECTION, key, read_call(call)))[2])
+        except Failed:
+            return None
+
+
+class KeyInterest(Interest):
+    """Waits until a key no longer has a version."""
+
+    __slots__ = ("_call", "_index", "_position", "_result", "_shard")
+
+    def __init__(
+        self, subscription: Subscription, row: tuple[int, Key, int, bytes | None], shard: int, index: KeyInterests
+    ) -> None:
+        name, key, version, self._call = row
+        super().__init__(subscription, name, key)
+        self.size += len(self._call or b"")
+        self._shard, self._index = shard, index
+        self._position: int | None = None
+        """The position of the shard at which `_result` was read, or None if it has not been."""
+        self._result: tuple[int, bytes | None] | None = None
+        # A version from a later epoch shows that this node has been replaced, or restored from a backup.
+        self.is_lost = wire.epoch_of(version) > index.state.map.shards[shard].epoch
+        if self.is_lost or version != index.state.storage.store.version(shard, key):
+            subscription.wake(self)
+        else:
+            index.by_key.setdefault(key, {})[self] = None
+
+    def is_in(self, shards: Container[int]) -> bool:
+        return self._shard in shards
+
+    def examine(self, room_bytes: int) -> tuple[Any, int]:
+        index = self._index
+        if self._position is None:
+            self._position = index.state.storage.store.positions[self._shard]
+            self._result = index.read(self._shard, self.key, self._call)
+        is_committed = self._position <= index.watches.committed(self._shard)
+        return self._result if is_committed else UNCOMMITTED, len(self._result[1] or b"") if self._result else 0
+
+    def remove(self) -> None:
+        others = self._index.by_key.get(self.key)
+        if others is not None:
+            others.pop(self, None)
+            if not others:
+                del self._index.by_key[self.key]

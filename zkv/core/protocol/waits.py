@@ -1,0 +1,90 @@
+"""Define POLL, the one long poll through which a client waits for anything at a node (SAFETY 55).
+
+A client has a *subscription* at the node, which consists of *interests*. Each POLL adds and removes some, and replaces
+the poll before it. The reply names the interests that have *fired*, which also removes them. The result None means that
+the node cannot tell, and that the client must use an ordinary request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from zkv.core.keys import is_internal
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import READS, VERBS, read_call
+from zkv.core.protocol.wire import Malformed
+from zkv.core.settings import MAX_KEY_BYTES
+
+ITEM: Final = 0
+"""`[id, ITEM, key]` fires with True when it is the client's turn to pop from the collection."""
+KEY: Final = 1
+"""`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`."""
+PREFIX: Final = 2
+"""`[id, PREFIX, prefix, shards, tokens]` fires with `[[shard, token, events or None], …]`, as a WATCH would reply."""
+FULL: Final = False
+"""The result of an interest for which the node has no room."""
+
+MAX_CHANGES: Final = 1024
+"""Maximum number of interests that one request adds, that it removes, and that one reply names."""
+MAX_TOKENS: Final = 2**16
+"""Maximum number of tokens in one request."""
+MAX_CALL_BYTES: Final = 1024
+
+
+class Poll(NamedTuple):
+    """The value of a POLL."""
+
+    boot: int
+    """The node for which it is meant. A retry can reach another, because requests are routed by shard."""
+    epoch: int
+    """Identifies the subscription. A client's later subscriptions have greater epochs, and replace the earlier ones."""
+    number: int
+    """Counts the polls of the subscription from 1."""
+    hold_ms: int
+    added: Sequence[Sequence[Any]]
+    removed: Sequence[int]
+
+
+class Fired(NamedTuple):
+    """The result of a POLL. Its status is GONE instead if the node lacks the subscription or has missed a poll."""
+
+    results: Sequence[tuple[int, Any]]
+    """(id, result) of each interest that has fired."""
+    marks: Sequence[tuple[int, int]] | None
+    """(shard, token), where that has changed. Unless this is None, no PREFIX interest of this or an earlier poll has
+    events up to any mark of the subscription, except in the shards that its result lists.
+    """
+
+
+def read_poll(packed: Any, shards: int) -> Poll:
+    """Return a client's poll, with calls, shards and tokens unpacked. Raises one of `wire.UNPARSABLE`."""
+    fields = wire.unpack_foreign(packed) if type(packed) is bytes else None
+    if type(fields) is not list or list(map(type, fields)) != [int, int, int, int, list, list]:
+        raise Malformed("invalid poll: expected [boot, epoch, number, hold_ms, added, removed]")
+    poll = Poll(*fields)
+    if max(len(poll.added), len(poll.removed)) > MAX_CHANGES or not all(type(name) is int for name in poll.removed):
+        raise Malformed(f"invalid poll: it may add and remove at most {MAX_CHANGES} interests, whose ids are ints")
+    added = [_read_interest(row, shards) for row in poll.added]
+    if sum(len(row[3]) for row in added if row[1] == PREFIX) > MAX_TOKENS:
+        raise Malformed(f"invalid poll: it has more than {MAX_TOKENS} tokens")
+    return poll._replace(added=added)
+
+
+def _read_interest(row: Any, shards: int) -> list[Any]:
+    name, kind, key, *details = row if type(row) is list else [None] * 3
+    if type(name) is not int or type(key) not in (str, bytes) or len(key) > MAX_KEY_BYTES or is_internal(key):
+        raise Malformed("invalid interest: expected an id, a kind, and a key that is not internal")
+    types = list(map(type, details))
+    if kind == ITEM and not types:
+        return [name, ITEM, key]
+    if kind == KEY and types == [int, type(None)]:
+        return [name, KEY, key, *details]
+    if kind == KEY and types == [int, bytes] and len(details[1]) <= MAX_CALL_BYTES:
+        if VERBS[read_call(details[1])[0]].effect == READS:
+            return [name, KEY, key, *details]
+    elif kind == PREFIX and types == [bytes, bytes]:
+        numbers, tokens = wire.unpack_u16(details[0]), wire.unpack_u64(details[1])
+        if 0 < len(numbers) == len(tokens) and max(numbers) < shards:
+            return [name, PREFIX, key, numbers, tokens]
+    raise Malformed(f"invalid interest {name}: its kind is unknown, its call writes, or its fields do not fit")
