@@ -35,6 +35,7 @@ from zkv.client.plans import (
     WaitAny,
     bind_operations,
 )
+from zkv.client.polling.first import FirstOperations
 from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
@@ -46,7 +47,6 @@ from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import check_call, run_blocking
 from zkv.client.translate import call_of, end_in_doubt, outcome_of
 from zkv.client.watch import Watch
-from zkv.client.watching.first import FirstOperations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire

@@ -1,6 +1,6 @@
 """Watches, which deliver the changes of the keys with a prefix, in order for each key.
 
-`zkv.client.watching.polls` fetches the events from the history that every replica of a shard has. A failover, a shard
+`zkv.client.polling.polls` fetches the events from the history that every replica of a shard has. A failover, a shard
 move or a disconnection therefore causes neither gaps nor duplicates.
 
 The history is bounded. If it no longer reaches back to a token, or a restore has undone the token's version, the watch
@@ -20,9 +20,9 @@ from typing import Any, Self
 
 from zkv.client.events import KINDS, Event
 from zkv.client.plans import Awaiting, Blocking, FullClient, Step, bind_operations, operation
+from zkv.client.polling.polls import WatchPolls
 from zkv.client.results import Key
 from zkv.client.translate import listed_values
-from zkv.client.watching.polls import WatchPolls
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.errors import ClosedError, UsageError

@@ -199,7 +199,7 @@ def test_watch_behind_history_raises_watch_lost(front_end: FrontEnd) -> None:
 
 def test_slow_consumer_misses_no_event(kv: Client, other: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The consumer pauses for longer than the poll timeout, so the polls must be sent again."""
-    monkeypatch.setattr("zkv.client.watching.polls.POLL_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("zkv.client.polling.polls.POLL_TIMEOUT_S", 0.3)
     with kv.watch("key") as events:
         other.put("key", 0)
         seen = next_events(events, 1)

@@ -16,6 +16,7 @@ from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarne
 from zkv import Event
 from zkv.client import watch
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
+from zkv.client.polling import polls
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch, WatchOperations
@@ -31,7 +32,7 @@ PUT, DELETE, EXPIRE = wire.PUT_EVENT, wire.DELETE_EVENT, wire.EXPIRE_EVENT
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the backoff. No time passes in these tests, so every reply would otherwise count as an early one."""
-    monkeypatch.setattr(watch, "BACKOFF_S", 0.0)
+    monkeypatch.setattr(polls, "BACKOFF_S", 0.0)
 
 
 class FakePendingCall:
@@ -246,7 +247,7 @@ def test_unavailable_shard_is_polled_separately() -> None:
 
 def test_early_empty_reply_causes_backoff(watched: WatchHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without events delays its reply unless it has too many watches, so it must not be polled again at once."""
-    monkeypatch.setattr(watch, "BACKOFF_S", 1e9)
+    monkeypatch.setattr(polls, "BACKOFF_S", 1e9)
     watched.next(lambda: watched.reply({A: [(101, events((101, PUT, S, 1)))], B: [(100, None)]}))
     assert watched.next() is None
     assert watched.sent().keys() == {A}
