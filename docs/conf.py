@@ -21,6 +21,7 @@ NAVIGATION: Final = {
             "docs/guide/client",
             "docs/guide/ordered-keys",
             "docs/guide/collections",
+            "docs/guide/streams",
             "docs/guide/transactions",
             "docs/guide/recipes",
             "docs/guide/celery",

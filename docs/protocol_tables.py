@@ -111,6 +111,8 @@ def _features() -> Iterator[Row]:
         guarded = [_operation_name(number) for number, needed in operations.FEATURE_OF.items() if needed == feature]
         if feature == features.FULL_COLLECTIONS:
             guarded.append("the [verbs](#collections) with an asterisk")
+        elif feature == features.STREAMS:
+            guarded.append("the verbs of streams")
         else:
             guarded += [f"`{name}`" for name, verb in VERBS.items() if verb.feature == feature]
         yield ", ".join(guarded) or "none", f"`{feature}`"
@@ -122,6 +124,7 @@ def _verbs() -> Iterator[Row]:
     for name, verb in sorted(VERBS.items(), key=lambda item: item[1].kind):
         if name.partition(".")[2] not in _VERBS_OF_EVERY_KIND:
             _, *arguments = inspect.signature(FUNCTIONS[name]).parameters
+            arguments = arguments[: len(verb.arguments)]
             yield effects[verb.effect], name + "*" * (verb.feature == features.FULL_COLLECTIONS), ", ".join(arguments)
 
 

@@ -21,6 +21,7 @@ from zkv import (
     Deque,
     Entry,
     Event,
+    Follower,
     Hash,
     Job,
     JobStatus,
@@ -30,6 +31,9 @@ from zkv import (
     PutResult,
     Set,
     SortedSet,
+    Stream,
+    StreamEntry,
+    StreamId,
     Transaction,
     Watch,
     WorkQueue,
@@ -68,6 +72,7 @@ to the loop in which it is first used. Its methods return coroutines, except for
   use `async with` and `async for`. A watch starts when its block is entered or the first event is requested.
 - `hash()`, `deque()`, `set()` and `sorted_set()` return an `AsyncHash`, `AsyncDeque`, `AsyncSet` and `AsyncSortedSet`,
   whose [methods are coroutines](../guide/collections.md#asyncio) too.
+- `stream()` returns an `AsyncStream`, and its `follow()` an `AsyncFollower`.
 - `ephemeral()` and `mirror()`: use the result, such as an `AsyncMirror`, with `async with`.
 - In a transaction, `queue()` returns an `AsyncTransactionQueue`.
 - `stats()`.
@@ -87,7 +92,7 @@ LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
 """The methods of a transaction that return what the client's do."""
 TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's, without the keyword-only arguments."
 
-COLLECTIONS: Final = "`Hash`, `Deque`, `Set` and `SortedSet` all have these methods, in addition to their own:"
+COLLECTIONS: Final = "`Hash`, `Deque`, `Set`, `SortedSet` and `Stream` have these methods, in addition to their own:"
 
 IN_EVERY_COLLECTION: Final = ["length", "clear"]
 
@@ -117,6 +122,8 @@ See [Codecs](../guide/client.md#codecs). **Use `PickleCodec` only if you trust e
 """
 
 GUIDES: Final[dict[type, tuple[int, str]]] = {
+    Follower: (1, "[Streams](../guide/streams.md#following)"),
+    StreamId: (1, "[Streams](../guide/streams.md#ids)"),
     Lock: (1, "[Locks](../guide/client.md#locks)"),
     Watch: (1, "[Watching and waiting](../guide/client.md#watching-and-waiting)"),
     WorkQueue: (2, "[A work queue](../guide/recipes.md#a-work-queue)"),
@@ -126,7 +133,7 @@ GUIDES: Final[dict[type, tuple[int, str]]] = {
 }
 """Class -> how many paragraphs of its docstring the page shows, and a link to the guide that says the rest."""
 
-RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CollectionInfo, JobStatus, CallReport)
+RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CollectionInfo, StreamEntry, JobStatus, CallReport)
 Section = list[str]
 
 
@@ -156,11 +163,12 @@ def to_markdown() -> str:
             ),
         ],
         "Collections": ["## Collections", COLLECTIONS, *_methods(Hash, IN_EVERY_COLLECTION)],
-        **{cls.__name__: _collection(cls) for cls in (Hash, Deque, Set, SortedSet)},
+        **{cls.__name__: _collection(cls) for cls in (Hash, Deque, Set, SortedSet, Stream)},
         **{
             cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, _public(cls))]
-            for cls in (Lock, Watch, WorkQueue)
+            for cls in (Follower, Lock, Watch, WorkQueue)
         },
+        "StreamId": _class(StreamId, _summary(StreamId), signature=False),
         "Job": _class(Job, _summary(Job), signature=False),
         "TransactionQueue": _class(TransactionQueue, _summary(TransactionQueue), [TRANSACTION_QUEUE], signature=False),
         "Mirror": [

@@ -41,12 +41,16 @@ if TYPE_CHECKING:
     from zkv.client.recipes.mirrors import AsyncMirror, Mirror
     from zkv.client.recipes.queues import AsyncWorkQueue, Job, JobStatus, WorkQueue
     from zkv.client.recipes.queues.transactional import AsyncTransactionQueue, TransactionQueue
+    from zkv.client.streams.followers import AsyncFollower, Follower
+    from zkv.client.streams.ids import StreamEntry, StreamId
+    from zkv.client.streams.stream import AsyncStream, Stream
     from zkv.client.transactions.interface import AsyncTransaction, Transaction
     from zkv.client.watch import AsyncWatch, Watch
     from zkv.errors import (
         AccessDenied,
         ClosedError,
         ConditionFailed,
+        EntriesLost,
         LaunchError,
         LockLost,
         ManagerUnreachable,
@@ -88,6 +92,13 @@ __all__ = [
     "AsyncSet",
     "SortedSet",
     "AsyncSortedSet",
+    "Stream",
+    "AsyncStream",
+    "Follower",
+    "AsyncFollower",
+    "StreamEntry",
+    "StreamId",
+    "EntriesLost",
     "Lock",
     "AsyncLock",
     "Watch",
@@ -139,6 +150,9 @@ _MODULES = {
     **dict.fromkeys(("AsyncSet", "Set"), "zkv.client.collections.sets"),
     **dict.fromkeys(("AsyncHash", "Hash"), "zkv.client.collections.hashes"),
     **dict.fromkeys(("AsyncSortedSet", "SortedSet"), "zkv.client.collections.sorted_sets"),
+    **dict.fromkeys(("AsyncStream", "Stream"), "zkv.client.streams.stream"),
+    **dict.fromkeys(("AsyncFollower", "Follower"), "zkv.client.streams.followers"),
+    **dict.fromkeys(("StreamEntry", "StreamId"), "zkv.client.streams.ids"),
     **dict.fromkeys(("AsyncLock", "Lock"), "zkv.client.recipes.locks"),
     **dict.fromkeys(("AsyncWatch", "Watch"), "zkv.client.watch"),
     **dict.fromkeys(("AsyncWorkQueue", "Job", "JobStatus", "WorkQueue"), "zkv.client.recipes.queues"),

@@ -16,6 +16,7 @@
     ├── OutOfMemory                    the node has no room for the write; nothing was changed
     ├── ConditionFailed                a condition in an atomic pipeline did not hold; nothing was changed
     ├── WatchLost                      the cluster no longer has the events that a watch missed
+    ├── EntriesLost                    entries of a stream were removed before a follower read them
     ├── LockLost                       another client may hold the lock now
     ├── LaunchError                    a cluster could not be started or changed
     ├── ProtocolError                  a peer sent an invalid message
@@ -37,6 +38,7 @@ __all__ = [
     "AccessDenied",
     "ClosedError",
     "ConditionFailed",
+    "EntriesLost",
     "LaunchError",
     "LockLost",
     "ManagerUnreachable",
@@ -163,6 +165,15 @@ class WatchLost(ZkvError):
 
     It is also raised if a restore has undone events that were delivered. Read the keys again to learn their state.
     """
+
+
+class EntriesLost(ZkvError):
+    """Entries of a stream were removed before a follower read them, or it cannot be known whether any were.
+
+    `resume_after` is the id after which a new follower gets all entries that are left.
+    """
+
+    resume_after = "0-0"
 
 
 class LockLost(ZkvError):

@@ -15,6 +15,7 @@ from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 
 NUMBERS = [0, 1, 2, -1, 100, -100, 2**31, 2**53 + 1, 2**63 - 1, -(2**63), 2**64 - 1, -0.0, 1.5, 1e308, inf, -inf]
 SCALARS = [None, True, False, "", "x", b"", b"\0", b"a", b"b", END, b"a" * 200, *NUMBERS]
+SCALARS += [bytes(16), END * 16, END * 8, bytes(8), b"\1".rjust(16, b"\0"), b"\1" * 16]  # ids of streams
 
 
 def argument(rng, check):

@@ -44,6 +44,8 @@ FULL_COLLECTIONS: Final = "full-collections"
 """Nodes store sets and deques with gaps, and execute SERIES, READ_SERIES, and calls with a TTL or an operand."""
 SHARED_WAITS: Final = "shared-waits"
 """Nodes execute the operation POLL."""
+STREAMS: Final = "streams"
+"""Nodes store streams, and execute their verbs."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -60,6 +62,7 @@ SUPPORTED: Final = frozenset(
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,
         SHARED_WAITS,
+        STREAMS,
         TRANSACTIONS,
         WAL_3,
     )

@@ -224,6 +224,11 @@ def mark_key(shard: int) -> bytes:
     return internal_key(shard, b"mark")
 
 
+def ended_streams_key(shard: int) -> bytes:
+    """Return the internal key under which `shard` remembers the streams that no longer exist (SAFETY 54)."""
+    return internal_key(shard, b"ended")
+
+
 def split_internal(key: bytes) -> tuple[int, bytes]:
     """Return the shard and the transaction id of an internal key."""
     end = len(INTERNAL_PREFIX) + _SHARD_BYTES

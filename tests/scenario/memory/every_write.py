@@ -10,6 +10,7 @@ from zkv.core import operations
 from zkv.core.keys import END
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
+from zkv.core.protocol.streams import MAX_ID, ZERO_ID
 
 HOUR_MS = 3_600_000
 
@@ -110,9 +111,20 @@ def _collection_writes(size):
     set_ = verb("set.add", members)
     scores = verb("sorted.update", [(member, 1000) for member in members])
     queue = verb("queue.put", [(name, old, 0, 0, 0, False) for name in names])
+    stream = verb("stream.add", [(b"", old)] * size.items, None, 0)
     claims = [(name, 0) for name in names]
 
-    yield from _writes([], growing=[hash_, deque, set_, scores, queue])
+    yield from _writes([], growing=[hash_, deque, set_, scores, queue, stream])
+    yield from _writes(
+        [stream],
+        growing=[verb("stream.add", [(b"", new)] * size.items, None, 0)],
+        steady=[
+            verb("stream.add", [(b"", new)], size.items, 0),
+            verb("stream.restore", MAX_ID, ZERO_ID, HOUR_MS),
+            verb("stream.trim", 1, ZERO_ID),
+            verb("stream.clear"),
+        ],
+    )
     yield from _writes(
         [hash_],
         growing=[

@@ -23,9 +23,10 @@ from zkv.core.node.node import Node
 from zkv.core.node.storage.locks import Claim
 from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SET, SORTED_SET, VERBS
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SET, SORTED_SET, STREAM, VERBS
 from zkv.core.protocol.messages import Request, read
 from zkv.core.protocol.steps import Op
+from zkv.core.protocol.streams import MAX_ID, ZERO_ID
 
 APART = frozenset(
     ("_handled_bytes", "counters", "_is_requested", "quiet_until_ms", "seen", "arrivals", "timing", "unflushed_bytes")
@@ -148,6 +149,7 @@ LONG = b"v" * 3000
 ARGUMENTS = [
     *(None, False, True, 0, 1, 2, -1, 1.5, 1000, b"", b"a", b"b", END, LONG),
     *([b"a"], [b"a", b"b"], [[b"a", 1]], [[b"a", 2], [b"c", 3]], [[b"a", 1, 0]], [[b"b", 2, 0, 5, 0, False]]),
+    *(ZERO_ID, MAX_ID, [[b"", 1]]),
 ]
 """A call takes each argument from those that its row in `VERBS` accepts, so a new verb is covered too."""
 FILLS = {
@@ -155,6 +157,7 @@ FILLS = {
     DEQUE: ["deque.push", [1, LONG, LONG], False, None],
     SET: ["set.add", [b"a", b"c"]],
     SORTED_SET: ["sorted.update", [(b"a", 1), (b"b", 2.5)]],
+    STREAM: ["stream.add", [(b"", 1), (b"", LONG), (b"", LONG)], None, 60_000],
     QUEUE: ["queue.put", [(name, LONG, 0, 0, 0, False) for name in (b"a", b"c")]],
 }
 

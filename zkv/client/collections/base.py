@@ -135,10 +135,7 @@ class CollectionOperations:
 
     def _pop_within(self, timeout_s: Duration | None, pop: Callable[[], Procedure[T]]) -> Procedure[T]:
         """Repeat a pop until it removes something, or `timeout_s` has passed."""
-        wait_s = inf if timeout_s is None else seconds(timeout_s)
-        if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not wait_s >= 0:
-            raise UsageError(f"timeout_s must be None or a number of seconds of at least 0, not {short(timeout_s)}")
-        until_s = now_s() + wait_s
+        until_s = now_s() + checked_wait_s(timeout_s)
         while (found := (yield from pop())) in _NOTHING and (left_s := until_s - now_s()) > 0:
             yield from self._owner._await_item(self._key, left_s)
         return found
@@ -161,6 +158,14 @@ class CollectionOperations:
     async def _iterate_async(self, read: Callable[[], Procedure[Iterable[T]]]) -> AsyncIterator[T]:
         for item in await self._owner._run(read()):
             yield item
+
+
+def checked_wait_s(timeout_s: Duration | None) -> float:
+    """Return how long an operation may wait for an item, which is forever for None. Raises UsageError."""
+    wait_s = inf if timeout_s is None else seconds(timeout_s)
+    if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not wait_s >= 0:
+        raise UsageError(f"timeout_s must be None or a number of seconds of at least 0, not {short(timeout_s)}")
+    return wait_s
 
 
 def unless_empty(undo: Undo) -> Undo:

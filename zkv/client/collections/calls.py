@@ -81,7 +81,7 @@ def call_failure(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> ZkvErr
         return TooLarge(
             f"the name of {name}, an item or a sum is too large: the limits are --key-limit-bytes ({details[0]:,}) for "
             f"the name, {exact_size(MEMBER_BYTES)} for a field or member (on zkv 0.2, that of the name), "
-            f"--value-limit-bytes ({exact_size(details[1])}) for a value, and 64 bits for a sum"
+            f"--value-limit-bytes ({exact_size(details[1])}) for a value, and 64 bits for a sum or each part of an id"
         )
     return rejection_of(reply.status, details, reply.source, key, shard_map)
 
@@ -103,6 +103,13 @@ def call_plan(
     if VERBS[call[0]].effect == READS:
         op, value, ttl_ms = operations.EVALUATE, wire.pack(((operations.COLLECTION, value, 0),)), 0
     return One(op, key, finish, value=value, ack=ack, ttl_ms=ttl_ms)
+
+
+def versioned_call_plan(key: StoredKey, call: Sequence[Any]) -> One[tuple[Any, int]]:
+    """Return a plan like `call_plan`, whose result also has the version of the collection, or 0 if it is missing."""
+    plan = call_plan(key, call)
+    plan.finish = lambda reply, shard_map: (result_of(reply, key, shard_map), reply.version)
+    return plan
 
 
 def has_item(poll: Call) -> bool:

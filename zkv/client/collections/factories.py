@@ -13,9 +13,10 @@ if TYPE_CHECKING:
     from zkv.client.collections.base import CollectionOwner
     from zkv.client.collections.deques import AsyncDeque, Deque
     from zkv.client.collections.hashes import AsyncHash, Hash
-    from zkv.client.collections.queued import QueuedDeque, QueuedHash, QueuedSet, QueuedSortedSet
+    from zkv.client.collections.queued import QueuedDeque, QueuedHash, QueuedSet, QueuedSortedSet, QueuedStream
     from zkv.client.collections.sets import AsyncSet, Set
     from zkv.client.collections.sorted_sets import AsyncSortedSet, SortedSet
+    from zkv.client.streams.stream import AsyncStream, Stream
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -81,6 +82,18 @@ class BlockingCollections:
 
         return SortedSet(self, name, ttl_s=ttl_s)
 
+    def stream(
+        self: CollectionOwner, name: Key, maxlen: int | None = None, max_age_s: Duration | None = None
+    ) -> Stream:
+        """Return the stream under the key `name`. Adding through this object applies `maxlen` and stores `max_age_s`.
+
+        >>> kv.stream("chat", max_age_s=3600).add("hello") == kv.stream("chat").read()[0].id
+        True
+        """
+        from zkv.client.streams.stream import Stream
+
+        return Stream(self, name, maxlen, max_age_s)
+
 
 class AwaitingCollections:
     """Opens the collections of an `AsyncClient` or an `AsyncTransaction`, with the arguments of `Client`'s methods."""
@@ -142,6 +155,21 @@ class AwaitingCollections:
 
         return AsyncSortedSet(self, name, ttl_s=ttl_s)
 
+    def stream(
+        self: CollectionOwner, name: Key, maxlen: int | None = None, max_age_s: Duration | None = None
+    ) -> AsyncStream:
+        """Return the stream under the key `name`. Its methods are coroutines.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv:
+        ...         return await kv.stream("chat").add("hello", id="5-0")
+        >>> asyncio.run(main())
+        '5-0'
+        """
+        from zkv.client.streams.stream import AsyncStream
+
+        return AsyncStream(self, name, maxlen, max_age_s)
+
 
 class QueuedCollections:
     """Opens the collections of a pipeline, with the arguments of `Client`'s methods."""
@@ -194,3 +222,15 @@ class QueuedCollections:
         from zkv.client.collections.queued import QueuedSortedSet
 
         return QueuedSortedSet(self, name, ttl_s=ttl_s)
+
+    def stream(self: Any, name: Key, maxlen: int | None = None, max_age_s: Duration | None = None) -> QueuedStream:
+        """Return the stream under the key `name`. Its methods queue a call and return a `Handle`.
+
+        >>> with kv.pipeline() as p:
+        ...     handle = p.stream("chat").add("hello", id="5-0")
+        >>> handle.result()
+        '5-0'
+        """
+        from zkv.client.collections.queued import QueuedStream
+
+        return QueuedStream(self, name, maxlen, max_age_s)

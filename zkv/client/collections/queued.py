@@ -12,6 +12,7 @@ from zkv.client.collections.hashes import HashOperations
 from zkv.client.collections.sets import SetOperations
 from zkv.client.collections.sorted_sets import SortedSetOperations
 from zkv.client.plans import One, Procedure, Queueing
+from zkv.client.streams.stream import StreamOperations
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
@@ -79,5 +80,9 @@ class QueuedSortedSet(QueuedCollection, SortedSetOperations):
     """The methods of a `SortedSet` in a pipeline."""
 
 
-bind(QueuedHash, QueuedSet, QueuedSortedSet)
+class QueuedStream(QueuedCollection, StreamOperations):
+    """The methods of a `Stream` in a pipeline."""
+
+
+bind(QueuedHash, QueuedSet, QueuedSortedSet, QueuedStream)
 bind_deques(QueuedDeque)

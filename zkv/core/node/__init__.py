@@ -16,6 +16,7 @@
 - `transactions/`: the steps of transactions, the requests that wait for locks, and the cleanup after dead clients.
 - `waits/`: the one long poll of each client that waits for something.
 - `collections/`: hashes, deques, sets, sorted sets and work queues.
+- `streams/`: the verbs of streams, and their trimming by age.
 - `storage/`: entries, expiration and the memory limit.
 - `eviction/`: the choice of the entries to evict.
 - `usage/`: the hottest and the largest keys, and the share of each namespace.

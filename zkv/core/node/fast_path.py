@@ -207,7 +207,7 @@ class FastPath:
             or store.positions[shard] > primary.bases[shard] + group.committed
         ):
             return False
-        collection = Collection(state, shard, header)
+        collection = Collection(state, shard, header, key)
         collection.last_version = primary.bases[shard] | primary.counter
         try:
             result = wire.pack(FUNCTIONS[name](collection, *arguments))

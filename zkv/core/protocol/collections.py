@@ -17,6 +17,7 @@ from msgpack import ExtType
 from zkv.core import features
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
+from zkv.core.protocol.streams import MS_BYTES, STREAM_ID_BYTES
 from zkv.core.protocol.wire import Malformed
 
 CODE_COLLECTION: Final = 17
@@ -30,7 +31,15 @@ DEQUE: Final = 2
 SORTED_SET: Final = 3
 QUEUE: Final = 4
 SET: Final = 5
-KIND_NAMES: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted set", QUEUE: "queue", SET: "set"}
+STREAM: Final = 6
+KIND_NAMES: Final = {
+    HASH: "hash",
+    DEQUE: "deque",
+    SORTED_SET: "sorted set",
+    QUEUE: "queue",
+    SET: "set",
+    STREAM: "stream",
+}
 
 MAX_ITEMS: Final = 4096
 """Maximum number of items that one call adds, removes or returns."""
@@ -76,9 +85,10 @@ class Header(NamedTuple):
     generation: int
     """A version that was allocated when the collection was created. The keys of its members contain it."""
     length: int
-    """The number of items, which is never 0: an empty collection does not exist."""
+    """The number of items. Only a stream can have 0: any other collection does not exist while it is empty."""
     cursor: int
-    """Of a deque, the position of its first item. Of a queue, the last sequence number that it has used."""
+    """Of a deque, the position of its first item. Of a queue, the last sequence number that it has used. Of a stream,
+    the cluster time at which it is due to be trimmed, or 0."""
 
     def packed(self) -> ExtType:
         """Return the header as a stored value."""
@@ -129,6 +139,14 @@ def _is_bound(item: Any) -> bool:
     return type(item) is bytes
 
 
+def _is_id(item: Any) -> bool:
+    return type(item) is bytes and len(item) == STREAM_ID_BYTES
+
+
+def _is_new_id(item: Any) -> bool:
+    return type(item) is bytes and len(item) in (0, MS_BYTES, STREAM_ID_BYTES)
+
+
 def _is_value(item: Any) -> bool:
     return item is not None and type(item) is not list and not is_header(item)
 
@@ -157,8 +175,8 @@ def _row(*checks: Check) -> Check:
     return lambda row: type(row) is list and len(row) == len(checks) and all(map(operator.call, checks, row))
 
 
-def _many(check: Check) -> Check:
-    return lambda items: type(items) is list and len(items) <= MAX_ITEMS and all(map(check, items))
+def _many(check: Check, most: int = MAX_ITEMS) -> Check:
+    return lambda items: type(items) is list and len(items) <= most and all(map(check, items))
 
 
 _INDEX: Final = _between(-(2**63), 2**63 - 1)
@@ -195,6 +213,7 @@ class Verb(NamedTuple):
 
 
 _FULL: Final = features.FULL_COLLECTIONS
+_STREAMS: Final = features.STREAMS
 VERBS: Final = {
     "hash.get": Verb(HASH, READS, (_is_name,)),
     "hash.mget": Verb(HASH, READS, (_NAMES,), _FULL),
@@ -235,6 +254,13 @@ VERBS: Final = {
     "sorted.remove_page": Verb(SORTED_SET, CHANGES, _SELECTION),
     "sorted.remove_members": Verb(SORTED_SET, CHANGES, _SELECTION, _FULL),
     "sorted.pop": Verb(SORTED_SET, POPS, (_COUNT, _is_flag), _FULL),
+    "stream.read": Verb(STREAM, READS, (_is_id, _optional(_is_id), _COUNT, _is_flag), _STREAMS),
+    "stream.has_after": Verb(STREAM, READS, (_is_id,), _STREAMS),
+    "stream.add": Verb(
+        STREAM, GROWS, (_many(_row(_is_new_id, _is_value), BRIEF_ITEMS), _optional(_COUNT), _MS), _STREAMS
+    ),
+    "stream.restore": Verb(STREAM, GROWS, (_is_id, _is_id, _MS), _STREAMS),
+    "stream.trim": Verb(STREAM, CHANGES, (_optional(_COUNT), _is_id), _STREAMS),
     "queue.counts": Verb(QUEUE, READS),
     "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),
     "queue.page": Verb(QUEUE, READS, (_is_bound,)),
@@ -256,9 +282,9 @@ VERBS: Final = {
     "queue.revive": Verb(QUEUE, CHANGES, (_CLAIMS,)),
     "queue.done": Verb(QUEUE, CHANGES, (_CLAIMS, _is_flag)),
 }
-PREFIX_OF: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted", QUEUE: "queue", SET: "set"}
+PREFIX_OF: Final = {HASH: "hash", DEQUE: "deque", SORTED_SET: "sorted", QUEUE: "queue", SET: "set", STREAM: "stream"}
 VERBS.update(
-    (f"{prefix}.{name}", Verb(kind, effect, feature=_FULL if kind == SET else ""))
+    (f"{prefix}.{name}", Verb(kind, effect, feature={SET: _FULL, STREAM: _STREAMS}.get(kind, "")))
     for name, effect in (("length", READS), ("clear", CHANGES))
     for kind, prefix in PREFIX_OF.items()
 )

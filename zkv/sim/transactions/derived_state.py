@@ -12,6 +12,7 @@ from zkv.core.keys import (
     MEMBER_PREFIX,
     TUPLE_PREFIX,
     anchor_of,
+    ended_streams_key,
     is_anchor,
     is_internal,
     is_member,
@@ -23,10 +24,10 @@ from zkv.core.keys import (
 from zkv.core.node.collections.registry import ANCHOR_BYTES
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, spilled_length, unpack_entry
 from zkv.core.node.storage.ordered_index import KEY_BYTES
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, header_of
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM, header_of
 from zkv.sim.processes import NodeProcess
 
-MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3}
+MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3, STREAM: 1}
 _CURSOR_ZERO: Final = 2**62
 """The number with which the position of a deque's item begins if its cursor is 0."""
 
@@ -45,6 +46,7 @@ def check_derived_state(process: NodeProcess) -> None:
         _compare(
             process, f"mark of shard {shard}", store.locks.marks.get(shard), stored.pop(mark_key(shard), [None])[0]
         )
+        stored.pop(ended_streams_key(shard), None)
         _compare(process, f"locks of shard {shard}", locks, stored)
         tombstone_bytes = sum(store.size_of_entry(key, entry) for key, entry in table.items() if is_tombstone(entry))
         _compare(process, f"tombstone size of shard {shard}", store.tombstone_bytes.get(shard, 0), tombstone_bytes)
@@ -115,7 +117,10 @@ def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
     present: list[Any] = [key for key, entry in table.items() if not is_tombstone(entry)]
     found = Counter(split_member(key)[0] for key in present if is_member(key))
     headers = filter(None, (header_of(unpack_entry(table[key])[1]) for key in present))
-    wanted = {header.generation: 1 + header.length * MEMBERS_PER_ITEM[header.kind] for header in headers}
+    wanted = {
+        header.generation: 1 + (header.kind == STREAM) + header.length * MEMBERS_PER_ITEM[header.kind]
+        for header in headers
+    }
     if found != wanted:
         yield f"{process.pid} has {dict(found)} members by generation in shard {shard}, instead of {wanted}"
 

@@ -14,7 +14,8 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
 from zkv.core.operations import exceeds
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MAX_ITEMS, NAME_BYTES, PAGE_BYTES, Header
+from zkv.core.protocol.collections import MAX_ITEMS, NAME_BYTES, PAGE_BYTES, STREAM, Header
+from zkv.core.protocol.streams import STATE
 
 ITEM_WORK_BYTES: Final = 64
 """Handling one item counts as copying this many bytes."""
@@ -62,9 +63,11 @@ class Collection:
     _order: MemberOrder | None = None
     """Created by the first search that needs it."""
 
-    def __init__(self, state: NodeState, shard: int, header: Header) -> None:
+    def __init__(self, state: NodeState, shard: int, header: Header, name: str | bytes = "") -> None:
+        """`name` is the key of the collection, which only the verbs of a stream need."""
         self.kind, self.generation, self.length, self.cursor = header
-        self.state, self._store, self._shard = state, state.storage.store, shard
+        self.state, self._store, self.shard = state, state.storage.store, shard
+        self.name = name
         self.prefix = member_prefix(shard, self.generation)
         self._unordered: list[bytes] = []
         """The suffixes that have changed since the last search. Most calls never search, so `_order` lags behind."""
@@ -78,6 +81,11 @@ class Collection:
     def header(self) -> Header:
         """The header as the calls have left it."""
         return wire.new_tuple(Header, (self.kind, self.generation, self.length, self.cursor))
+
+    @property
+    def exists(self) -> bool:
+        """Whether the calls have left a collection. Only a stream can be empty."""
+        return self.length > 0 or (self.kind == STREAM and STATE in self)
 
     @property
     def now_ms(self) -> int:
@@ -121,7 +129,7 @@ class Collection:
 
     def clear(self) -> int:
         """Discard the whole generation, and return its number of items."""
-        self.is_cleared = self.length > 0
+        self.is_cleared = self.exists
         return self.length
 
     # --- single members -----------------------------------------------------------------------------------------------
@@ -130,11 +138,11 @@ class Collection:
         return self._staged[suffix] is not None if suffix in self._staged else self._is_stored(suffix)
 
     def _is_stored(self, suffix: bytes) -> bool:
-        return not is_tombstone(self._store.entry(self._shard, self.prefix + suffix))
+        return not is_tombstone(self._store.entry(self.shard, self.prefix + suffix))
 
     def get(self, suffix: bytes) -> Any:
         """Return the value of a member, or None. Raises `CallFailed` while the value is being read from disk."""
-        entry = self._store.entry(self._shard, self.prefix + suffix)
+        entry = self._store.entry(self.shard, self.prefix + suffix)
         if suffix in self._staged or (value := value_of(entry)) is SPILLED:
             return self.values([suffix])[0]
         self.copied_bytes += size_of_stored(entry)
@@ -146,7 +154,7 @@ class Collection:
         entries, size = [], 0
         for suffix in suffixes:
             staged = suffix in self._staged
-            entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self._shard, self.prefix + suffix)
+            entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self.shard, self.prefix + suffix)
             entries.append(entry)
             if (size := size + size_of_stored(entry) + spilled_length(entry)) >= PAGE_BYTES:
                 break
@@ -183,7 +191,7 @@ class Collection:
 
     def _ordered(self) -> MemberOrder:
         if self._order is None:
-            self._order = MemberOrder(self._store.collections.members, self._shard, self.prefix)
+            self._order = MemberOrder(self._store.collections.members, self.shard, self.prefix)
         for suffix in self._unordered:
             self._order.update(suffix, is_stored=self._is_stored(suffix), exists=suffix in self)
         self._unordered = []
@@ -193,7 +201,7 @@ class Collection:
         """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
         if self._staged:
             return self._ordered().select(low, high, limit, reverse=reverse)
-        found = self._store.collections.members.suffixes(self._shard, self.prefix, low, high, limit, reverse)
+        found = self._store.collections.members.suffixes(self.shard, self.prefix, low, high, limit, reverse)
         self._work_bytes += ITEM_WORK_BYTES * len(found)
         return found
 

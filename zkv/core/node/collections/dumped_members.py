@@ -8,9 +8,27 @@ from typing import Final
 from zkv.core.keys import is_member, split_member
 from zkv.core.node.collections.registry import Key
 from zkv.core.node.storage.entries import ABSENT, StoredEntry, unpack_entry
-from zkv.core.protocol.collections import DEQUE, HASH, JOB_STATE, JOB_VALUE, QUEUE, SCORE, SET, SORTED_SET, header_of
+from zkv.core.protocol.collections import (
+    DEQUE,
+    HASH,
+    JOB_STATE,
+    JOB_VALUE,
+    QUEUE,
+    SCORE,
+    SET,
+    SORTED_SET,
+    STREAM,
+    header_of,
+)
 
-_NEEDED: Final = {HASH: (b"",), DEQUE: (b"",), SET: (b"",), SORTED_SET: (SCORE,), QUEUE: (JOB_STATE, JOB_VALUE)}
+_NEEDED: Final = {
+    HASH: (b"",),
+    DEQUE: (b"",),
+    SET: (b"",),
+    SORTED_SET: (SCORE,),
+    QUEUE: (JOB_STATE, JOB_VALUE),
+    STREAM: (b"",),
+}
 """Kind -> how the suffixes of its needed members begin. A load derives the other members from these."""
 
 

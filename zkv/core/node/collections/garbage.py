@@ -6,19 +6,30 @@ deletes the members afterwards, a slice in each step, and the anchor last, so th
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from zkv.core.keys import member_prefix, split_member
+from zkv.core.keys import anchor_of, ended_streams_key, member_prefix, split_member
 from zkv.core.node.collections.collection import leading_page
 from zkv.core.node.replication.primary import Primary
+from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.node.streams import ended
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.streams import STATE
 
 AT_ONCE: Final = 256
 """Maximum number of members deleted in one step."""
 PENDING_BATCHES: Final = 2
 """No slice is deleted while its group has this many uncommitted batches, so that clients' writes queue behind few."""
 PAUSE_MS: Final = 2.0
+
+
+def may_write_in_background(primary: Primary, shard: int) -> bool:
+    """Return whether the replicas of a shard have room for a write that no client is waiting for."""
+    group = primary.group_of[shard]
+    return group is not None and len(group.pending) < PENDING_BATCHES and not primary.has_full_stream(group)
 
 
 class GarbageCollector:
@@ -44,12 +55,23 @@ class GarbageCollector:
             del rows[len(leading_page(key for _, key in rows)) :]  # members can be long
             if rows:
                 self.state.counters["members collected"] += len(rows)
+                self._record_ended_streams(rows)
                 self.primary.remove(rows, wire.DELETE_EVENT)
         return inf if garbage.keys().isdisjoint(shards) else now_ms + PAUSE_MS
 
     def _may_write(self, shard: int) -> bool:
-        group = self.primary.group_of[shard]
-        return group is not None and len(group.pending) < PENDING_BATCHES and not self.primary.has_full_stream(group)
+        return may_write_in_background(self.primary, shard)
+
+    def _record_ended_streams(self, rows: Sequence[tuple[int, bytes]]) -> None:
+        """Note the streams whose states are among these members, before the states are deleted (SAFETY 54)."""
+        anchors: dict[int, list[bytes]] = {}
+        for shard, key in rows:
+            if key == anchor_of(key) + STATE:
+                anchors.setdefault(shard, []).append(anchor_of(key))
+        if shards := list(anchors):
+            values = [ended.record_with(self.state.storage.store, shard, anchors[shard]) for shard in shards]
+            keys, versions = list(map(ended_streams_key, shards)), self.primary.next_versions(shards)
+            self.primary.write({}, WritesPart(SYSTEM, wire.DELETE_EVENT, 0, None, shards, versions, keys, values))
 
     def _last_members(self, shard: int, anchor: bytes, limit: int) -> list[bytes]:
         """Return the last `limit` members of a generation, in descending order."""

@@ -16,8 +16,9 @@ from zkv.core.keys import END, anchor_of, member_prefix, split_member
 from zkv.core.node.storage.entries import StoredEntry, header_in, value_of
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import add_to
+from zkv.core.node.streams.schedule import TrimSchedule
 from zkv.core.node.usage.large_keys import LargeKeys
-from zkv.core.protocol.collections import QUEUE
+from zkv.core.protocol.collections import QUEUE, STREAM
 
 ANCHOR_BYTES: Final = 480
 """Memory with which one generation is tracked here."""
@@ -42,6 +43,7 @@ class Registry:
         "members",
         "queue_bytes",
         "spilled",
+        "trims",
     )
 
     def __init__(self, entry_of: Callable[[int, Key], StoredEntry]) -> None:
@@ -70,6 +72,14 @@ class Registry:
         """Shard -> anchor -> the length of the generation's values that are spilled to disk."""
         self.large = LargeKeys(self._whole_size)
         """The anchors of the largest generations."""
+        self.trims = TrimSchedule()
+
+    def anchors_of(self, shard: int, name: Key) -> list[bytes]:
+        """Return the anchors of all generations of the collection under a key, including garbage."""
+        live = [self._live[shard, name]] if (shard, name) in self._live else []
+        if self.anchors.get(shard, {}).get(name, 0) == len(live):
+            return live
+        return live + [anchor for anchor in self.garbage[shard] if self._names[anchor] == name]
 
     def size_of(self, shard: int, name: Key) -> int:
         """Return the memory of the members of the collection under a key, or 0 if there is none."""
@@ -146,6 +156,8 @@ class Registry:
         header = header_in(self._entry_of(shard, name))
         named = None if header is None else member_prefix(shard, header.generation)
         former = self._live.get((shard, name))
+        if header is not None and header.kind == STREAM and named is not None and self._names.get(named) == name:
+            self.trims.set(shard, named, header.cursor)
         if named == former:
             return
         if former is not None:
@@ -162,6 +174,7 @@ class Registry:
     def _end_life(self, shard: int, name: Key) -> bytes:
         """Remove the live generation of a collection from `_live`, and return its anchor."""
         anchor = self._live.pop((shard, name))
+        self.trims.set(shard, anchor, 0)
         if anchor in self._queues:
             self._queues.remove(anchor)
             self._queue_order.update(shard, anchor, exists=False)

@@ -282,6 +282,7 @@ class Takeovers:
             state.storage.store.committed[shard] = position
             primary.activate(shard, primary.term_start[shard])
             state.storage.store.expiry.unpark(shard)
+            state.storage.store.collections.trims.wheel.unpark(shard)
             self.activated[shard] = takeover.epoch
             self.unreported[shard] = takeover.epoch
             self._notices[shard] = position

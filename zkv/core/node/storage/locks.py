@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.keys import is_tuple, mark_key
+from zkv.core.keys import ended_streams_key, is_tuple, mark_key
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep
 
@@ -140,13 +140,15 @@ class FinishedIntents:
 class Locks:
     """The open transactions of one node. Only `Store` changes them."""
 
-    __slots__ = ("by_shard", "finished", "marks", "size")
+    __slots__ = ("by_shard", "finished", "marks", "size", "with_ended_streams")
 
     def __init__(self) -> None:
         self.by_shard: dict[int, dict[bytes, OpenTransaction]] = {}
         """Shard -> internal key -> its transaction. A shard without open transactions is not listed."""
         self.marks: dict[int, int] = {}
         """Shard -> the version of its mark, if a transaction has ever been prepared in it (SAFETY 49)."""
+        self.with_ended_streams: set[int] = set()
+        """The shards that have an entry under `ended_streams_key`, which is no transaction either."""
         self.size = 0
         """The bytes of all records and intents."""
         self.finished = FinishedIntents()
@@ -157,6 +159,8 @@ class Locks:
             self.size -= len(former.packed)
         if key == mark_key(shard):
             self.marks[shard] = version
+        elif key == ended_streams_key(shard):
+            self.with_ended_streams.add(shard)
         elif type(value) is bytes:  # anything else is a delete, or comes from a faulty peer
             self.size += len(value)
             self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
@@ -176,6 +180,7 @@ class Locks:
         """Forget the transactions of a shard whose copy is cleared."""
         self.size -= sum(len(lock.packed) for lock in self.by_shard.pop(shard, {}).values())
         self.marks.pop(shard, None)
+        self.with_ended_streams.discard(shard)
         self.finished.clear(shard)
 
     def find(self, shard: int, key: bytes) -> OpenTransaction | None:

@@ -484,8 +484,8 @@ class Store:
         return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes
 
     def count(self) -> int:
-        """Return the number of entries, including tombstones but not the marks of shards."""
-        return sum(map(len, self.tables)) - len(self.locks.marks)
+        """Return the number of entries, including tombstones but not those that describe a whole shard."""
+        return sum(map(len, self.tables)) - len(self.locks.marks) - len(self.locks.with_ended_streams)
 
     def count_keys(self) -> int:
         """Return `count` without the members of collections, so that a collection counts once."""

@@ -16,6 +16,7 @@ from zkv.core.node.storage.entries import SPILLED, Entry, unpack_entry
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.memory_limit import MemoryLimit, ends_collection
 from zkv.core.node.storage.sizes import size_of
+from zkv.core.node.streams import verbs as streams
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import collections, wire
 from zkv.core.protocol.collections import ALONE, MAX_ITEMS, REQUIRED, VERBS, Header, Verb, header_of
@@ -35,8 +36,8 @@ MAX_WORK_BYTES: Final = 16 * MIB
 def _function_of(verb: str) -> Callable[..., Any]:
     prefix, name = verb.split(".")
     common: dict[str, Callable[[Collection], int]] = {"length": lambda header: header.length, "clear": Collection.clear}
-    module = {"hash": hashes, "deque": deques, "set": sets, "sorted": sorted_sets, "queue": queues}[prefix]
-    return common.get(name) or getattr(module, name)
+    modules = {"hash": hashes, "deque": deques, "set": sets, "sorted": sorted_sets, "queue": queues, "stream": streams}
+    return common.get(name) or getattr(modules[prefix], name)
 
 
 FUNCTIONS: Final = {verb: _function_of(verb) for verb in VERBS}
@@ -133,7 +134,7 @@ class Staging:
             return operations.WRONG_TYPE
         if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
             return operations.TOO_LARGE
-        collection = self._called = self._open(verb, header)
+        collection = self._called = self._open(verb, header, step_op.key)
         collection.begin_call(arguments)
         try:
             result = FUNCTIONS[name](collection, *arguments)
@@ -149,28 +150,29 @@ class Staging:
         changed, ttl_ms = collection.changed_rows(), step_op.ttl_ms if verb.effect != collections.READS else 0
         if collection.is_cleared:
             return Outcome(changes=True, result=result)
-        if not (changed or ttl_ms) or (header is None and not collection.length):
+        exists = collection.exists
+        if not (changed or ttl_ms) or (header is None and not exists):
             return Outcome(result=result)
         self.may_grow |= verb.effect == collections.GROWS
         self.pops |= verb.effect == collections.POPS
         self.rows += changed
-        if header is None or not collection.length:
-            self.rows.append((collection.prefix, step_op.key if collection.length else None, 0))  # the anchor
-        if not collection.length:
+        if header is None or not exists:
+            self.rows.append((collection.prefix, step_op.key if exists else None, 0))  # the anchor
+        if not exists:
             return Outcome(changes=True, result=result)
         expires_ms = self.state.cluster_ms + ttl_ms if ttl_ms else 0 if header is None else entry[2]
         return Outcome(changes=True, value=collection.header.packed(), result=result, expires_ms=expires_ms)
 
-    def _open(self, verb: Verb, header: Header | None) -> Collection:
+    def _open(self, verb: Verb, header: Header | None, key: Key) -> Collection:
         """Return the collection that `header` names, as earlier calls have left it, or else a new generation."""
         if header is None:
             generation = self._new_generation() if verb.effect == collections.GROWS else 0
             # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
             cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
-            collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor))
+            collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor), key)
             collection.is_new = True
         else:
-            collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header)
+            collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header, key)
         self._collections[collection.generation] = collection
         collection.last_version = self._primary.bases[self._shard] | self._primary.counter
         return collection

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.keys import TRANSACTION_ID_BYTES, internal_key, is_internal, mark_key, split_internal
+from zkv.core.keys import TRANSACTION_ID_BYTES, ended_streams_key, internal_key, is_internal, mark_key, split_internal
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving import validation
 from zkv.core.node.serving.admission import Admission
@@ -98,5 +98,5 @@ def _names_transaction(key: Any, shard: int) -> bool:
     return (
         is_internal(key)
         and key == internal_key(shard, split_internal(key)[1][:TRANSACTION_ID_BYTES])
-        and key != mark_key(shard)
+        and key not in (mark_key(shard), ended_streams_key(shard))
     )

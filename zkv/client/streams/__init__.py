@@ -1,0 +1,6 @@
+"""Streams, the kind of collection that readers follow (`zkv.core.node.streams`).
+
+stream     the operations of a stream, and its blocking and asyncio class
+followers  delivers each entry once and in order, or reports that some are lost
+ids        the entries, and their ids as text
+"""

@@ -1,0 +1,246 @@
+"""A stream: a log under one key, whose entries have increasing ids and which any number of readers follow."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+from zkv.client.arguments import checked_ttl_ms
+from zkv.client.collections.base import CollectionOperations, CollectionOwner, bind, checked_wait_s
+from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
+from zkv.client.collections.elements import checked_count
+from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.client.results import Key
+from zkv.client.streams.followers import AsyncFollower, Follower, FollowerOperations
+from zkv.client.streams.ids import StreamEntry, StreamId, id_text, packed_id, packed_new_id
+from zkv.core.durations import Duration
+from zkv.core.protocol.collections import BRIEF_ITEMS
+from zkv.core.protocol.streams import ZERO_ID, StreamPage
+from zkv.errors import UsageError
+from zkv.runtime.clock import now_s
+from zkv.values.codes import short
+
+F = TypeVar("F", bound=FollowerOperations)
+_NO_LIMIT: Final = 2**62
+_WAIT_S: Final = 600.0
+
+
+def _checked_max_age_ms(max_age_s: Duration | None) -> int:
+    try:
+        return checked_ttl_ms(max_age_s)
+    except UsageError as error:
+        raise UsageError(str(error).replace("ttl_s", "max_age_s")) from None
+
+
+class StreamOperations(CollectionOperations):
+    """The operations that `Stream` and `AsyncStream` share."""
+
+    _PREFIX = "stream"
+    _IS_POPPED = False
+
+    def __init__(
+        self, owner: CollectionOwner, name: Key, maxlen: int | None = None, max_age_s: Duration | None = None
+    ) -> None:
+        super().__init__(owner, name)
+        self.maxlen = None if maxlen is None else checked_count(maxlen, "maxlen")
+        self._max_age_ms = _checked_max_age_ms(max_age_s)
+
+    @operation
+    def add(self, value: Any, *, id: str | None = None) -> Plan[StreamId]:
+        """Add an entry and return its id. In a transaction, the commit assigns the id, and this returns None.
+
+        An explicit `id` must exceed the stream's last, or UsageError is raised. With "5-*", the primary chooses only
+        the sequence number.
+
+        >>> kv.stream("chat").add("hello", id="5-0"), kv.stream("chat").add("again", id="5-*")
+        ('5-0', '5-1')
+        """
+        rows = [(packed_new_id(id), self._codec.encode(value))]
+        if isinstance(self._owner, CollectionCalls):
+            return self._plan("add", rows, self.maxlen, self._max_age_ms, convert=lambda ids: self._added(ids)[0])
+        return self._add_one(rows)
+
+    @operation
+    def add_many(
+        self, values: Iterable[Any], *, ids: Iterable[str | None] | None = None
+    ) -> Generator[Step, Any, list[StreamId]]:
+        """Do what `add` does for each value. Up to 512 values and 1 MiB are one atomic request.
+
+        >>> kv.stream("chat").add_many(["a", "b"], ids=["5-0", "6-0"])
+        ['5-0', '6-0']
+        """
+        encoded = list(map(self._codec.encode, values))
+        wanted = [b""] * len(encoded) if ids is None else list(map(packed_new_id, ids))
+        if len(wanted) != len(encoded):
+            raise UsageError(f"add_many needs one id for each of its {len(encoded)} values, not {len(wanted)}")
+        return self._add(list(zip(wanted, encoded, strict=True)))
+
+    def _add_one(self, rows: Sequence[tuple[bytes, Any]]) -> Procedure[Any]:
+        ids = yield from self._add(rows)
+        return ids and ids[0]
+
+    def _add(self, rows: Sequence[tuple[bytes, Any]]) -> Procedure[Any]:
+        """Add (packed id, encoded value) rows. Return their ids, or None if a transaction has buffered them."""
+        is_blind = not any(wanted for wanted, _ in rows)
+        ids: list[StreamId] = []
+        for part in self._parts(rows, BRIEF_ITEMS // 2):
+            steps = self._add_part(part, is_blind=is_blind)
+            ids += yield from self._continuing(steps) if ids else steps
+        return ids if len(ids) == len(rows) else None
+
+    def _add_part(self, rows: Sequence[tuple[bytes, Any]], *, is_blind: bool) -> Procedure[list[StreamId]]:
+        ids = yield from self._call("add", rows, self.maxlen, self._max_age_ms, is_blind=is_blind, is_required=True)
+        return [] if ids is None and is_blind else self._added(ids)
+
+    def _added(self, ids: list[bytes] | None) -> list[StreamId]:
+        if ids is None:
+            raise UsageError(f"the id of a new entry must be greater than all that {short(self.name)} has had")
+        return list(map(id_text, ids))
+
+    @operation
+    def read(
+        self,
+        after: str | None = None,
+        limit: int | None = None,
+        *,
+        before: str | None = None,
+        reverse: bool = False,
+        timeout_s: Duration | None = 0,
+    ) -> Generator[Step, Any, list[StreamEntry]]:
+        """Return the first `limit` entries between `after` and `before`, or with `reverse` the last, newest first.
+
+        If there are none, wait up to `timeout_s` seconds for one, or indefinitely if it is None. Unlike `follow`, this
+        skips trimmed entries without an error.
+
+        >>> ids = kv.stream("chat").add_many("abc")
+        >>> [entry.value for entry in kv.stream("chat").read(after=ids[0], reverse=True)]
+        ['c', 'b']
+        """
+        low = ZERO_ID if after is None else packed_id(after, "after")
+        high = None if before is None else packed_id(before, "before")
+        most = _NO_LIMIT if limit is None else checked_count(limit, "limit")
+        if (wait_s := checked_wait_s(timeout_s)) and not isinstance(self._owner, CollectionCalls):
+            raise UsageError("a transaction or a pipeline cannot wait for an entry: omit timeout_s")
+        return self._read(low, high, most, bool(reverse), wait_s)
+
+    def _read(
+        self,
+        low: bytes = ZERO_ID,
+        high: bytes | None = None,
+        most: int = _NO_LIMIT,
+        reverse: bool = False,
+        wait_s: float = 0,
+    ) -> Procedure[list[StreamEntry]]:
+        if wait_s and most:
+            page = yield from self._await_page(("stream.read", low, high, most, reverse), now_s() + wait_s)
+        else:
+            page = StreamPage(*(yield from self._call("read", low, high, most, reverse)))
+        ids, values = list(page.ids), list(page.values)
+        while page.has_more and len(ids) < most:
+            low, high = (low, ids[-1]) if reverse else (ids[-1], high)
+            page = StreamPage(*(yield from self._call("read", low, high, most - len(ids), reverse)))
+            ids += page.ids
+            values += page.values
+        return list(map(StreamEntry, map(id_text, ids), map(self._codec.decode, values)))
+
+    def _await_page(self, call: Sequence[Any], until_s: float) -> Procedure[StreamPage]:
+        """Return the first result of a read that has an entry, or the last one before `until_s`."""
+        result, version = yield versioned_call_plan(self._key, call)
+        while not StreamPage(*result).ids and (left_s := until_s - now_s()) > 0:
+            change = yield from self._owner._await_change(self._key, version, call, min(left_s, _WAIT_S))
+            if change is not None and change.is_known:
+                result, version = change.result, change.version
+            elif change is not None:
+                result, version = yield versioned_call_plan(self._key, call)
+        return StreamPage(*result)
+
+    @operation
+    def last_id(self) -> Generator[Step, Any, StreamId]:
+        """Return an id after which only future entries come: the last that was added, even if it has been trimmed.
+
+        >>> kv.stream("chat", maxlen=0).add("hello", id="5-0"), kv.stream("chat").last_id()
+        ('5-0', '5-0')
+        """
+        return self._last_id_steps()
+
+    def _last_id_steps(self) -> Procedure[StreamId]:
+        return id_text(StreamPage(*(yield from self._call("read", ZERO_ID, None, 0, False))).last)
+
+    def _item_call_steps(self, *after: Any) -> Procedure[Sequence[Any]]:
+        """Return the call whose result is whether the stream has an entry after an id, by default its present last."""
+        return "stream.has_after", packed_id(after[0] if after else (yield from self._last_id_steps()))
+
+    @operation
+    def trim(self, maxlen: int | None = None, *, before: str | None = None) -> Generator[Step, Any, int]:
+        """Remove the entries beyond the newest `maxlen`, and those before an id. Return their number.
+
+        >>> ids = kv.stream("chat").add_many("abc")
+        >>> kv.stream("chat").trim(before=ids[1]), kv.stream("chat").trim(0)
+        (1, 2)
+        """
+        if maxlen is None and before is None:
+            raise UsageError("trim needs maxlen or before: trim(0) removes all entries")
+        kept = None if maxlen is None else checked_count(maxlen, "maxlen")
+        bound = ZERO_ID if before is None else packed_id(before, "before")
+        total, has_more = yield from self._call("trim", kept, bound)
+        while has_more:
+            removed, has_more = yield from self._continuing(self._call("trim", kept, bound))
+            total += removed
+        return int(total)
+
+    def _follower(self, front_end: type[F], after: str | None, *, from_start: bool) -> F:
+        if not isinstance(self._owner, CollectionCalls):
+            raise UsageError("a transaction cannot follow a stream: use read(), or follow it through the client")
+        if from_start and after is not None:
+            raise UsageError("follow takes either after or from_start, not both")
+        position = None if after is None else packed_id(after, "after")
+        return front_end(self._owner, self._key, position, from_start=from_start)
+
+
+class Stream(StreamOperations, Blocking):
+    """A log that is stored under one key. Iteration yields the entries that it has now.
+
+    >>> chat = kv.stream("chat", maxlen=2)
+    >>> ids = chat.add_many("abc")
+    >>> len(chat), [entry.value for entry in chat]
+    (2, ['b', 'c'])
+    """
+
+    def follow(self, after: str | None = None, *, from_start: bool = False) -> Follower:
+        """Return a `Follower` of the entries after an id, from the oldest that is left, or by default from now on.
+
+        >>> first, second = kv.stream("chat").add_many("ab")
+        >>> next(kv.stream("chat").follow(after=first)).value
+        'b'
+        """
+        follower = self._follower(Follower, after, from_start=from_start)
+        follower._begin()
+        return follower
+
+    def __len__(self) -> int:
+        return self.length()
+
+    def __iter__(self) -> Iterator[StreamEntry]:
+        return self._iterate(self._read)
+
+
+class AsyncStream(StreamOperations, Awaiting):
+    """A `Stream` whose methods are coroutines, except for `follow`. `async for` yields the entries that it has now."""
+
+    def follow(self, after: str | None = None, *, from_start: bool = False) -> AsyncFollower:
+        """Return an `AsyncFollower`. "Now" is when it is entered or awaited.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv, kv.stream("chat").follow() as follower:
+        ...         await kv.stream("chat").add("hello")
+        ...         return (await anext(follower)).value
+        >>> asyncio.run(main())
+        'hello'
+        """
+        return self._follower(AsyncFollower, after, from_start=from_start)
+
+    def __aiter__(self) -> AsyncIterator[StreamEntry]:
+        return self._iterate_async(self._read)
+
+
+bind(Stream, AsyncStream)

@@ -1,0 +1,30 @@
+"""Keep the times at which streams are due to be trimmed. Every replica derives them from the headers."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from zkv.core.node.storage.timing_wheel import TimingWheel
+
+
+class TrimSchedule:
+    """The streams that have a maximum age, by the anchors of their generations."""
+
+    __slots__ = ("due_ms", "wheel")
+
+    def __init__(self) -> None:
+        self.due_ms: dict[str | bytes, int] = {}
+        """Anchor -> cluster time. Read-only for other classes."""
+        self.wheel = TimingWheel(lambda _, anchor: self.due_ms.get(anchor, 0))
+
+    def set(self, shard: int, anchor: bytes, due_ms: int) -> None:
+        """Schedule a stream, or remove it if `due_ms` is 0."""
+        if former_ms := self.due_ms.pop(anchor, 0):
+            self.wheel.remove(shard, anchor, former_ms)
+        if due_ms:
+            self.due_ms[anchor] = due_ms
+            self.wheel.add(shard, anchor, due_ms)
+
+    def take(self, cluster_ms: int, limit: int) -> list[tuple[int, bytes]]:
+        """Return (shard, anchor) of some streams that are due. The caller must write, `set` or park each."""
+        return cast("list[tuple[int, bytes]]", self.wheel.take(cluster_ms, limit))

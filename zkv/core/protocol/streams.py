@@ -1,0 +1,83 @@
+"""Define the ids of a stream's entries, its stored state, and the result of a read. The stored formats never change.
+
+An id is 16 bytes that sort in the order of the entries: milliseconds and a sequence number, each in 64 bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from struct import Struct
+from typing import Any, Final, NamedTuple, Self
+
+STREAM_ID_BYTES: Final = 16
+MS_BYTES: Final = 8
+ZERO_ID: Final = bytes(STREAM_ID_BYTES)
+"""The id before all entries. No entry has it."""
+MAX_ID: Final = b"\xff" * STREAM_ID_BYTES
+
+STATE: Final = b"\0"
+"""The suffix of the member that holds a `StreamState`. No packed field or member has this form."""
+ENTRY: Final = b"E"
+"""With an id, the suffix under which a stream stores the value of an entry."""
+
+_ID: Final = Struct(">QQ")
+_STATE: Final = Struct("<16s16s16s?QQ")
+STATE_BYTES: Final = _STATE.size
+
+
+def pack_id(ms: int, sequence: int) -> bytes:
+    """Return the id that has these parts."""
+    return _ID.pack(ms, sequence)
+
+
+def unpack_id(packed: bytes) -> tuple[int, int]:
+    """Return the milliseconds and the sequence number of an id."""
+    return _ID.unpack(packed)
+
+
+class StreamState(NamedTuple):
+    """What a stream knows besides its entries (SAFETY 54)."""
+
+    last: bytes
+    """The highest id that it has had, even if that entry is trimmed."""
+    trimmed: bytes
+    """No entry after this id has been removed, from this stream or an earlier one of the same name."""
+    origin: bytes
+    """The id of the first entry of this generation, or `ZERO_ID` if there has been none."""
+    is_exact: bool
+    """Whether the entries up to `trimmed` are known to have existed. Otherwise it is only an upper bound."""
+    clock_ms: int
+    """The highest cluster time that a primary has written it at, including those of earlier streams of its name."""
+    max_age_ms: int
+    """The age at which entries are removed, or 0 for never."""
+
+    def packed(self) -> bytes:
+        """Return the state as a stored value."""
+        return _STATE.pack(*self)
+
+    @classmethod
+    def unpacked(cls, value: bytes) -> Self:
+        """Return the state that a stored value holds."""
+        return cls._make(_STATE.unpack(value))
+
+    @property
+    def end(self) -> bytes:
+        """The id after which a later stream of the same name continues. Explicit ids in the future do not count."""
+        return min(self.last, pack_id(self.clock_ms + 1, 0))
+
+
+class StreamPage(NamedTuple):
+    """The result of `stream.read`."""
+
+    ids: Sequence[bytes]
+    values: Sequence[Any]
+    has_more: bool
+    """Whether the range has further entries."""
+    last: bytes
+    trimmed: bytes
+    origin: bytes
+    is_exact: bool
+    max_age_ms: int
+    """These five are those of the `StreamState`."""
+    now_ms: int
+    """The cluster time of the read, or 0 if the primary does not know it yet."""
