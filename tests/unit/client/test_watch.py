@@ -14,7 +14,6 @@ import pytest
 from tests.support.wording import raises
 from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, SentRequest, T, map_of
 from zkv import Event
-from zkv.client import watch
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
 from zkv.client.polling import polls
 from zkv.client.recipes.waits import WaitOperations
@@ -201,7 +200,7 @@ def test_interrupt_while_handling_reply_causes_no_duplicate(watched: WatchHarnes
     watched.next()
     (poll, *_) = [poll for poll in watched.watch._polls.values() if list(poll.shards) == [0]]
     watched.reply({A: [(102, events((101, PUT, S, 1), (102, PUT, S, 2)))], B: [(100, None)]})
-    watched.watch._handle_reply(poll, poll.pending.call, watch._shard_replies(poll.pending.call))
+    watched.watch._handle_reply(poll, poll.pending.call, polls._shard_replies(poll.pending.call))
     assert [watched.next(), watched.next(), watched.next()] == [Event("put", S, 1, 101), Event("put", S, 2, 102), None]
 
 
@@ -319,6 +318,9 @@ class Waiter(WaitOperations):
     manager = "tcp://m:1"
     namespace = None
     timeout_s = 5.0
+
+    def _shares_waits(self) -> bool:
+        return False
 
 
 def test_wait_watches_only_missing_keys() -> None:

@@ -1,0 +1,163 @@
+"""All waits of a process share one long poll to each node, and `wait_any` and `wait_for_change` use it."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.process.support import STEADY, WAIT_S, eventually
+from zkv import AsyncClient, ClosedError, LocalCluster, UsageError, WrongType
+from zkv.core import operations
+from zkv.core.client.waits import waits
+
+pytestmark = pytest.mark.process
+
+
+def waiting(client):
+    """Return the number of a client's unfinished waits, and its polls and other calls in flight."""
+    core = client._waiting and client._waiting[1].core
+    return (len(core.waits.calls), [call.op for call in list(core.calls)]) if core else (0, [])
+
+
+def once_waiting(kv, wait, act):
+    """Return the result of `wait`, which `act` ends after it has reached its node."""
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(wait)
+        eventually(lambda: waiting(kv)[0] or result.done(), "the wait has begun")
+        act()
+        return result.result(WAIT_S)
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client(namespace="waits", timeout_s=WAIT_S) as client:
+        yield client
+        client.flush("")
+
+
+def test_waits_of_every_kind_share_one_poll_to_each_node_and_each_gets_its_result(cluster, kv):
+    count, nodes = 20, len(cluster.status()["nodes"])
+
+    async def main():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace, timeout_s=WAIT_S) as client:
+            starts = [
+                lambda name: client.deque(name).pop(timeout_s=None),
+                lambda name: client.sorted_set(name).pop_min(timeout_s=None),
+                lambda name: client.queue(name).take(),
+                lambda name: client.wait(name),
+                lambda name: client.watch(name).poll(),
+                lambda name: client.stream(name).read(timeout_s=None),
+            ]
+            writes = [
+                lambda name: client.deque(name).append(1),
+                lambda name: client.sorted_set(name).add(1),
+                lambda name: client.queue(name).put(1),
+                lambda name: client.put(name, 1),
+                lambda name: client.put(name, 1),
+                lambda name: client.stream(name).add(1),
+            ]
+            names = [(kind, f"{kind}:{number}.") for kind in range(len(starts)) for number in range(count)]
+            tasks = [asyncio.ensure_future(starts[kind](name)) for kind, name in names]
+            async with asyncio.timeout(WAIT_S):
+                while waiting(client) != (count * (len(starts) - 1 + nodes), [operations.POLL] * nodes):
+                    await asyncio.sleep(0.01)
+                for kind, name in names:
+                    await writes[kind](name)
+                results = await asyncio.gather(*tasks)
+            assert [bool(result) for result in results] == [kind != 3 for kind, _ in names]
+
+    asyncio.run(main())
+
+
+def test_threads_that_wait_each_get_their_item_while_others_leave(kv):
+    with ThreadPoolExecutor(80) as pool:
+        pops = [pool.submit(kv.deque(f"d{number}").pop, timeout_s=WAIT_S) for number in range(80)]
+        eventually(lambda: waiting(kv)[0] == 80, "all threads wait")
+        for number, pop in enumerate(pops):
+            kv.deque(f"d{number}").append(number)
+            assert pop.result(WAIT_S) == number
+
+
+@pytest.mark.parametrize("kind", ["deque", "set", "sorted_set", "stream"])
+def test_wait_any_returns_the_collection_that_gets_an_item(kv, kind):
+    kv.stream("old").add("before the wait")
+    handle = getattr(kv, kind)("c")
+    sources = [kv.deque("empty"), kv.stream("old"), handle]
+    assert kv.wait_any(sources, timeout_s=0) is None
+    add = handle.append if kind == "deque" else handle.add
+    assert once_waiting(kv, lambda: kv.wait_any(sources), lambda: add(1)) is handle
+
+
+def test_wait_any_prefers_the_first_and_takes_the_id_of_a_stream(kv):
+    items, events = kv.deque("d"), kv.stream("s")
+    first, last = events.add_many("ab")
+    items.append(1)
+    assert kv.wait_any([(events, first), items]) is events
+    assert kv.wait_any([(events, last), items]) is items
+
+
+def test_wait_any_refuses_what_it_cannot_wait_for(cluster, kv):
+    kv.put("value", 1)
+    with cluster.client() as other:
+        for sources in ([], ["d"], kv.deque("d"), [other.deque("d")], [(kv.deque("d"), "1-0")], 5):
+            with pytest.raises(UsageError):
+                kv.wait_any(sources, timeout_s=0)
+    with pytest.raises(WrongType):
+        kv.wait_any([kv.deque("value")])
+
+
+CHANGES = {
+    "put": lambda kv: kv.put("k", 2),
+    "delete": lambda kv: kv.delete("k"),
+    "expiry": lambda kv: kv.touch("k", 0.01),
+    "transaction": lambda kv: kv.transact(lambda tx: (tx.put("k", 2), tx.put("elsewhere", 2))),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_wait_for_change_ends_with_each_kind_of_write(kv, change):
+    version = kv.put("k", 1).version
+    assert not kv.wait_for_change("k", version, timeout_s=0.06)
+    assert once_waiting(kv, lambda: kv.wait_for_change("k", version), lambda: CHANGES[change](kv))
+    assert kv.wait_for_change("k", version, timeout_s=0)
+
+
+def test_wait_for_change_of_a_missing_key_notices_one_that_comes_and_goes(kv):
+    assert once_waiting(kv, lambda: kv.wait_for_change("k", 0), lambda: kv.transact(lambda tx: tx.hash("k").put(1, 1)))
+    kv.delete("k")
+    p = kv.pipeline(atomic=True)
+    p.put("k", 1), p.delete("k")
+    assert once_waiting(kv, lambda: kv.wait_for_change("k"), p.execute)
+
+
+def test_closing_the_client_ends_its_waits(cluster):
+    client = cluster.client()
+    with pytest.raises(ClosedError):
+        once_waiting(client, lambda: client.wait_for_change("never written"), client.close)
+
+
+def test_wait_beyond_the_limit_is_refused(kv, monkeypatch):
+    monkeypatch.setattr(waits, "WAITS", 2)
+    with pytest.raises(UsageError, match="too many waits"):
+        kv.wait_any([kv.deque(name) for name in "abc"])
+
+
+def test_position_of_a_silent_watch_stays_within_the_history_and_a_first_wait_needs_no_manager():
+    with LocalCluster(1, shards=4, history_bytes=2**18, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        with kv.watch("quiet") as events:
+            for _ in range(4):
+                before = events.position
+                kv.mput({f"other:{number}": bytes(1000) for number in range(100)})
+                eventually(
+                    lambda: events.poll(0.05) or all(map(int.__lt__, before["versions"], events.position["versions"])),  # noqa: B023
+                    "the position has advanced",
+                )
+            position = events.position
+        kv.put("quiet", 1)
+        with kv.watch("quiet", since=position) as events:
+            assert events.poll(WAIT_S).value == 1
+        with cluster.client(timeout_s=WAIT_S, hedge=True) as new:  # an option gives it connections of its own
+            new.get("quiet")
+            cluster.pause("manager")
+            assert once_waiting(new, lambda: new.deque("d").pop(timeout_s=WAIT_S), lambda: kv.deque("d").append(7)) == 7
+            cluster.resume("manager")
