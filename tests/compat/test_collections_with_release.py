@@ -44,6 +44,7 @@ CREATE = {
     "deque": lambda kv: kv.deque("deque").append(1),
     "sorted set": lambda kv: kv.sorted_set("sorted set").add("member", 1),
     "set": lambda kv: kv.set("set").add("member"),
+    "stream": lambda kv: kv.stream("stream").add(1),
     "queue": lambda kv: kv.queue("queue").put(1),
 }
 PLAIN = {"tuple": ("hash", 1), "text": "text"}
@@ -168,6 +169,13 @@ kv.set("s").pop_many(2)
 kv.set("s").copy()
 kv.set("s").length()
 kv.set("s").clear()
+kv.stream("log").add(1)
+kv.stream("log").add_many([1])
+kv.stream("log").read()
+kv.stream("log").last_id()
+kv.stream("log").trim(1)
+kv.stream("log").length()
+kv.stream("log").clear()
 kv.sorted_set("z").add("new", 1, if_absent=True)
 kv.sorted_set("z").update({"a": 5}, if_greater=True)
 kv.sorted_set("z").update({"a": 5}, count_changed=True)

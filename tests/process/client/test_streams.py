@@ -180,6 +180,19 @@ def test_follower_reports_another_kind_and_ends_when_closed(kv):
         follower.poll()
 
 
+def test_close_ends_the_wait_of_another_thread(kv):
+    follower = kv.stream("log").follow()
+    with ThreadPoolExecutor(1) as pool:
+        entries = pool.submit(list, follower)
+        while not follower._pending:
+            assert not entries.done()
+            kv.get("other")
+        with pytest.raises(UsageError):
+            follower.poll(0)
+        follower.close()
+        assert entries.result(WAIT_S) == []
+
+
 def test_async_followers_get_every_entry_although_their_waits_are_cancelled(cluster, kv):
     async def collect(follower):
         found = []

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 from msgpack import ExtType
 
 from zkv.client.arguments import checked_key, checked_ttl_ms
-from zkv.client.collections.calls import CollectionCalls, call_plan
+from zkv.client.collections.calls import Change, CollectionCalls, call_plan
 from zkv.client.plans import Awaiting, Plan, Procedure, Step, bind_operations, operation
 from zkv.client.results import Key, StoredKey
 from zkv.core.durations import Duration, seconds
@@ -41,6 +41,9 @@ class CollectionOwner(Protocol):
     ) -> Procedure[Any]: ...
     def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]: ...
     def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...
+    def _await_change(
+        self, key: StoredKey, version: int, call: Sequence[Any] | None, wait_s: float
+    ) -> Procedure[Change | None]: ...
     def _on_partial_failure(self, error: ZkvError) -> None: ...
 
 

@@ -12,13 +12,25 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, cast
 
 from zkv.client.collections.base import checked_wait_s
-from zkv.client.collections.calls import versioned_call_plan
-from zkv.client.plans import Awaiting, Blocking, Pause, Procedure, Step, bind_operations, operation
+from zkv.client.collections.calls import Change, change_plan, versioned_call_plan
+from zkv.client.plans import (
+    Awaiting,
+    Begin,
+    Blocking,
+    Cancel,
+    FetchMap,
+    Pause,
+    Procedure,
+    Step,
+    WaitAny,
+    bind_operations,
+    operation,
+)
 from zkv.client.results import StoredKey
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text
 from zkv.core.durations import Duration
@@ -30,6 +42,7 @@ from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
     from zkv.client.collections.base import CollectionOwner
+    from zkv.client.plans import ClientIdentity
 
 WAIT_S: Final = 120.0
 """The length of one wait. Its end confirms that nothing has changed, which narrows the doubt after a later failover."""
@@ -74,6 +87,8 @@ class FollowerOperations:
         """Whether the next page must be read instead of waited for."""
         self._ready: deque[tuple[bytes, Any]] = deque()
         self._waiter: Callable[[], _Waiter | None] = lambda: None
+        self._pending: list[Any] = []
+        """The wait that `close` must end, if any."""
         self._closed = False
 
     def __repr__(self) -> str:
@@ -115,7 +130,7 @@ class FollowerOperations:
         (None, [])
         """
         self._closed = True
-        yield from ()
+        yield Cancel(self._pending)
 
     @operation
     def _begin(self) -> Generator[Step, Any, None]:
@@ -180,7 +195,9 @@ class FollowerOperations:
         if seen is not None and not self._is_in_doubt and left_s > 0:
             is_continuous = now_s() - seen.confirmed_s < GAP_S and not seen.page.has_more
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
-            change = yield from self._owner._await_change(self._key, version, call, min(left_s, WAIT_S))
+            change = yield from self._wait_steps(version, call, min(left_s, WAIT_S))
+            if self._closed:
+                return
             if change is None and left_s >= SHORT_WAIT_S:
                 self._seen = seen._replace(confirmed_s=now_s()) if is_continuous else seen
                 return
@@ -192,6 +209,9 @@ class FollowerOperations:
         plan.timeout_s = None if seen is None and left_s == inf else READ_S
         result, version = yield plan
         self._accept(StreamPage(*result), version, now_s(), is_continuous=False)
+
+    def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
+        return self._owner._await_change(self._key, version, call, wait_s)
 
     def _accept(self, page: StreamPage, version: int, observed_s: float, is_continuous: bool) -> None:
         """Take the entries of a page that was read after the position. Raises EntriesLost, and changes nothing then.
@@ -241,13 +261,28 @@ class FollowerOperations:
 class Follower(FollowerOperations, Blocking):
     """The entries of a stream as they are added. It is a blocking iterator and a context manager.
 
-    It runs in the thread that asks for entries, and only one thread may do so at a time.
+    It runs in the thread that asks for entries, and only one thread may do so at a time. Any thread may close it.
 
     >>> with kv.stream("chat").follow() as follower:
     ...     added = kv.stream("chat").add("hello")
     ...     next(follower).value
     'hello'
     """
+
+    def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
+        """Wait in a way that `close` can end, because a thread cannot be cancelled."""
+        shard_map = yield FetchMap(None)
+        plan = change_plan(cast("ClientIdentity", self._owner), self._key, len(shard_map.shards), version, call, wait_s)
+        pending = yield Begin(plan)
+        try:
+            self._pending = [pending]
+            while not (pending.done or self._closed):
+                yield WaitAny([pending], WAIT_S)
+        finally:
+            self._pending = []
+            if not pending.done:
+                pending.connection.give_up((pending,))
+        return None if self._closed else plan.finish(pending.call, shard_map)
 
     def __iter__(self) -> Self:
         return self
@@ -265,7 +300,10 @@ class Follower(FollowerOperations, Blocking):
 
 
 class AsyncFollower(FollowerOperations, Awaiting):
-    """A `Follower` for `async for`. It starts when it is entered or awaited, or else when it is asked for an entry."""
+    """A `Follower` for `async for`. It starts when it is entered or awaited, or else when it is asked for an entry.
+
+    To end a wait for an entry, cancel its task. That loses no entry.
+    """
 
     def __aiter__(self) -> Self:
         return self

@@ -160,6 +160,9 @@ class TransactionView:
     def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
         raise UsageError("a transaction cannot wait for an item: omit timeout_s")
 
+    def _await_change(self, key: StoredKey, version: int, call: object, wait_s: float) -> Procedure[Any]:
+        raise UsageError("a transaction cannot wait for a change: omit timeout_s")
+
     def _run(self, plan: Any) -> Any:
         return self._client._run(self._completeness.tracked(plan))
 

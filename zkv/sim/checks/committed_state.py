@@ -130,7 +130,8 @@ class CommitChecker:
     def steps_in(part: WritesPart) -> list[list[int]]:
         """Return the positions of the entries of each write in a primary's part. Only a step has several."""
         positions = range(len(part.versions))
-        is_removal = part.client == SYSTEM and part.batch != wire.DELETE_EVENT
+        has_only_deletes = all(value is None for value in part.values)  # a stream's expiry also writes its state
+        is_removal = part.client == SYSTEM and part.batch != wire.DELETE_EVENT and has_only_deletes
         if part.indices is None or is_removal or len(set(part.indices)) > 1:
             return [[at] for at in positions]
         return [list(positions)]

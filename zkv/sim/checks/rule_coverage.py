@@ -64,6 +64,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     51: ("members collected", "takeovers", "backfills reported"),
     52: ("items popped", "retries found"),
     53: ("claims lost",),
+    54: ("ids of streams compared", "takeovers"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -1,8 +1,9 @@
-"""Define the mutations that break the safety rules of collections (SAFETY 50 to 53)."""
+"""Define the mutations that break the safety rules of collections (SAFETY 50 to 54)."""
 
 from __future__ import annotations
 
 from zkv.client.collections import series
+from zkv.client.streams.followers import FollowerOperations
 from zkv.client.transactions.view import TransactionView
 from zkv.core.node.collections import queues
 from zkv.core.node.collections.drafts import Drafts
@@ -11,6 +12,8 @@ from zkv.core.node.collections.garbage import GarbageCollector
 from zkv.core.node.collections.registry import Registry
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.serving.sessions import Sessions
+from zkv.core.node.streams import ended, verbs
+from zkv.core.node.streams.trimmer import StreamTrimmer
 from zkv.core.node.transactions.staging import FUNCTIONS, Staging
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.sim.mutations.catalog import transaction_mutation
@@ -84,7 +87,12 @@ def rule_50_series_continues_at_its_last_operation(patch: Patch) -> None:
 def rule_51_generation_repeats(patch: Patch) -> None:
     """A collection gets the same generation whenever it is created."""
     repeated = "Header(verb.kind, int.from_bytes(repr(step_op.key).encode()) % (2**61 - 1), 0, 0)"
-    patch.edit(Staging, "_call", "self._open(verb, header)", f"self._open(verb, header or {repeated})")
+    patch.edit(
+        Staging,
+        "_call",
+        "self._open(verb, header, step_op.key)",
+        f"self._open(verb, header or {repeated}, step_op.key)",
+    )
 
 
 @transaction_mutation
@@ -149,3 +157,45 @@ def rule_53_claims_restart(patch: Patch) -> None:
     """Each generation of a queue numbers its claims from 1."""
     patch.edit(Staging, "_open", "generation % 2**62", "0")
     patch.set(queues, "_next_claim", queues._next_number)
+
+
+@transaction_mutation
+def rule_54_ids_follow_the_clock(patch: Patch) -> None:
+    """A new id is the present time, even if the last id is higher."""
+    patch.edit(verbs, "_assign", "state.origin == ZERO_ID else state.last", "state.origin == ZERO_ID else ZERO_ID")
+
+
+@transaction_mutation
+def rule_54_ended_stream_not_noted(patch: Patch) -> None:
+    """The garbage collector deletes the state of a stream without noting its last id."""
+    patch.set(GarbageCollector, "_record_ended_streams", lambda self, rows: None)
+
+
+@transaction_mutation
+def rule_54_unlisted_streams_forgotten(patch: Patch) -> None:
+    """A shard keeps no upper bound for the streams that it no longer lists."""
+    patch.edit(ended, "record_with", "rows[:-LISTED]", "()")
+
+
+@transaction_mutation
+def rule_54_garbage_not_consulted(patch: Patch) -> None:
+    """A new stream ignores an earlier one whose members are not collected yet."""
+    patch.set(Registry, "anchors_of", lambda self, shard, name: [])
+
+
+@transaction_mutation
+def rule_54_trimming_not_recorded(patch: Patch) -> None:
+    """A stream does not know up to which id it has been trimmed."""
+    patch.edit(verbs, "_remove", "if oldest else state", "if False else state")
+
+
+@transaction_mutation
+def rule_54_upper_bound_ignored(patch: Patch) -> None:
+    """A follower continues although entries may have vanished with their stream."""
+    patch.set(FollowerOperations, "_was_caught_up_after", lambda self, entry_id: True)
+
+
+@transaction_mutation
+def rule_54_trimmer_ignores_locks(patch: Patch) -> None:
+    """Old entries are removed from a stream that a transaction has prepared."""
+    patch.edit(StreamTrimmer, "_trim", "store.locks.blocks(shard, name, writes=True)", "False")

@@ -31,6 +31,7 @@ from zkv.sim.transactions.random_calls import (
     READING,
     SET,
     SORTED_SET,
+    STREAM,
     RandomCalls,
 )
 
@@ -117,7 +118,7 @@ class CollectionActions:
     def _whole_reads(self, name: Name) -> list[ModelCall]:
         if name.kind == QUEUE:
             return [ModelCall(*name, "page", (state,)) for state in JOB_STATES]
-        method = {HASH: "copy", SET: "copy", SORTED_SET: "range_by_rank"}.get(name.kind, "get")
+        method = {HASH: "copy", SET: "copy", SORTED_SET: "range_by_rank", STREAM: "read"}.get(name.kind, "get")
         return [ModelCall(*name, method, (slice(None),) if name.kind == DEQUE else ())]
 
     # --- Outside transactions -----------------------------------------------------------------------------------------
@@ -318,3 +319,4 @@ class CollectionActions:
         )
         check.check(actions.timeline.effects(), actions.supervisor.authors(), actions.observations)
         self._counters["results compared with the model"] += check.results
+        self._counters["ids of streams compared"] += check.ids

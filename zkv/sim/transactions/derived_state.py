@@ -83,13 +83,16 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
     sizes = Counter(dict.fromkeys(anchors, ANCHOR_BYTES))
     for key in members:
         sizes[anchor_of(key)] += KEY_BYTES + store.size_of_entry(key, table[key])
-    garbage = set()
+    garbage, trims = set(), {}
     for anchor, name in anchors.items():
         header = header_of(unpack_entry(table.get(name, ABSENT))[1])
         if header is None or header.generation != split_member(anchor)[0]:
             garbage.add(anchor)
         else:
             _compare(process, f"size of {name!r}", registry.size_of(shard, name), sizes[anchor])
+            trims[anchor] = header.cursor if header.kind == STREAM else 0
+    for anchor in anchors:
+        _compare(process, f"time to trim {anchor!r}", registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0))
     spilled: Counter[bytes] = Counter()
     for key in members:
         spilled[anchor_of(key)] += spilled_length(table[key])

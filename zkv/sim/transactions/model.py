@@ -19,6 +19,7 @@ from zkv.sim.transactions.model_collections import (
     ModelHash,
     ModelSet,
     ModelSortedSet,
+    ModelStream,
     number_in,
 )
 
@@ -214,7 +215,9 @@ class ModelQueue(ModelCollection):
         return held
 
 
-COLLECTIONS: Final = {model.KIND: model for model in (ModelHash, ModelDeque, ModelSet, ModelSortedSet, ModelQueue)}
+COLLECTIONS: Final = {
+    model.KIND: model for model in (ModelHash, ModelDeque, ModelSet, ModelSortedSet, ModelQueue, ModelStream)
+}
 
 
 class ModelEntry(NamedTuple):

@@ -14,6 +14,8 @@ from zkv.client.collections.sorted_sets import SortedSetOperations
 from zkv.client.pipelines import PipelineOperations
 from zkv.client.plans import Handle, One, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
+from zkv.client.streams.ids import StreamEntry, StreamId
+from zkv.client.streams.stream import StreamOperations
 from zkv.client.transactions.interface import TransactionOperations
 from zkv.client.translate import check_status, kind_name
 from zkv.core import operations
@@ -24,10 +26,16 @@ from zkv.core.shardmap import ShardMap
 from zkv.sim.processes import MANAGER_PID
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
 from zkv.sim.transactions.model import JOB_STATES, NO_RESULT, RANGE, VALUE, ModelCall
-from zkv.sim.transactions.random_calls import BLIND, DEQUE, HASH, QUEUE, SET, SORTED_SET
+from zkv.sim.transactions.random_calls import BLIND, DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM
 from zkv.values import TYPED
 
-_CLASSES: Final = {HASH: HashOperations, DEQUE: DequeOperations, SET: SetOperations, SORTED_SET: SortedSetOperations}
+_CLASSES: Final = {
+    HASH: HashOperations,
+    DEQUE: DequeOperations,
+    SET: SetOperations,
+    SORTED_SET: SortedSetOperations,
+    STREAM: StreamOperations,
+}
 _LINES: Final = dict(
     zip(JOB_STATES, (job_lines.DELAYED, job_lines.LAST, job_lines.READY, job_lines.TAKEN), strict=True)
 )
@@ -83,12 +91,16 @@ def enqueue(call: ModelCall, pipeline: PipelineOperations) -> Handle[Any]:
 
 def modelled(result: Any) -> Any:
     """Return the result of a method of a collection in the form that the model uses."""
+    if isinstance(result, StreamId | StreamEntry):
+        return result.value if isinstance(result, StreamEntry) else True
+    if isinstance(result, list) and result and isinstance(result[0], StreamId | StreamEntry):
+        return list(map(modelled, result))
     return list(result.items()) if isinstance(result, dict) else result
 
 
 def _split_options(call: ModelCall) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the options of a call's handle, and those of its method."""
-    options, of_handle = call.options.copy(), {"ttl_s": call.ttl_ms / 1000 or None}
+    options, of_handle = call.options.copy(), {"ttl_s": call.ttl_ms / 1000} if call.ttl_ms else {}
     if "maxlen" in options:
         of_handle["maxlen"] = options.pop("maxlen")
     return of_handle, options

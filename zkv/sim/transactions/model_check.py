@@ -1,4 +1,4 @@
-"""Replay the calls on the modelled keys in the order of the timeline, and compare every result (SAFETY 43, 50-53).
+"""Replay the calls on the modelled keys in the order of the timeline, and compare every result (SAFETY 43, 50-54).
 
 An attempt that wrote is replayed at its moment, with the cluster time at which its primaries evaluated it. The model
 must then return what the client got, and hold what the nodes stored, including the expiry. An attempt that wrote
@@ -16,11 +16,12 @@ from msgpack import ExtType
 
 from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
 from zkv.checkers.violations import Violation
-from zkv.core.keys import is_member, split_member
+from zkv.core.keys import is_member, member_prefix, split_member
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, header_of
+from zkv.core.protocol.collections import JOB_FIELDS, JOB_STATE, KIND_NAMES, LAST_LINE, STREAM, header_of
 from zkv.core.protocol.steps import StepResult
+from zkv.core.protocol.streams import ENTRY
 from zkv.errors import LockLost, WrongType
 from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.model import (
@@ -61,6 +62,9 @@ class ModelCheck:
         self._states = [dict.fromkeys(keys.values(), ModelEntry())]
         """The entries from each of `_moments` on."""
         self._claims: set[tuple[bytes, int]] = set()
+        self._last_ids: dict[Key, bytes] = {}
+        self.ids = 0
+        """The number of ids of streams that were compared."""
         self.results = 0
         """The number of results that were compared."""
 
@@ -87,6 +91,7 @@ class ModelCheck:
                 writers.add(seen)
                 self._replay_writer(entries, effect, seen, is_series=is_series)
                 self._compare_stored(entries, stored, seen)
+                self._compare_ids(effect, stored)
             self._moments.append(effect.moment)
             self._states.append(entries)
         for seen in observations:
@@ -149,6 +154,20 @@ class ModelCheck:
                 raise Violation("wrong-result", f"{key!r} was {before} and became {listed}, not {entry}: {seen}")
             if listed is not None and write.expires_ms != entry.expires_ms:
                 raise Violation("wrong-ttl", f"{key!r} expires at {write.expires_ms}, not {entry.expires_ms}: {seen}")
+
+    def _compare_ids(self, effect: WriteSet, stored: Mapping[Key, Any]) -> None:
+        """Require that each new entry of a stream has a higher id than all that its key has had (SAFETY 54)."""
+        headers = {key: header_of(write.value) for key, write in stored.items()}
+        for key, header in headers.items():
+            if header is None or header.kind != STREAM or not self._is_complete:
+                continue
+            prefix = member_prefix(self._shard_of(key), header.generation) + ENTRY
+            written = (write for write in effect.writes if is_member(write.key) and write.value is not None)
+            for entry_id in sorted(write.key[len(prefix) :] for write in written if write.key.startswith(prefix)):
+                if entry_id <= (last := self._last_ids.get(key, b"")):
+                    raise Violation("wrong-result", f"{key!r} got the id {entry_id.hex()} after {last.hex()}")
+                self._last_ids[key] = entry_id
+                self.ids += 1
 
     # --- Attempts that wrote nothing ----------------------------------------------------------------------------------
 

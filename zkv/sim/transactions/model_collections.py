@@ -1,4 +1,4 @@
-"""Models of hashes, deques, sets and sorted sets, whose methods have the names and arguments of the client's."""
+"""Models of hashes, deques, sets, sorted sets and streams, with the methods of the client's."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Scored = tuple[str, float]
 
 READ_METHODS: Final = frozenset(
     (
-        *("length", "get", "mget", "contains", "contains_many", "copy", "index", "count", "count_by_member"),
+        *("length", "get", "mget", "contains", "contains_many", "copy", "index", "count", "count_by_member", "read"),
         *("score", "top", "rank", "range_by_rank", "range_by_score", "range_by_member"),
     )
 )
@@ -85,6 +85,34 @@ class ModelHash(ModelCollection):
     def popitem(self) -> tuple[int, Any]:
         name = max(self.items, default=0)
         return name, self.items.pop(name)
+
+
+class ModelStream(ModelCollection):
+    """The values of a stream. A marker precedes them, because a stream exists even when they are all trimmed.
+
+    Every id is True here. `ModelCheck` requires that the stored ids increase.
+    """
+
+    KIND = "stream"
+    EMPTY = list
+
+    def length(self) -> int:
+        return len(self.items[1:])
+
+    def read(self, *, limit: int | None = None, reverse: bool = False) -> list[Any]:
+        return list(self.items[1:][:: -1 if reverse else 1][:limit])
+
+    def add(self, value: Any, *, maxlen: int | None = None) -> bool:
+        return self.add_many([value], maxlen=maxlen)[0]
+
+    def add_many(self, values: list[Any], *, maxlen: int | None = None) -> list[bool]:
+        self.items = ["exists", *deque(self.items[1:] + values, maxlen)]
+        return [True] * len(values)
+
+    def trim(self, maxlen: int) -> int:
+        removed = max(0, self.length() - maxlen)
+        del self.items[1 : 1 + removed]
+        return removed
 
 
 class ModelDeque(ModelCollection):

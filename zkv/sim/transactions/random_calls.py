@@ -11,13 +11,14 @@ from typing import Any, Final
 from zkv.core.protocol.collections import STATES
 from zkv.sim.transactions.model import JOB_STATES, VALUE, Claim, Key, ModelCall
 
-HASH, DEQUE, SET, SORTED_SET, QUEUE = KINDS = "hash", "deque", "set", "sorted set", "queue"
+HASH, DEQUE, SET, SORTED_SET, QUEUE, STREAM = KINDS = "hash", "deque", "set", "sorted set", "queue", "stream"
 BLIND: Final = {
     HASH: ("put", "update"),
     DEQUE: ("append", "appendleft", "extend", "extendleft"),
     SET: ("add", "update"),
     SORTED_SET: ("add", "update"),
     QUEUE: ("put",),
+    STREAM: ("add", "add_many"),
     VALUE: ("put",),
 }
 """The methods that add something, and that a transaction buffers without reading, unless they are a set's."""
@@ -30,6 +31,7 @@ CHANGING: Final = {
         *("remove", "remove_by_rank", "remove_by_score", "remove_by_member", "pop_min", "pop_max"),
     ),
     QUEUE: (*("take", "take", "release", "extend") * 2, "revive", "done", "add", "cancel"),
+    STREAM: ("trim", "add"),
     VALUE: (*("incr",) * 5, "put", "put", "delete", "delete", "store", "store", "store", "append"),
 }
 """The other methods that write. A name that ends in " if" stands for a method of `BLIND` with conditions."""
@@ -42,6 +44,7 @@ READING: Final = {
         *("rank", "range_by_rank", "range_by_rank", "range_by_score", "range_by_member") * 2,
     ),
     QUEUE: ("counts", "counts", "dead", "dead", "page", "jobs", "length", "get", "get"),
+    STREAM: ("read", "read", "length"),
     VALUE: ("get", "get", "entry", "exists", "kind", "expires"),
 }
 HIDE_MS: Final = (0, 5, 20, 20, 400)
@@ -73,11 +76,12 @@ class RandomCalls:
             SET: self._for_set,
             SORTED_SET: self._for_sorted_set,
             QUEUE: self._for_queue,
+            STREAM: self._for_stream,
             VALUE: self._for_value,
         }[kind]
         name = method.removesuffix(" if")
         call = ModelCall(key, kind, name, tuple(draw(key, name)), self._options(kind, method))
-        if kind not in (QUEUE, VALUE) and self._rng.random() < 0.2:
+        if kind not in (QUEUE, STREAM, VALUE) and self._rng.random() < 0.2:
             call.ttl_ms = self._rng.choice(self._ttls_ms)
         return call
 
@@ -88,7 +92,7 @@ class RandomCalls:
 
     def _options(self, kind: str, method: str) -> dict[str, Any]:
         rng, options = self._rng, dict[str, Any]()
-        if kind == DEQUE and method in (*BLIND[DEQUE], "insert"):
+        if kind in (DEQUE, STREAM) and method in (*BLIND[kind], "insert"):
             options["maxlen"] = rng.choice((None, None, self._size, self._size, rng.randrange(4)))
         if (
             method.startswith("range_by")
@@ -96,6 +100,8 @@ class RandomCalls:
             or (kind, method) == (DEQUE, "discard")
         ):
             options["reverse"] = rng.random() < 0.5
+        if (kind, method) == (STREAM, "read"):
+            options.update(limit=rng.choice((None, None, 0, 1, 2)), reverse=rng.random() < 0.5)
         if method in ("range_by_score", "range_by_member"):
             options.update(limit=rng.choice((None, None, 0, 1, 2)), offset=rng.choice((0, 0, 1, 2)))
         if method.endswith(("by_score", "by_member")) or (kind, method) == (SORTED_SET, "count"):
@@ -247,6 +253,16 @@ class RandomCalls:
                 return [rng.choice(JOB_STATES)]
             case "jobs":
                 return rng.choice(range(len(STATES))), b"", 5
+        return ()
+
+    def _for_stream(self, key: Key, method: str) -> Sequence[Any]:
+        match method:
+            case "add":
+                return [self._value()]
+            case "add_many":
+                return [self._several(self._value)]
+            case "trim":
+                return [self._rng.randrange(4)]
         return ()
 
     def _for_value(self, key: Key, method: str) -> Sequence[Any]:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from zkv.checkers.serializability import NOT_DONE, OK
 from zkv.checkers.violations import Violation
-from zkv.core.keys import is_internal, is_member, split_internal
+from zkv.core.keys import ended_streams_key, is_internal, is_member, split_internal
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
@@ -116,6 +116,8 @@ class Timeline:
             if True not in committed:
                 continue
             *rows, last = step
+            if last.key == ended_streams_key(last.shard):
+                continue
             if not is_internal(last.key):
                 yield from step
                 continue
@@ -138,7 +140,8 @@ class Timeline:
         """Transaction id -> shard -> the time of its PREPARE."""
         for step, cluster_ms in zip(self._steps, self._applied_ms, strict=True):
             last = step[-1]
-            if is_member(last.key) or not self._commits.is_committed(last.shard, last.version):
+            is_housekeeping = is_member(last.key) or last.key == ended_streams_key(last.shard)
+            if is_housekeeping or not self._commits.is_committed(last.shard, last.version):
                 continue
             applied = self._commits.writes[last.shard][last.version]
             author = applied.client, applied.batch, applied.place

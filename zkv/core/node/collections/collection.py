@@ -59,6 +59,8 @@ class Collection:
     """Whether the current call lacks the item that it needs, or its condition does not hold (`REQUIRED`)."""
     is_partial = False
     """Whether the current call has left a part of its items to further calls (`ALONE`)."""
+    earlier: Collection | None = None
+    """Of a new stream, the one under the same key that earlier calls of the same step have written and deleted."""
     _work_bytes = 0
     _order: MemberOrder | None = None
     """Created by the first search that needs it."""

@@ -156,9 +156,9 @@ class Registry:
         header = header_in(self._entry_of(shard, name))
         named = None if header is None else member_prefix(shard, header.generation)
         former = self._live.get((shard, name))
-        if header is not None and header.kind == STREAM and named is not None and self._names.get(named) == name:
-            self.trims.set(shard, named, header.cursor)
         if named == former:
+            if named is not None and header is not None and header.kind == STREAM:
+                self.trims.set(shard, named, header.cursor)
             return
         if former is not None:
             self._end_life(shard, name)
@@ -166,6 +166,8 @@ class Registry:
         if named is not None and self._names.get(named) == name:
             self._live[shard, name] = named
             self._unlist_as_garbage(shard, named)
+            if header is not None and header.kind == STREAM:
+                self.trims.set(shard, named, header.cursor)
             if header is not None and header.kind == QUEUE:
                 self._queues.add(named)
                 self._queue_order.update(shard, named, exists=True)

@@ -24,6 +24,8 @@ ENTRIES_AT_ONCE: Final = 512
 PAUSE_MS: Final = 2.0
 RETRY_MS: Final = 20
 """The delay for a stream that is locked, or whose replicas are behind."""
+_EXPIRER: Final = RESOLVER._replace(batch=wire.EXPIRE_EVENT)
+"""Watches report the end of a stream as an expiry."""
 
 
 class StreamTrimmer:
@@ -65,8 +67,7 @@ class StreamTrimmer:
         assert header is not None, "only a generation that a header names is scheduled"
         stream = Collection(state, shard, header, name)
         if verbs.expire(stream, most):
-            self._steps.apply(RESOLVER, shard, stream.changed_rows())
-            self.primary.remove([(shard, name)], wire.EXPIRE_EVENT)
+            self._steps.apply(_EXPIRER, shard, [*stream.changed_rows(), (name, None, 0)])
             state.stats.expired += 1
             state.counters["streams expired"] += 1
             return 0

@@ -37,6 +37,8 @@ def state_of(stream: Collection) -> StreamState:
     if (packed := stream.get(STATE)) is not None:
         return StreamState.unpacked(packed)
     end, is_exact = ended.end_of(stream.state.storage.store, stream.shard, stream.name)
+    if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
+        end, is_exact = max(end, StreamState.unpacked(packed).end), True
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
 
 

@@ -76,6 +76,8 @@ class Staging:
         """The staged entry of each written key. Its version is -n if it is the nth row."""
         self._collections: dict[int, Collection] = {}
         """By generation."""
+        self._streams: dict[Key, Collection] = {}
+        """The last stream that was written under each key."""
         self._called: Collection | None = None
         """The collection of the current operation."""
         self._evaluated = 0
@@ -156,6 +158,8 @@ class Staging:
         self.may_grow |= verb.effect == collections.GROWS
         self.pops |= verb.effect == collections.POPS
         self.rows += changed
+        if verb.kind == collections.STREAM:
+            self._streams[step_op.key] = collection
         if header is None or not exists:
             self.rows.append((collection.prefix, step_op.key if exists else None, 0))  # the anchor
         if not exists:
@@ -170,7 +174,7 @@ class Staging:
             # Each claim takes at least one version, so no claim of an earlier generation recurs (SAFETY 53).
             cursor = generation % 2**62 if verb.kind == collections.QUEUE else 0
             collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor), key)
-            collection.is_new = True
+            collection.is_new, collection.earlier = True, self._streams.get(key)
         else:
             collection = self._collections.get(header.generation) or Collection(self.state, self._shard, header, key)
         self._collections[collection.generation] = collection
