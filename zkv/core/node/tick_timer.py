@@ -28,6 +28,10 @@ class TickTimer:
         """
         self._is_requested, self.quiet_until_ms = True, 0.0
 
+    def end_quiet(self) -> None:
+        """Have this step end in the general way, although it may need no tick."""
+        self.quiet_until_ms = 0.0
+
     def is_due(self, now_ms: float) -> bool:
         """Return whether the current step must end with a tick."""
         return self._is_requested or now_ms >= self.due_ms

@@ -53,7 +53,7 @@ TOO_MANY_CALLS: Final = (
 )
 RECHECK_S: Final = 0.25
 """Interval at which a sleeping thread checks for a lost wakeup."""
-RECHECK_THREADS: Final = 32
+RECHECK_THREADS: Final = 8
 """The interval grows by `RECHECK_S` for each this many sleeping threads, so that they cost nothing together."""
 GRACE_MS: Final = 2000.0
 """A thread abandons its own call if the call is still unfinished this long after its deadline."""

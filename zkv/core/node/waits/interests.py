@@ -24,7 +24,7 @@ class Subscription:
     """The interests of one client, and its poll."""
 
     def __init__(self, epoch: int, awake: dict[Subscription, None], timer: TickTimer) -> None:
-        """`awake` is the set of the node's subscriptions that the next tick must look at."""
+        """`awake` is the set of the node's subscriptions that are served at the end of each step."""
         self.epoch = epoch
         self._awake, self._timer = awake, timer
         self.number = 0
@@ -50,7 +50,7 @@ class Subscription:
             self.due[interest] = None
         if self.poll is not None:
             self._awake[self] = None
-            self._timer.request()
+            self._timer.end_quiet()
 
 
 class Interest:

@@ -29,7 +29,7 @@ class KeyInterests:
         self._steps = steps
         self.by_key: dict[Key, dict[KeyInterest, None]] = {}
         self.results: dict[tuple[Key, int, bytes], bytes | None] = {}
-        """(key, version, call) -> its result in the current tick, so that it is evaluated once for all clients."""
+        """(key, version, call) -> its result in the current step, so that it is evaluated once for all clients."""
 
     def before_write(self, part: WritesPart) -> None:
         """Wake the interests in the keys of `part`."""

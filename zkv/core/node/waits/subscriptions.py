@@ -41,7 +41,8 @@ class Subscriptions:
         self._lines = steps.item_waits
         self._keys, self._prefixes = KeyInterests(steps, watches), PrefixInterests(watches)
         self._by_client: dict[int, Subscription] = {}
-        self._awake: dict[Subscription, None] = {}
+        self.awake: dict[Subscription, None] = {}
+        """The subscriptions for which the node must call `serve` or `tick`. Read-only for other classes."""
         self.interests = 0
         """The number of interests of all clients."""
         self._size = 0
@@ -81,7 +82,7 @@ class Subscriptions:
             if known is not None:
                 self._end(client)
             if len(self._by_client) < WAITING_CLIENTS:
-                new = self._by_client[client] = Subscription(poll.epoch, self._awake, self.state.timer)
+                new = self._by_client[client] = Subscription(poll.epoch, self.awake, self.state.timer)
                 new.marked_ms, new.marked_writes = self.state.now_ms, self._writes
                 return new
             reply.busy_ms = FULL_RETRY_MS
@@ -124,7 +125,7 @@ class Subscriptions:
 
     def _end(self, client: int) -> None:
         subscription = self._by_client.pop(client)
-        self._awake.pop(subscription, None)
+        self.awake.pop(subscription, None)
         for interest in list(subscription.interests.values()):
             self._remove(interest)
 
@@ -142,13 +143,17 @@ class Subscriptions:
         """Reply to the polls that are due, and return the next due time. Call this before `Watches.tick`."""
         state = self.state
         has_moved, self._map_version = self._map_version != state.map.version, state.map.version
-        if self.primary.deactivated:
-            self._lose(self.primary.deactivated)
         if has_moved or state.now_ms >= self._sweep_ms:
             self._sweep(has_moved=has_moved)
-        if self._awake:
-            awake = list(self._awake)
-            self._awake.clear()
+        return self.serve()
+
+    def serve(self) -> float:
+        """Do the part of `tick` that a write or a poll can need, which is faster. Return the next due time."""
+        if self.primary.deactivated:
+            self._lose(self.primary.deactivated)
+        if self.awake:
+            awake = list(self.awake)
+            self.awake.clear()
             for subscription in awake:
                 self._serve(subscription)
             self._keys.results.clear()
@@ -173,7 +178,7 @@ class Subscriptions:
             elif subscription.poll is None:
                 self._end(client)
             else:
-                self._awake[subscription] = None
+                self.awake[subscription] = None
 
     def _due_ms(self, subscription: Subscription) -> float:
         needs_marks = (
