@@ -319,7 +319,7 @@ def _submit_all_steps(cluster: FuzzedCluster, client: ClientProcess) -> None:
 
 
 def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> None:
-    """Submit some calls on each kind of collection, a wait for an item, and a list of the queues."""
+    """Submit some calls on each kind of collection, waits of each kind, and a list of the queues."""
     now_ms = client.now_ms()
     calls = [Call(operations.AWAIT, ["deque"], None, now_ms, now_ms + 5000.0)]
     for verb_call in (
@@ -338,6 +338,13 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
         drafted = wire.pack([b"id", 0, [(operations.COLLECTION, value, 0)] * 2])
         for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated), (operations.DRAFT, drafted)):
             calls.append(Call(op, [key], [sent], now_ms, now_ms + 5000.0))
+    waits = [
+        (operations.AWAIT, ["sorted", "hash"], [None, (0, wire.pack(["hash.length"]))], None),
+        (operations.WATCH, ["deque"] * 3, None, [0] * 3),
+    ]
+    for op, keys, values, tokens in waits:
+        shards = [0, 1, 2] if tokens else [shard_of(key, cluster.settings.shards) for key in keys]
+        calls.append(Call(op, keys, values, now_ms, now_ms + 5000.0, wire.SHARED_WAIT, tokens, None, shards))
     calls.append(Call(operations.QUEUES, [""] * 3, None, now_ms, now_ms + 5000.0, operands=[0] * 3, shards=[0, 1, 2]))
     for call in calls:
         client.core.submit(call)

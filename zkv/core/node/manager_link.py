@@ -195,6 +195,10 @@ class ManagerLink:
         self._heartbeat_ms = now_ms
         self._since_ms = dict.fromkeys(self._since_ms, now_ms)
 
+    def is_cut_off(self, now_ms: float) -> bool:
+        """Return whether the manager's beacons are missing, so that there may be a map that this node lacks."""
+        return not self.is_idle and now_ms - self._heard_ms > BEACON_LOST_MS
+
     def idle_delay_ms(self, dead_ms: float) -> float:
         """Return the additional delay of periodic requests in idle mode, or 0 outside it."""
         return IDLE_PROBE_FACTOR * dead_ms if self.is_idle else 0.0

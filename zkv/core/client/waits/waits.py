@@ -28,8 +28,8 @@ from zkv.core.protocol.waits import FULL, ITEM, KEY, PREFIX, Fired
 from zkv.core.shardmap import UP, ShardMap
 
 POLL_TIMEOUT_MS: Final = wire.IDLE_POLL_MS + 2000
-LEAST_POLL_TIMEOUT_MS: Final = 200.0
-"""The timeout of polls falls to this if the cluster refuses longer ones."""
+LEAST_POLL_TIMEOUT_MS: Final = 180.0
+"""The timeout of polls falls to this if the cluster refuses longer ones. Every `timeout_limit_ms` allows it."""
 DOUBT_MS: Final = 50.0
 FULL_MS: Final = 1000.0
 """A call that ends in doubt, or at a node without room for it, lasts at least this long, so that no caller spins."""
@@ -133,7 +133,8 @@ class Waits:
         """Create the interests of a new call unless there are more than `room`, and return their number."""
         assert call.shards is not None
         wanted = list(_interests_of(call, self.state.map)) if max(call.shards) < len(self.state.map.shards) else []
-        if len(wanted) > room or not wanted:
+        needed = sum(identity not in self._shared for _, _, identity, _ in wanted)
+        if needed > room or not wanted:
             failure = Failure(REFUSED, TOO_MANY, False) if wanted else Failure(UNAVAILABLE, "no such shard", False)
             self.fail([call], failure)
             return 0
@@ -148,7 +149,7 @@ class Waits:
             interest.calls[call] = None
             shares.append((interest, positions))
         self.calls[call] = shares
-        return len(wanted)
+        return needed
 
     def _new_interest(self, boot: int, fields: Sequence[Any], identity: Hashable) -> Interest:
         if boot not in self._subscriptions:
@@ -234,7 +235,7 @@ class Waits:
             number, poll = subscription.polls.popleft()
             subscription.overdue_ms = inf
             if poll.failures or (reply := poll.single_result()).status:
-                self._end(subscription, poll.failure)
+                self._end(subscription, poll)
                 return
             try:
                 self._on_fired(subscription, number, Fired(*reply.value))
@@ -261,14 +262,16 @@ class Waits:
         self._conclude(interests)
         subscription.marks = marks  # last, because they may lie beyond the events of those calls (see `tokens_of`)
 
-    def _end(self, subscription: Subscription, failure: Failure | None = None) -> None:
+    def _end(self, subscription: Subscription, failed: Call | None = None) -> None:
         """Drop a subscription. Its calls end in doubt, unless its poll has failed for a reason that would last."""
         del self._subscriptions[subscription.boot]
         for _, poll in subscription.polls:
             self._abandon(poll)
         interests = list(subscription.interests.values())
-        if failure is not None and failure.kind == REFUSED and self.poll_timeout_ms > LEAST_POLL_TIMEOUT_MS:
-            self.poll_timeout_ms = max(LEAST_POLL_TIMEOUT_MS, self.poll_timeout_ms / 4)
+        failure, timeout_ms = (failed.failure, round(failed.deadline_ms - failed.started_ms)) if failed else (None, 0)
+        if failure is not None and failure.kind == REFUSED and timeout_ms > LEAST_POLL_TIMEOUT_MS:
+            # Every node refuses the same timeout, so the next follows from that of the poll.
+            self.poll_timeout_ms = min(self.poll_timeout_ms, max(LEAST_POLL_TIMEOUT_MS, timeout_ms / 4))
         elif failure is not None and failure.kind not in (TIMED_OUT, UNAVAILABLE):
             self.fail({call: None for interest in interests for call in interest.calls}, failure)
         self._doubt(interests)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import Any, Final
 
 from zkv.core.node.collections.item_waits import ItemWaits
@@ -64,8 +63,8 @@ class Interest:
         self.is_lost = False
         """Whether this node has stopped serving one of its shards, and so may have missed a write."""
 
-    def is_in(self, shards: Container[int]) -> bool:
-        """Return whether it concerns one of these shards."""
+    def is_in(self, shard_bits: int) -> bool:
+        """Return whether it concerns one of the shards whose bits are set."""
         raise NotImplementedError
 
     def examine(self, room_bytes: int) -> tuple[Any, int]:
@@ -92,8 +91,8 @@ class ItemInterest(Interest):
         self._result = True if status == wire.OK else None
         self.subscription.wake(self)
 
-    def is_in(self, shards: Container[int]) -> bool:
-        return self._shard in shards
+    def is_in(self, shard_bits: int) -> bool:
+        return bool(shard_bits >> self._shard & 1)
 
     def examine(self, room_bytes: int) -> tuple[Any, int]:
         return self._result, 0

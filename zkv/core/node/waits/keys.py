@@ -6,7 +6,6 @@ no lease: the reply does not claim that there is no newer state.
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import Any
 
 from zkv.core import operations
@@ -79,8 +78,8 @@ class KeyInterest(Interest):
         else:
             index.by_key.setdefault(key, {})[self] = None
 
-    def is_in(self, shards: Container[int]) -> bool:
-        return self._shard in shards
+    def is_in(self, shard_bits: int) -> bool:
+        return bool(shard_bits >> self._shard & 1)
 
     def examine(self, room_bytes: int) -> tuple[Any, int]:
         index = self._index

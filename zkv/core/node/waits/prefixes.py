@@ -10,7 +10,7 @@ The client's tokens advance by *marks*, which are committed positions, and which
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core.namespaces import hidden_from
@@ -116,8 +116,8 @@ class PrefixInterest(Interest):
             subscription.marked_writes = -1  # the client's tokens are behind
             subscription.wake(self)
 
-    def is_in(self, shards: Container[int]) -> bool:
-        return any(self._shards >> shard & 1 for shard in self.subscription.marks if shard in shards)
+    def is_in(self, shard_bits: int) -> bool:
+        return bool(self._shards & shard_bits)
 
     def before_write(self, shard: int, key: Any, version: int) -> None:
         """Make a shard suspect if the write is an event of this watch."""

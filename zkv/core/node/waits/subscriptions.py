@@ -15,6 +15,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.limits import INTEREST_TOTAL_BYTES, SUBSCRIPTION_INTEREST_BYTES, WAITING_CLIENTS
+from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.watch import REPLY_BYTES, WAIT_MS, Watches
 from zkv.core.node.transactions.step_executor import StepExecutor
@@ -139,11 +140,14 @@ class Subscriptions:
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def tick(self) -> float:
+    def tick(self, manager_link: ManagerLink) -> float:
         """Reply to the polls that are due, and return the next due time. Call this before `Watches.tick`."""
         state = self.state
         has_moved, self._map_version = self._map_version != state.map.version, state.map.version
         if has_moved or state.now_ms >= self._sweep_ms:
+            if self.interests and manager_link.is_cut_off(state.now_ms):
+                # Without a lease, this node may have been replaced, and a client without broadcasts would never know.
+                self._lose({shard for shard in self.primary.active if not self.primary.covers((shard,))})
             self._sweep(has_moved=has_moved)
         return self.serve()
 
@@ -161,9 +165,10 @@ class Subscriptions:
 
     def _lose(self, shards: set[int]) -> None:
         self._prefixes.forget(shards)
-        for subscription in self._by_client.values():
+        bits = sum(1 << shard for shard in shards)
+        for subscription in self._by_client.values() if shards else ():
             for interest in subscription.interests.values():
-                if interest.is_in(shards):
+                if interest.is_in(bits):
                     interest.is_lost = True
                     subscription.wake(interest)
 

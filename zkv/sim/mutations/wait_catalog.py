@@ -1,0 +1,84 @@
+"""Define the mutations that break the safety rule of shared waits (SAFETY 55)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core.client.waits import results, waits
+from zkv.core.client.waits.waits import Waits
+from zkv.core.node.waits.keys import KeyInterest
+from zkv.core.node.waits.prefixes import PrefixInterests
+from zkv.core.node.waits.subscriptions import Subscriptions
+from zkv.sim.mutations.catalog import mutation, transaction_mutation
+from zkv.sim.mutations.patch import Patch
+
+_VERSION: Final = "self.state.storage.store.version(shards[0], key)"
+
+
+@transaction_mutation
+def rule_55_present_version_not_compared(patch: Patch) -> None:
+    """A new interest in a key waits for the next write, although the key has changed already."""
+    patch.edit(Subscriptions, "_add", "details[0], details[1]), shards[0]", f"{_VERSION}, details[1]), shards[0]")
+
+
+@mutation
+def rule_55_earlier_events_not_searched(patch: Patch) -> None:
+    """A new watch gets only the events that follow its registration."""
+    tokens = "list(map(self._prefixes.token_of, shards))"
+    patch.edit(Subscriptions, "_add", "details[1]), self._prefixes", f"{tokens}), self._prefixes")
+
+
+@transaction_mutation
+def rule_55_results_sent_before_the_commit(patch: Patch) -> None:
+    """A wait for a key gets a state that the backups do not have yet."""
+    patch.edit(KeyInterest, "examine", "if is_committed else", "if True else")
+
+
+@mutation
+def rule_55_marks_pass_uncommitted_writes(patch: Patch) -> None:
+    """A mark is the position of its shard, even if that is not committed."""
+    patch.edit(PrefixInterests, "marks_after", "if positions[shard] <= committed:", "if True:")
+
+
+@mutation
+def rule_55_old_marks_apply_to_new_watches(patch: Patch) -> None:
+    """A client advances a watch by marks that the node has sent before it knew of that watch."""
+    patch.edit(results, "silent_tokens", "interest.number <= marks.number", "True")
+    patch.set(waits, "silent_tokens", results.silent_tokens)
+
+
+@mutation
+def rule_55_marks_pass_unexamined_watches(patch: Patch) -> None:
+    """A reply has marks although it had no room for the events of some watches."""
+    patch.edit(Subscriptions, "_serve", " and not unexamined", "")
+
+
+@mutation
+def rule_55_answered_poll_held_again(patch: Patch) -> None:
+    """A node holds the retry of a poll whose reply was lost, so the results in that reply never arrive."""
+    patch.edit(Subscriptions, "_subscription_for", " and known.poll is not None", "")
+
+
+@mutation
+def rule_55_lost_shards_keep_their_interests(patch: Patch) -> None:
+    """A node that stops serving a shard lets its clients wait on."""
+    patch.set(Subscriptions, "_lose", lambda self, shards: None)
+
+
+@mutation
+def rule_55_client_ignores_a_new_primary(patch: Patch) -> None:
+    """A client keeps waiting at a node that its map no longer names as the primary."""
+    patch.set(Waits, "follow_map", lambda self, old: None)
+
+
+@mutation
+def rule_55_isolated_primary_holds_polls(patch: Patch) -> None:
+    """A node without leases and without a manager holds polls, although it may have been replaced."""
+    patch.edit(Subscriptions, "tick", "manager_link.is_cut_off(state.now_ms)", "False")
+
+
+@transaction_mutation
+def rule_55_later_epoch_answered(patch: Patch) -> None:
+    """A former primary reports its old state as a change to a client that has read from its successor."""
+    version = f"details[0] if details[0] <= {_VERSION} else 1"
+    patch.edit(Subscriptions, "_add", "details[0], details[1]), shards[0]", f"{version}, details[1]), shards[0]")
