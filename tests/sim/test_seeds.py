@@ -40,7 +40,7 @@ DISK_RULES = (34, 35, 36, 37, 41)
 STANDBY_RULES = (39, 40)
 TRANSACTION_SEEDS = (300, 302, 303, 306, 307, 1000)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
-TRANSACTION_RULES = (*range(42, 49), *range(50, 54))
+TRANSACTION_RULES = (*range(42, 49), *range(50, 55))
 DUMP_RULES = (49,)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""

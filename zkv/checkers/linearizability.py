@@ -128,6 +128,7 @@ class WatchSpan:
     first_token: int
     last_token: int
     events: list[WatchEvent] = field(default_factory=list)
+    prefix: str = ""
 
 
 @dataclass
@@ -201,7 +202,9 @@ class History:
                 raise Violation("wrong-watch", f"a watch delivered versions twice or out of order: {watched}")
             delivered = {event.version: event for event in watched.events}
             for version, operation in done[watched.shard].items():
-                if not watched.first_token < version <= watched.last_token:
+                if not (
+                    watched.first_token < version <= watched.last_token and operation.key.startswith(watched.prefix)
+                ):
                     continue
                 if version not in delivered:
                     raise Violation("wrong-watch", f"a watch did not deliver {operation}: {watched}")

@@ -107,6 +107,7 @@ REQUIRED_COUNTERS: Final = (
     "writes refused at the memory limit",
     "watch events delivered",
     "watches lost",
+    *RULE_COUNTERS[55],
     "frozen scans restarted",
     "idle periods ended by clients",
     "expired leases dropped",
@@ -129,14 +130,7 @@ REQUIRED_COUNTERS: Final = (
         op_counter(op)
         for op in operations.TABLE
         if op
-        not in (
-            *limiter_run.OPS,
-            *transaction_run.OPS,
-            *operations.DUMP_CONTROL,
-            operations.RENEW,
-            operations.QUEUES,
-            operations.POLL,
-        )
+        not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW, operations.QUEUES)
     ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""
@@ -175,7 +169,7 @@ STANDBY_COUNTERS: Final = (
 LIMITER_COUNTERS: Final = tuple(map(op_counter, limiter_run.OPS))
 TRANSACTION_COUNTERS: Final = (
     *FAST_CALL_COUNTERS.values(),
-    *(name for rule in (*range(42, 49), *range(50, 54)) for name in RULE_COUNTERS[rule]),
+    *(name for rule in (*range(42, 49), *range(50, 55)) for name in RULE_COUNTERS[rule]),
     *map(op_counter, transaction_run.OPS),
     "clients killed in a transaction",
     "clients paused in a transaction",
@@ -183,6 +177,9 @@ TRANSACTION_COUNTERS: Final = (
     "exceptions while waiting for a step",
     "aborts at a random moment",
     "long transactions on collections",
+    "stream entries added by transactions",
+    "followers resumed",
+    "shared waits for an item",
     "plain pipelines on collections",
     "pipelines of several requests",
     "failed operations in series",

@@ -23,7 +23,7 @@ from zkv.core.node.node import Node
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute
-from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
+from zkv.core.protocol.messages import Admin, Dead, Request, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
 from zkv.sim.checks.after_step import StepChecker
@@ -36,7 +36,15 @@ from zkv.sim.checks.write_ledger import WriteLedger
 from zkv.sim.direct import DirectNetwork
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimDisk, SimulatedProcess
+from zkv.sim.processes import (
+    MANAGER_PID,
+    ClientProcess,
+    ManagerProcess,
+    NodeProcess,
+    SimDisk,
+    SimulatedProcess,
+    op_counter,
+)
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
@@ -196,9 +204,14 @@ class SimCluster:
         """Return the core for a new node process, connected to the checks."""
         core = self.node_class(name, boot, endpoint, bound=not self.forwarded, stack=1, disk=self.drives is not None)
         if isinstance(core, CheckedNode):
-            core.on_request_seen = self.reply_checker.record_request
+            core.on_request_seen = self._record_request
             core.record_commits = lambda: self.commit_checker.record_commits(core, self.map.shards)
         return core
+
+    def _record_request(self, route: Any, core: Node, client: int, request: Request) -> None:
+        if request.op == operations.POLL:  # a client's core makes these calls itself
+            self.counters[op_counter(operations.POLL)] += 1
+        self.reply_checker.record_request(route, core, client, request)
 
     def crash_node(self, name: str) -> None:
         """Crash a node. The supervisor, if there is one, reports that to the manager."""

@@ -32,7 +32,7 @@ from zkv.sim.faults.overrides import (
     versions_nearly_exhausted,
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher
+from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher, start_watchers
 from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
@@ -188,7 +188,7 @@ class SimRun:
             client = ClientProcess(sim, f"client-w{number + 1}", subscribed=self.rng.random() < 0.8)
             sim.processes[client.pid] = client
             self.clients.append(client)
-            self.watchers.append(Watcher(sim, client))
+            self.watchers += start_watchers(sim, client)
         self.faults.begin()
         sim.run(sim.clock.now_ms + (self.fault_phase_ms if fault_phase_ms is None else fault_phase_ms))
         self._stop_faults()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from typing import Any, Final
 
 from zkv.checkers.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
 from zkv.checkers.violations import Violation
-from zkv.core import operations
-from zkv.core.client.calls import Call
+from zkv.core import features, operations
+from zkv.core.client.calls import REFUSED, Call
 from zkv.core.keys import is_internal, is_member
 from zkv.core.protocol import wire
 from zkv.sim.cluster import SimCluster
@@ -20,6 +21,11 @@ POLL_MS: Final = 1200.0
 RETRY_MS: Final = 20.0
 REPOLL_MS: Final = 5.0
 """Delays before a watch's next poll, after a failed poll and after a successful one."""
+PREFIXES: Final = ("", "", "key", "key1", "key2", "silent")
+SHARED_WAITS_MS: Final = (30.0, 600_000.0, 600_000.0, 600_000.0)
+"""Lengths of a shared wait. A long one outlasts the run, so that it never recovers from a lost wake-up."""
+SHARED_REPOLLS_MS: Final = (0.0, 0.0, 5.0, 60.0)
+MARKS_MS: Final = 100.0
 
 
 class Scanner:
@@ -145,12 +151,21 @@ class Scanner:
         self.sim.history.operations[key].append(read)
 
 
-class Watcher:
-    """A client that watches all shards until the run finishes."""
+def start_watchers(sim: SimCluster, client: ClientProcess) -> list[Watcher]:
+    """Start the watches of a client. Half of the clients use shared waits, and have several watches to share them."""
+    rng = random.Random(f"{sim.seed} {client.pid} watches")
+    if rng.random() < 0.5:
+        return [Watcher(sim, client)]
+    return [SharingWatcher(sim, client, prefix) for prefix in rng.sample(PREFIXES, rng.choice((1, 2, 3)))]
 
-    def __init__(self, sim: SimCluster, client: ClientProcess) -> None:
+
+class Watcher:
+    """Watches a prefix in all shards until the run finishes."""
+
+    def __init__(self, sim: SimCluster, client: ClientProcess, prefix: str = "") -> None:
         self.sim = sim
         self.client = client
+        self.prefix = prefix
         self.tokens: dict[int, int] = {}
         """Shard -> the token from which the next poll continues."""
         self.open: dict[int, WatchSpan] = {}
@@ -173,13 +188,17 @@ class Watcher:
             for place, shard in enumerate(shards):
                 if place not in call.failures:
                     self._take(shard, tokens[place], statuses[place], versions[place], values[place], began_ms)
-            self.sim.clock.after(RETRY_MS if call.failures else REPOLL_MS, lambda: self._poll(shards))
+            self.sim.clock.after(RETRY_MS if call.failures else REPOLL_MS, lambda: self._continue(shards, call))
 
+        prefixes = [self.prefix] * len(shards)
         call: Call = self.client.submit(
-            operations.WATCH, [""] * len(shards), None, POLL_MS, ([], on_events), operands=tokens, shards=shards
+            operations.WATCH, prefixes, None, POLL_MS, ([], on_events), operands=tokens, shards=shards
         )
         if self.sim.seed % 7 > 4:
             call.ack = wire.WATCH_IDLE_POLL
+
+    def _continue(self, shards: list[int], last: Call) -> None:
+        self._poll(shards)
 
     def _take(self, shard: int, token: int, status: int, version: int, events: Any, began_ms: float) -> None:
         sim = self.sim
@@ -192,7 +211,7 @@ class Watcher:
             del self.tokens[shard]
             return
         if token == wire.NOW:
-            self.open[shard] = WatchSpan(shard, version, version)
+            self.open[shard] = WatchSpan(shard, version, version, prefix=self.prefix)
             sim.history.watches.append(self.open[shard])
         elif version < token:
             raise Violation("wrong-watch", f"the watch token of shard {shard} decreased from {token} to {version}")
@@ -203,6 +222,8 @@ class Watcher:
         for number, kind, key, value in zip(wire.unpack_u64(versions), kinds, keys, values, strict=True):
             sim.counters["watch events delivered"] += 1
             self.open[shard].events.append(WatchEvent(number, kind, key, value))
+            if not key.startswith(self.prefix):
+                raise Violation("wrong-watch", f"a watch of {self.prefix!r} delivered an event of {key!r}")
             if number > version or (kind == wire.PUT_EVENT) == (value is None):
                 raise Violation(
                     "wrong-watch",
@@ -211,3 +232,54 @@ class Watcher:
             now_ms = sim.clock.now_ms
             read = Operation(self.client.pid, "get", key, began_ms, value, now_ms, OK, number, from_watch=True)
             sim.history.operations[key].append(read)
+
+
+class SharingWatcher(Watcher):
+    """Uses shared waits, and like the production watch an ordinary request after any doubt (SAFETY 55)."""
+
+    def __init__(self, sim: SimCluster, client: ClientProcess, prefix: str) -> None:
+        self._waits: dict[Call, None] = {}
+        super().__init__(sim, client, prefix)
+        self._read_marks()
+
+    def _continue(self, shards: list[int], last: Call) -> None:
+        is_in_doubt = last.failures or any(last.columns()[2])
+        if is_in_doubt or self.stopped or not self.client.core.state.gate.has(features.SHARED_WAITS):
+            self._poll(shards)
+            return
+        tokens, began_ms = [self.tokens[shard] for shard in shards], self.sim.clock.now_ms
+
+        def on_events() -> None:
+            del self._waits[call]
+            if call.failure is not None and call.failure.kind == REFUSED:
+                raise Violation("unexpected-error", f"a shared wait was refused: {call.failure}")
+            for shard, version, events, status, _ in zip(shards, *call.columns(), strict=True):
+                self.sim.counters["shared waits that ended in doubt"] += status == wire.NOT_READY
+                self._take_shared(shard, version, events, began_ms)
+            self.sim.clock.after(self.sim.rng.choice(SHARED_REPOLLS_MS), lambda: self._continue(shards, call))
+
+        now_ms, prefixes = self.client.now_ms(), [self.prefix] * len(shards)
+        until_ms = now_ms + self.sim.rng.choice(SHARED_WAITS_MS)
+        call = Call(operations.WATCH, prefixes, None, now_ms, until_ms, wire.SHARED_WAIT, tokens, None, shards)
+        self._waits[call] = None
+        self.client.start_call(call, ([], on_events))
+
+    def _take_shared(self, shard: int, version: int, events: Any, began_ms: float) -> None:
+        token = self.tokens[shard]
+        if events is not None:
+            self.sim.counters["watch events delivered by shared waits"] += 1
+            if wire.unpack_u64(events[0])[0] <= token:
+                raise Violation("wrong-watch", f"the token {token} of shard {shard} has passed the events {events}")
+        elif version > token:
+            self.sim.counters["tokens advanced by marks"] += 1
+            if version in self.sim.commit_checker.writes[shard]:  # otherwise it is the start of an epoch
+                self.sim.commit_checker.check_committed(shard, version)
+        self._take(shard, token, wire.OK, max(version, token), events, began_ms)
+
+    def _read_marks(self) -> None:
+        """Advance the tokens of the unfinished waits from time to time, as `Watch.position` does."""
+        for call in self._waits:
+            for shard, token in zip(call.shards or (), self.client.core.waits.tokens_of(call) or (), strict=False):
+                self._take_shared(shard, token, None, self.sim.clock.now_ms)
+        if not self.stopped:
+            self.sim.clock.after(MARKS_MS, self._read_marks)

@@ -64,7 +64,8 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     51: ("members collected", "takeovers", "backfills reported"),
     52: ("items popped", "retries found"),
     53: ("claims lost",),
-    54: ("ids of streams compared", "takeovers"),
+    54: ("ids of streams compared", "stream entries delivered", "followers behind the trimmed entries", "takeovers"),
+    55: ("watch events delivered by shared waits", "tokens advanced by marks", "shared waits that ended in doubt"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -6,6 +6,7 @@
 - `model`, `model_collections`: a model of those keys.
 - `random_calls`, `model_calls`, `pipelines`: random calls on them, which run alone, in transactions or in pipelines.
 - `model_check`: the check of every result against the model.
+- `followers`: producers and followers of streams, and the check of every delivery.
 - `interpreter`: runs the production client's procedures on a simulated client.
 - `interruptions`: raises exceptions at any point of those procedures.
 - `history`: what each attempt has read and written, and the checks of what clients saw.

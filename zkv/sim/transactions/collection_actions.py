@@ -18,7 +18,7 @@ from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, GaveUp, RecordingTransaction
 from zkv.sim.transactions.interruptions import INTERRUPTIONS
 from zkv.sim.transactions.model import ERRORS, JOB_STATES, LACKING, NO_RESULT, RANGE, VALUE, Key, ModelCall
-from zkv.sim.transactions.model_calls import CLIENT, perform
+from zkv.sim.transactions.model_calls import CLIENT, SHARING_CLIENT, perform
 from zkv.sim.transactions.model_check import ModelCheck
 from zkv.sim.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
 from zkv.sim.transactions.random_calls import (
@@ -162,12 +162,13 @@ class CollectionActions:
     def _wait(self, client: ClientProcess) -> Procedure[None]:
         """Wait for an item of a deque, a sorted set or a queue, and take it."""
         if names := [name for name in self.names if name.kind in TAKING]:
-            name = self._rng.choice(names)
+            name, owner = self._rng.choice(names), self._rng.choice((CLIENT, SHARING_CLIENT))
             try:
-                yield await_plan(CLIENT, checked_key(name.key), self._actions.sim.settings.shards, WAIT_S)
+                yield await_plan(owner, checked_key(name.key), self._actions.sim.settings.shards, WAIT_S)
             except (*EXPECTED_ERRORS, WrongType):
                 return
             self._counters["waits for an item"] += 1
+            self._counters["shared waits for an item"] += owner is SHARING_CLIENT
             yield from self._plain(client, [self._draw(name, TAKING[name.kind])])
 
     def exercise(self, client: ClientProcess) -> list[Procedure[None]]:

@@ -24,12 +24,16 @@ from zkv.core.keys import (
 from zkv.core.node.collections.registry import ANCHOR_BYTES
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, spilled_length, unpack_entry
 from zkv.core.node.storage.ordered_index import KEY_BYTES
+from zkv.core.node.streams.trimmer import RETRY_MS
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM, header_of
 from zkv.sim.processes import NodeProcess
 
 MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3, STREAM: 1}
 _CURSOR_ZERO: Final = 2**62
 """The number with which the position of a deque's item begins if its cursor is 0."""
+
+POSTPONED_MS: Final = RETRY_MS + 100
+"""How far ahead the trimmer may put a stream that is due but locked, with a margin for corrections of cluster time."""
 
 
 def check_derived_state(process: NodeProcess) -> None:
@@ -92,7 +96,9 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
             _compare(process, f"size of {name!r}", registry.size_of(shard, name), sizes[anchor])
             trims[anchor] = header.cursor if header.kind == STREAM else 0
     for anchor in anchors:
-        _compare(process, f"time to trim {anchor!r}", registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0))
+        due_ms, implied_ms = registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0)
+        is_postponed = 0 < implied_ms < due_ms <= process.core.state.cluster_ms + POSTPONED_MS
+        _compare(process, f"time to trim {anchor!r}", implied_ms if is_postponed else due_ms, implied_ms)
     spilled: Counter[bytes] = Counter()
     for key in members:
         spilled[anchor_of(key)] += spilled_length(table[key])

@@ -6,11 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from zkv.client.collections import calls
 from zkv.client.plans import FetchMap, Many, One, Pause, Procedure
+from zkv.client.streams import followers
 from zkv.client.translate import call_of, outcome_of
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.errors import ZkvError
+from zkv.sim.mutations.patch import Patch
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 
 RESUME_POLL_MS: Final = 10.0
@@ -53,14 +56,24 @@ class Interpreter:
         elif self.client.alive:
             action()
 
+    def _resume(self, outcome: Callable[[], Any]) -> Any:
+        """Run the procedure up to its next step, on the clock of its client."""
+        patch = Patch()
+        for module in (calls, followers):
+            patch.set(module, "now_s", lambda: self.client.now_ms() / 1000)
+        try:
+            try:
+                result, resume = outcome(), self._procedure.send
+            except ZkvError as error:
+                result, resume = error, self._procedure.throw
+            return resume(result)
+        finally:
+            patch.undo()
+
     def _advance(self, outcome: Callable[[], Any]) -> None:
         """Pass the result or the error of a step to the procedure, and begin its next step."""
         try:
-            result, resume = outcome(), self._procedure.send
-        except ZkvError as error:
-            result, resume = error, self._procedure.throw
-        try:
-            step: Any = resume(result)
+            step = self._resume(outcome)
         except StopIteration:
             self._on_done()
             return

@@ -62,7 +62,15 @@ class _Client(CollectionCalls):
     _numbers, _ack = TYPED, wire.ACK_DEFAULT
 
 
+class _SharingClient(_Client):
+    """A client that knows that the cluster serves shared waits."""
+
+    def _shares_waits(self) -> bool:
+        return True
+
+
 CLIENT: Final = _Client()
+SHARING_CLIENT: Final = _SharingClient()
 
 
 def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:

@@ -25,6 +25,7 @@ from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.collection_actions import CollectionActions
 from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
+from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
@@ -59,6 +60,9 @@ class TransactionWorkload:
         self._mix = 2 * rng.sample(transactions, rng.choice((2, 4, 8))) + rng.sample(plain, rng.choice((2, 4, 6)))
         self.collections = CollectionActions(self.actions, self._run)
         self._mix += self.collections.all * rng.choice((0, 1, 1, 3, 10))
+        self.streams = StreamFollowers(self.actions, self._run_in_background)
+        self._following_clients = rng.choice((0, 1, 2))
+        self._mix += [self.streams.produce] * (len(self._mix) // 4 if self._following_clients else 0)
         self.pause_ms = rng.choice((15.0, 25.0, 40.0)) * (3 if isinstance(sim.network, ThrottledNetwork) else 1)
         """Mean pause between two actions of one client."""
         self._fault_rate = rng.choice((0.0, 0.01, 0.03, 0.06))
@@ -86,6 +90,9 @@ class TransactionWorkload:
         """Start the clients, which act until the fault phase is over."""
         for _ in range(self.rng.choice((2, 3))):
             self._start_client()
+        for _ in range(self._following_clients):
+            self.streams.follow(client := self._new_client())
+            self.sim.clock.after(self.rng.uniform(0.0, 1000.0), partial(self._pause, client))
 
     def _new_client(self) -> ClientProcess:
         client = ClientProcess(self.sim, f"client-t{len(self._clients) + 1}", subscribed=self.rng.random() < 0.8)
@@ -116,6 +123,10 @@ class TransactionWorkload:
         self._running.append(interpreter)
         interpreter.start()
 
+    def _run_in_background(self, client: ClientProcess, procedure: Procedure[None]) -> None:
+        """Run a procedure that need not end, and that has no transactions."""
+        Interpreter(client, procedure, lambda: None, lambda *_: None).start()
+
     def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
@@ -130,7 +141,8 @@ class TransactionWorkload:
         elif plan.op in (operations.COMMIT, operations.FINISH) and self._in_fault_phase() and rng.random() < 0.1:
             client.pause()
             self.sim.clock.after(rng.uniform(0.0, HESITATION_MS), client.resume)
-            if running := [process for process in self._clients if process.alive and not process.paused]:
+            running = [process for process in self._clients if process.alive and not process.paused]
+            if running := [process for process in running if not self.streams.follows(process)]:
                 for read in self.actions.reads:
                     self._run(reader := rng.choice(running), read(reader))
 
@@ -209,6 +221,8 @@ class TransactionWorkload:
             self._run(client, last_transaction())
             if not wait(lambda: bool(errors), SETTLE_MS) or not _is_within_limits(errors[0]):
                 raise Violation("unavailable", f"a transaction fails after all faults were healed: {errors}")
+            if self._following_clients:
+                self.streams.check_healed(client, wait)
             self._run(client, self.collections.read_all(client))
             wait(lambda: not self._running, SETTLE_MS)
             for procedure in self.collections.exercise(client):
@@ -254,6 +268,7 @@ class TransactionWorkload:
         check_lists(observations, self.timeline.evicted)
         self.timeline.check(observations, is_complete=self._is_complete)
         self.collections.check(is_complete=self._is_complete)
+        self.streams.check(is_complete=self._is_complete)
 
 
 def _is_within_limits(error: ZkvError | None) -> bool:

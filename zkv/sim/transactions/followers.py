@@ -1,0 +1,267 @@
+"""Add entries to streams, and follow them with the production follower (SAFETY 54, 55).
+
+Each delivery is compared at once with the writes that the nodes have committed. The checks end at the first reset of a
+shard, which voids its streams.
+"""
+
+from __future__ import annotations
+
+import random
+from bisect import insort
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import count
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from zkv.checkers.violations import Violation
+from zkv.client.plans import Pause, Procedure
+from zkv.client.streams.followers import FollowerOperations
+from zkv.client.streams.ids import StreamEntry, id_text, packed_id
+from zkv.client.streams.stream import StreamOperations
+from zkv.core.keys import is_member
+from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.streams import STREAM_ID_BYTES
+from zkv.core.shardmap import shard_of
+from zkv.errors import EntriesLost, ZkvError
+from zkv.sim.processes import ClientProcess, NodeProcess
+from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, GaveUp, RecordingTransaction
+from zkv.sim.transactions.model_calls import CLIENT
+
+CATCH_UP_MS: Final = 6000.0
+"""Time limit after healing for a follower to get all entries. It exceeds the timeout of a poll whose reply was lost."""
+POLLS_S: Final = (inf, inf, inf, 0.03, 0.4)
+"""How long a follower waits for an entry. One that waits indefinitely never recovers from a lost wake-up."""
+READER_PAUSES_S: Final = (0.002, 0.05, 0.4)
+MAXLENS: Final = (3, 6, 20)
+"""None is less than a call adds, because an entry that its own call trims is never written."""
+PREFIX: Final = "entry"
+
+
+class _Entry(NamedTuple):
+    """An entry that a primary has applied. It may never be committed."""
+
+    version: int
+    id: bytes
+    value: str
+    member: bytes
+
+
+class _Stream:
+    """A stream, and what the nodes have done to it."""
+
+    def __init__(self, key: bytes, shard: int, maxlen: int, max_age_s: float | None) -> None:
+        self.key, self.shard, self.maxlen, self.max_age_s = key, shard, maxlen, max_age_s
+        self.applied: list[_Entry] = []
+        """In the order of their versions."""
+
+    def handle(self, owner: Any) -> StreamOperations:
+        return StreamOperations(owner, self.key, self.maxlen, self.max_age_s)
+
+
+class _Reader:
+    """A caller that follows one stream, with one follower after the other."""
+
+    def __init__(self, client: ClientProcess, stream: _Stream) -> None:
+        self.client, self.stream = client, stream
+        self.position: bytes | None = None
+        """The id up to which every entry has been delivered or reported as lost. None until it has started."""
+
+
+class StreamFollowers:
+    """The streams of one run, with their producers and followers."""
+
+    def __init__(self, actions: Actions, start: Callable[[ClientProcess, Procedure[None]], None]) -> None:
+        """`start` runs a procedure on a client."""
+        self._actions, self._start, self._sim = actions, start, actions.sim
+        rng = self._rng = random.Random(f"{self._sim.seed} streams")
+        ages_s = (None, None, 0.08, 0.4) if any(actions.ttls_ms) else (None,)
+        self._streams = [
+            _Stream(key, shard_of(key, self._sim.settings.shards), rng.choice(MAXLENS), rng.choice(ages_s))
+            for key in (b"followed1", b"followed2")[: rng.choice((1, 2))]
+        ]
+        self._readers: list[_Reader] = []
+        self._numbers = count(1)
+        self._stream_of: dict[str, _Stream] = {}
+        """The value of each entry that a producer has tried to add -> its stream."""
+        self._acknowledged: dict[str, str | None] = {}
+        """The value of each entry that was added -> its id, or None if a transaction has added it."""
+        self._not_added: set[str] = set()
+        self._deletes: dict[bytes, set[int]] = defaultdict(set)
+        """The key of a member or a stream -> the versions at which it was deleted."""
+        self._sim.node_observers.append(self._record_applied)
+
+    # --- What the nodes have done -------------------------------------------------------------------------------------
+
+    def _record_applied(self, _: NodeProcess, applied: list[WritesPart]) -> None:
+        for part in applied:
+            for version, key, value in zip(part.versions, part.keys, part.values, strict=True):
+                if isinstance(key, bytes) and value is None:
+                    self._deletes[key].add(version)
+                elif isinstance(key, bytes) and type(value) is str and value in self._stream_of and is_member(key):
+                    entry = _Entry(version, key[-STREAM_ID_BYTES:], value, key)
+                    if entry not in (entries := self._stream_of[value].applied):
+                        insort(entries, entry)
+
+    def _committed(self, stream: _Stream, after: bytes = b"") -> list[_Entry]:
+        is_committed = self._sim.commit_checker.is_committed
+        return [entry for entry in stream.applied if entry.id > after and is_committed(stream.shard, entry.version)]
+
+    def _is_removed(self, stream: _Stream, entry: _Entry) -> bool:
+        versions = self._deletes[entry.member] | self._deletes[stream.key]
+        return any(at > entry.version and self._sim.commit_checker.is_committed(stream.shard, at) for at in versions)
+
+    @property
+    def _is_void(self) -> bool:
+        return bool(self._sim.counters["shards reset"])
+
+    # --- Producers ----------------------------------------------------------------------------------------------------
+
+    def _new_value(self, stream: _Stream) -> str:
+        value = f"{self._actions.padding}{PREFIX}{next(self._numbers)}"
+        self._stream_of[value] = stream
+        return value
+
+    def produce(self, client: ClientProcess) -> Procedure[None]:
+        """Add some entries, alone or in a transaction, or rarely delete a stream."""
+        chance, stream = self._rng.random(), self._rng.choice(self._streams)
+        if chance < 0.3:
+            yield from self._add_in_transaction(client)
+        elif chance < 0.97:
+            yield from self._add(stream, self._rng.choice((1, 1, 1, 3)))
+        else:
+            try:
+                yield from StreamOperations.clear.plan(stream.handle(CLIENT))  # type: ignore[misc]
+            except EXPECTED_ERRORS:
+                return
+
+    def _add(self, stream: _Stream, number: int) -> Procedure[None]:
+        values = [self._new_value(stream) for _ in range(number)]
+        try:
+            ids = yield from StreamOperations.add_many.plan(stream.handle(CLIENT), values)  # type: ignore[misc]
+        except EXPECTED_ERRORS as error:
+            self._not_added.update(() if error.outcome_unknown else values)
+            return
+        self._acknowledged.update(zip(values, ids, strict=True))
+
+    def _add_in_transaction(self, client: ClientProcess) -> Procedure[None]:
+        values: list[str] = []
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            self._not_added.update(values)  # those of the attempt before
+            values.clear()
+            for stream in self._rng.choices(self._streams, k=2):
+                values.append(self._new_value(stream))
+                yield from StreamOperations.add_many.plan(stream.handle(tx.operations), values[-1:])  # type: ignore[misc]
+            if self._rng.random() < 0.15:
+                self._not_added.update(values)
+                raise GaveUp
+
+        def on_commit(*_: Any) -> None:
+            self._sim.counters["stream entries added by transactions"] += len(values)
+            self._acknowledged.update(dict.fromkeys(values))
+
+        yield from self._actions.transact(client, function, self._rng.choice((0.15, 1.5)), on_commit)
+
+    # --- Followers ----------------------------------------------------------------------------------------------------
+
+    def follow(self, client: ClientProcess) -> None:
+        """Start some followers on a client. Those of one stream share their waits."""
+        for stream in self._rng.choices(self._streams, k=self._rng.choice((1, 2, 3))):
+            self._readers.append(_Reader(client, stream))
+            self._start(client, self._read(self._readers[-1]))
+
+    def follows(self, client: ClientProcess) -> bool:
+        """Return whether a client has followers. It makes no other calls, which could make up for a lost wake-up."""
+        return any(reader.client is client for reader in self._readers)
+
+    def _read(self, reader: _Reader) -> Procedure[None]:
+        rng, key = self._rng, reader.stream.key
+        follower = FollowerOperations(CLIENT, key, None, from_start=rng.random() < 0.5)
+        poll_s, slowness = rng.choice(POLLS_S), rng.choice((0.0, 0.0, 0.3))
+        while reader.position is None:
+            try:
+                yield from follower._begin_steps()
+                reader.position = packed_id(follower.position)
+            except EXPECTED_ERRORS:
+                yield Pause(READER_PAUSES_S[1])
+        while not self._is_void:
+            try:
+                entry = yield from follower._next_steps(reader.client.now_ms() / 1000 + poll_s)
+            except EntriesLost as error:
+                self._check_loss(reader, error)
+                follower = FollowerOperations(CLIENT, key, reader.position, from_start=False)
+                continue
+            except ZkvError as error:
+                raise Violation("unexpected-error", f"a follower of {key!r} raised {error!r}") from error
+            if entry is not None:
+                self._check_delivery(reader, entry)
+            if entry is not None and rng.random() < slowness:
+                yield Pause(rng.choice(READER_PAUSES_S))
+            if rng.random() < 0.05:
+                self._sim.counters["followers resumed"] += 1
+                follower = FollowerOperations(CLIENT, key, packed_id(follower.position), from_start=False)
+
+    def _unread(self, reader: _Reader) -> list[_Entry]:
+        return self._committed(reader.stream, reader.position or b"")
+
+    def _check_delivery(self, reader: _Reader, entry: StreamEntry) -> None:
+        expected = [(id_text(unread.id), unread.value) for unread in self._unread(reader)[:1]]
+        if expected != [entry] and not self._is_void:
+            raise Violation(
+                "wrong-stream",
+                f"a follower of {reader.stream.key!r} got {entry}, but the next committed entry is {expected}",
+            )
+        self._sim.counters["stream entries delivered"] += 1
+        reader.position = packed_id(entry.id)
+
+    def _check_loss(self, reader: _Reader, error: EntriesLost) -> None:
+        """Check that the follower is told to skip at least one entry, and only entries that have been removed."""
+        position = packed_id(error.resume_after)
+        skipped = [entry for entry in self._unread(reader) if entry.id <= position]
+        if not (self._is_void or (skipped and all(self._is_removed(reader.stream, entry) for entry in skipped))):
+            raise Violation("wrong-stream", f"no removal justifies an error that skips {skipped}: {error}")
+        self._sim.counters["followers behind the trimmed entries"] += 1
+        reader.position = position
+
+    # --- Final checks -------------------------------------------------------------------------------------------------
+
+    def check_healed(self, client: ClientProcess, wait: Callable[[Callable[[], bool], float], bool]) -> None:
+        """Check that all followers catch up, and that a further entry wakes them. No shard may have been lost."""
+
+        def lagging() -> list[str]:
+            return [
+                f"{reader.client.pid} lacks {unread}"
+                for reader in self._readers
+                if (unread := self._unread(reader)) and not self._is_void
+            ]
+
+        added: list[_Stream] = []
+
+        def add_to_each() -> Procedure[None]:
+            for stream in self._streams:
+                yield from self._add(stream, 1)
+                added.append(stream)
+
+        is_caught_up = wait(lambda: not lagging(), CATCH_UP_MS)
+        self._start(client, add_to_each())
+        wait(lambda: added == self._streams, CATCH_UP_MS)
+        if not (is_caught_up and wait(lambda: not lagging(), CATCH_UP_MS)):
+            raise Violation("no-convergence", f"followers do not catch up after healing: {lagging()}")
+
+    def check(self, *, is_complete: bool) -> None:
+        """Check the committed entries against what the producers were told. `is_complete`: no shard was lost."""
+        ids: dict[str, str] = {}
+        for stream in () if self._is_void else self._streams:
+            last = b""
+            for entry in self._committed(stream):
+                if entry.id <= last:
+                    raise Violation("wrong-stream", f"the id of {entry} does not exceed the one before it, {last!r}")
+                if entry.value in ids:
+                    raise Violation("duplicate-write", f"{entry} was added before as {ids[entry.value]}")
+                if entry.value in self._not_added:
+                    raise Violation("failed-write-applied", f"{entry} was reported as not added")
+                last, ids[entry.value] = entry.id, id_text(entry.id)
+        for value, entry_id in self._acknowledged.items() if is_complete else ():
+            if value not in ids or entry_id not in (None, ids[value]):
+                raise Violation("lost-write", f"{value!r} was acknowledged as {entry_id}, but is {ids.get(value)}")
