@@ -171,6 +171,13 @@ def test_old_entries_and_then_the_stream_disappear_without_writes(condition):
     check_nodes(bench)
 
 
+def test_latest_maximum_age_applies_also_to_earlier_entries(kv):
+    for max_age_s in (None, 3600, AGE_S):
+        kv.stream(max_age_s=max_age_s).add(1)
+    kv.bench.advance(GONE_MS)
+    assert not all_members(kv.bench)
+
+
 def test_each_step_trims_a_bounded_number_of_entries(kv, monkeypatch):
     monkeypatch.setattr(trimmer, "ENTRIES_AT_ONCE", 8)
     monkeypatch.setattr(trimmer, "STREAMS_AT_ONCE", 3)

@@ -42,9 +42,11 @@ def state_of(stream: Collection) -> StreamState:
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
 
 
-def _save(stream: Collection, state: StreamState) -> None:
-    """Stage the state, and set the time at which the trimmer is due."""
+def _save(stream: Collection, state: StreamState, *, keeps_due_time: bool = False) -> None:
+    """Stage the state, and set the time at which the trimmer is due. It does no harm if that is too early."""
     stream.put(STATE, state._replace(clock_ms=max(state.clock_ms, stream.now_ms)).packed())
+    if keeps_due_time:
+        return
     stream.cursor = 0
     if state.max_age_ms:
         oldest = stream.select(ENTRY, END, 1)[0][len(ENTRY) :] if stream.length else state.last
@@ -108,13 +110,14 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
         stream.check_size(b"", value)
         stream.put(ENTRY + entry_id, value)
     stream.length += len(ids)
+    keeps_due_time = state.origin != ZERO_ID and max_age_ms in (0, state.max_age_ms)
     if state.origin == ZERO_ID:
         state = state._replace(origin=ids[0], trimmed=state.trimmed if state.trimmed < ids[0] else ZERO_ID)
     state = state._replace(last=ids[-1], max_age_ms=max_age_ms or state.max_age_ms)
     if maxlen is not None and stream.length > maxlen:
         excess = min(stream.length - maxlen, max(len(ids) + 1, BRIEF_ITEMS))
         state = _remove(stream, state, stream.select(ENTRY, END, excess))
-    _save(stream, state)
+    _save(stream, state, keeps_due_time=keeps_due_time)
     return ids
 
 
