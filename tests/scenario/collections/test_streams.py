@@ -5,8 +5,9 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
+import xxhash
 
-from tests.scenario.collection_calls import C, all_members, call, op, results_of_series, send_series
+from tests.scenario.collection_calls import C, all_members, call, members, op, results_of_series, send_series
 from tests.scenario.harness import T
 from tests.scenario.transaction_calls import Runner, Steps, cluster, live_nodes, put
 from zkv import EntriesLost, Stream, UsageError
@@ -15,8 +16,9 @@ from zkv.client.plans import Many, One
 from zkv.client.streams import followers, stream
 from zkv.client.streams.followers import FollowerOperations
 from zkv.core import operations
-from zkv.core.keys import ended_streams_key, pack_tuple
+from zkv.core.keys import ended_streams_key, pack_tuple, split_member
 from zkv.core.node.streams import ended, trimmer
+from zkv.core.protocol.streams import pack_id
 from zkv.core.shardmap import shard_of
 from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 
@@ -265,6 +267,27 @@ def test_waiting_follower_continues_although_its_shard_forgets_other_streams(kv)
     kv.crowd()
     kv.stream().add("next")
     assert kv.poll(follower, 1) == "next"
+
+
+@pytest.mark.parametrize(("max_age_s", "is_certain"), [(None, False), (60, True)])
+def test_follower_that_paused_for_less_than_the_maximum_age_continues(kv, max_age_s, is_certain):
+    follower = kv.stream(max_age_s=max_age_s)._follower(FollowerOperations, None, from_start=False)
+    assert kv.poll(follower) is None
+    kv.crowd()
+    kv.bench.advance(1100)
+    kv.stream().add("next")
+    assert (kv.poll(follower, 1) == "next") == is_certain
+
+
+def test_stored_formats_do_not_change(kv):
+    call(kv.bench, "stream.add", [(pack_id(1, 2), "a"), (pack_id(1, 3), "b")], 1, 0)
+    store, now = kv.bench.node("P").state.storage.store, kv.bench.node("P").state.cluster_ms.to_bytes(8, "little")
+    first, last = (bytes.fromhex(f"{1:016x}{sequence:016x}") for sequence in (2, 3))
+    stored = {split_member(key)[1]: store.value(0, key) for key in members(kv.bench.node("P"))}
+    assert stored == {b"": C, b"\0": last + first + first + b"\1" + now + bytes(8), b"E" + last: "b"}
+    kv.bench.delete("P", C)
+    kv.bench.advance(50)
+    assert store.value(0, b"\0zkv:ns::x\0\0ended") == bytes(16) + xxhash.xxh3_64_digest(C.encode(), 1) + last
 
 
 def test_follower_notices_ids_that_go_back(kv):

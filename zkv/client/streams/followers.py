@@ -53,7 +53,8 @@ READ_S: Final = 2.0
 BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 1.0
 GAP_S: Final = 1.0
-"""A wait that begins this soon after the last page counts as its continuation, and clocks may differ by this much."""
+"""A wait that begins this soon after the last page counts as its continuation, as does one within the maximum age.
+Clocks may also differ by this much."""
 
 
 class _Seen(NamedTuple):
@@ -75,11 +76,15 @@ class _Waiter:
 class FollowerOperations:
     """The implementation that `Follower` and `AsyncFollower` share."""
 
-    def __init__(self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool) -> None:
+    def __init__(
+        self, owner: CollectionOwner, key: StoredKey, after: bytes | None, *, from_start: bool, max_age_ms: int = 0
+    ) -> None:
         self._owner, self._key = owner, key
         self._position = after
         """None until a follower without `after` has started."""
         self._from_start = from_start
+        self._max_age_ms = max_age_ms
+        """That of the stream when it last had one. No entry can be added and expire within a shorter time."""
         self._has_history = after is not None
         """Whether the caller knows an entry at or before the position."""
         self._seen: _Seen | None = None
@@ -193,13 +198,14 @@ class FollowerOperations:
         """Wait for the next page, or read it if waiting cannot tell."""
         seen, call = self._seen, ("stream.read", self._position, None, BRIEF_ITEMS, False)
         if seen is not None and not self._is_in_doubt and left_s > 0:
-            is_continuous = now_s() - seen.confirmed_s < GAP_S and not seen.page.has_more
+            self._max_age_ms = seen.page.max_age_ms or self._max_age_ms
+            is_continuous = not seen.page.has_more and now_s() - seen.confirmed_s < max(GAP_S, self._max_age_ms / 1000)
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
             change = yield from self._wait_steps(version, call, min(left_s, WAIT_S))
             if self._closed:
                 return
             if change is None and left_s >= SHORT_WAIT_S:
-                self._seen = seen._replace(confirmed_s=now_s()) if is_continuous else seen
+                self._seen = seen._replace(confirmed_s=now_s()) if is_continuous or seen.version else seen
                 return
             if change is not None and change.is_known:
                 self._accept(StreamPage(*change.result), change.version, change.observed_s, is_continuous)
@@ -228,7 +234,8 @@ class FollowerOperations:
         if position < page.trimmed:
             if page.is_exact:
                 raise self._lost(page, "they were trimmed or deleted before it read them")
-            if not (is_continuous or position == ZERO_ID or self._was_caught_up_after(page.trimmed)):
+            is_from_zero = position == ZERO_ID and self._seen is None  # it does not ask for streams that are forgotten
+            if not (is_continuous or is_from_zero or self._was_caught_up_after(page.trimmed)):
                 raise self._lost(page, "the stream may have vanished since then, with entries that it has not read")
             self._position = page.trimmed
         self._ready = deque(zip(page.ids, page.values, strict=True))

@@ -194,7 +194,7 @@ class StreamOperations(CollectionOperations):
         if from_start and after is not None:
             raise UsageError("follow takes either after or from_start, not both")
         position = None if after is None else packed_id(after, "after")
-        return front_end(self._owner, self._key, position, from_start=from_start)
+        return front_end(self._owner, self._key, position, from_start=from_start, max_age_ms=self._max_age_ms)
 
 
 class Stream(StreamOperations, Blocking):

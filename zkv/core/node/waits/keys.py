@@ -47,7 +47,8 @@ class KeyInterests:
 
     def _evaluate(self, shard: int, key: Key, call: bytes) -> bytes | None:
         steps = self._steps
-        if steps.expiration.is_behind or not self.state.cluster_ms:
+        cluster_ms = self.state.cluster_ms
+        if not cluster_ms or 0 < self.state.storage.store.expires_ms(shard, key) <= cluster_ms:
             return None  # the key may have expired (SAFETY 28)
         staging = Staging(steps.primary, steps.memory, shard, is_dry=True)
         try:
