@@ -3,6 +3,7 @@
 import ast
 import json
 import os
+import re
 import subprocess
 import sys
 from collections import deque
@@ -104,7 +105,7 @@ def test_release_0_1_sees_tuples_once_the_operator_has_named_it(cluster, kv):
 
 def test_release_0_2_sees_collections_by_default(cluster, kv):
     succeed("admin", "set", "--oldest-client", "0.2", "--manager", cluster.manager)
-    expected = sorted(text.replace("'set'", "'collection'") for text in shown_as(CollectionInfo._make))
+    expected = sorted(re.sub("'set'|'stream'", "'collection'", text) for text in shown_as(CollectionInfo._make))
     assert seen_by("e55a988b", cluster, kv) == [expected] * 2
 
 
