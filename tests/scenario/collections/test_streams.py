@@ -262,6 +262,15 @@ def test_follower_of_a_missing_stream_continues_although_its_shard_forgets_other
     assert isinstance(kv.poll(waiting), EntriesLost)  # it has not been waiting, and nobody can tell
 
 
+def test_follower_that_begins_to_wait_late_continues_although_its_shard_forgets_other_streams(kv):
+    follower = kv.follow()
+    kv.bench.advance(1500)
+    assert kv.poll(follower, 0.3) is None
+    kv.crowd()
+    kv.stream().add("next")
+    assert kv.poll(follower, 1) == "next"
+
+
 def test_waiting_follower_continues_although_its_shard_forgets_other_streams(kv):
     follower = kv.follow()
     kv.crowd()

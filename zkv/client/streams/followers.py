@@ -197,15 +197,18 @@ class FollowerOperations:
     def _fetch_steps(self, left_s: float) -> Procedure[None]:
         """Wait for the next page, or read it if waiting cannot tell."""
         seen, call = self._seen, ("stream.read", self._position, None, BRIEF_ITEMS, False)
-        if seen is not None and not self._is_in_doubt and left_s > 0:
+        is_continuous = False
+        if seen is not None:
             self._max_age_ms = seen.page.max_age_ms or self._max_age_ms
             is_continuous = not seen.page.has_more and now_s() - seen.confirmed_s < max(GAP_S, self._max_age_ms / 1000)
+        # A missing stream has the version 0 even if it has existed meanwhile, so after a gap only a read can tell.
+        if seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
             change = yield from self._wait_steps(version, call, min(left_s, WAIT_S))
             if self._closed:
                 return
             if change is None and left_s >= SHORT_WAIT_S:
-                self._seen = seen._replace(confirmed_s=now_s()) if is_continuous or seen.version else seen
+                self._seen = seen._replace(confirmed_s=now_s())
                 return
             if change is not None and change.is_known:
                 self._accept(StreamPage(*change.result), change.version, change.observed_s, is_continuous)
