@@ -386,8 +386,11 @@ class AsyncClient(
         if self._waiting is None or self._waiting[0] is not main or self._waiting[1].is_unusable:
             options = {"loop": asyncio.get_running_loop(), **self._connection_options(), "for_waits": True}
             seed = self._seed_for_waits(main)
-            self._waiting = main, acquire_connection(self._user, AsyncConnection, self.manager, seed, **options)
-            self._start_stats(self._waiting[1].core)
+            new = acquire_connection(self._user, AsyncConnection, self.manager, seed, main.map.cluster, **options)
+            if self._waiting is not None:
+                self._waiting[1].close_if_orphaned()
+            self._waiting = main, new
+            self._start_stats(new.core)
         connection: AsyncConnection = self._waiting[1]
         return connection
 

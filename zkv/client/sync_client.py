@@ -403,7 +403,7 @@ class Client(
         def connect(aside: int) -> Connection:
             seed = self._seed_for_waits(main)
             return acquire_connection(
-                self._user, Connection, self.manager, seed, **options(), aside=aside, for_waits=True
+                self._user, Connection, self.manager, seed, main.map.cluster, **options(), aside=aside, for_waits=True
             )
 
         if self._waiting is None or self._waiting[0] is not self._connection or self._waiting[1].is_unusable:

@@ -161,3 +161,53 @@ def test_position_of_a_silent_watch_stays_within_the_history_and_a_first_wait_ne
             cluster.pause("manager")
             assert once_waiting(new, lambda: new.deque("d").pop(timeout_s=WAIT_S), lambda: kv.deque("d").append(7)) == 7
             cluster.resume("manager")
+
+
+def test_position_after_an_event_is_recent_in_every_shard(kv):
+    with kv.watch("quiet") as events:
+        for number in range(3):
+            start = events.position["versions"]
+            events.poll(0)
+            kv.mput({f"other:{key}": 1 for key in range(20 * len(start))})
+            eventually(
+                lambda: events.poll(0.05) or all(map(int.__lt__, start, events.position["versions"])),  # noqa: B023
+                "the position has advanced",
+            )
+            before = events.position["versions"]
+            kv.mput({f"quiet:{number}:{key}": 1 for key in range(5)})
+            for _ in range(5):
+                assert events.poll(WAIT_S)
+                assert all(map(int.__le__, before, events.position["versions"]))
+
+
+def test_closing_a_watch_ends_a_wait_that_has_not_sent_its_polls(cluster):
+    async def main():
+        async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as client:
+            events = client.watch("never written")
+            task = asyncio.ensure_future(events.poll())
+            await asyncio.sleep(0)
+            await events.close()
+            with pytest.raises(ClosedError):
+                await asyncio.wait_for(task, WAIT_S)
+
+    asyncio.run(main())
+
+
+def test_watch_that_was_refused_continues_when_there_is_room(kv, monkeypatch):
+    with kv.watch("w") as events:
+        with monkeypatch.context() as patch:
+            patch.setattr(waits, "WAITS", 0)
+            with pytest.raises(UsageError, match="too many waits"):
+                events.poll(WAIT_S)
+        kv.put("w", 1)
+        assert events.poll(WAIT_S).value == 1
+
+
+def test_client_in_a_new_event_loop_closes_its_old_connection_for_waits(cluster):
+    client, connections = AsyncClient(cluster.manager, timeout_s=WAIT_S), []
+    for _ in range(2):
+        while not client._waiting or client._waiting[1] in connections:
+            asyncio.run(client.wait_for_change("never written", timeout_s=0.01))
+        connections.append(client._waiting[1])
+    assert [connection._closed for connection in connections] == [True, False]
+    asyncio.run(client.close())

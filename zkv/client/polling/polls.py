@@ -102,7 +102,7 @@ class WatchPolls:
     def _close_steps(self) -> Generator[Step, Any, None]:
         self._delivered_up_to = self._reached()
         self._closed = True
-        yield Cancel([poll.pending for poll in self._polls.values()])
+        yield Cancel([poll.pending for poll in list(self._polls.values())])
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -170,6 +170,9 @@ class WatchPolls:
                 raise WatchLost("the watched cluster was replaced by another one: start a new watch")
             yield from self._send_polls_steps(self._map)
             polls = [poll.pending for poll in self._polls.values()]
+            if self._closed:  # by another thread or task, which has not seen the newest polls
+                yield Cancel(polls)
+                return
             self._map = yield WaitAny(polls, min(left_s, self._max_wait_s()))
         except (Unavailable, TimedOut) as error:
             # No node is reachable, or a fork or an interrupt closed the connection. The polls in flight are lost.
@@ -235,7 +238,7 @@ class WatchPolls:
         return bool(self._polls) and not self._unpolled and all(poll.is_shared for poll in self._polls.values())
 
     def _silent_tokens(self, poll: _Poll) -> Iterable[tuple[int, int]]:
-        """Return (shard, version) for the versions up to which an unfinished poll is known to have no events."""
+        """Return (shard, version) for the versions up to which a poll in `_polls` is known to have no events."""
         tokens = poll.pending.connection.core.waits.tokens_of(poll.pending.call) if poll.is_shared else None
         return zip(poll.shards, tokens or (), strict=False)
 
@@ -247,7 +250,12 @@ class WatchPolls:
     def _reached(self) -> list[int]:
         """Return the version of each shard up to which all events have been delivered."""
         reached = list(self._delivered_up_to)
-        undelivered = {fetched.shard for fetched in list(self._ready) if fetched.event is not None}
+        undelivered = set()
+        for shard, version, event in list(self._ready):
+            if event is not None:
+                undelivered.add(shard)
+            elif shard not in undelivered:
+                reached[shard] = max(reached[shard], version)
         for poll in list(self._polls.values()):
             for shard, token in self._silent_tokens(poll):
                 if shard not in undelivered:
@@ -259,6 +267,7 @@ class WatchPolls:
 
         A shard that is missing from a reply has moved or is unavailable. It goes into backoff and is polled separately.
         """
+        refusal = None
         for group, poll in list(self._polls.items()):
             call: Call = poll.pending.call
             if poll.is_shared:
@@ -266,6 +275,8 @@ class WatchPolls:
                     self._handle_shared_reply(poll, call)
                     self._unpolled.update(poll.shards)
                     del self._polls[group]
+                    if (failure := call.failure) is not None and failure.kind == REFUSED:
+                        refusal = failure
                 continue
             if call.done and self._handle_empty_reply(poll, call):
                 self._quiet.add(group[0])
@@ -279,16 +290,19 @@ class WatchPolls:
                 del self._polls[group]
                 if not call.done:
                     yield Cancel([poll.pending])
+        if refusal is not None:
+            raise error_of(refusal, self._client.manager)  # last, so that a later call tries again
 
     def _handle_shared_reply(self, poll: _Poll, call: Call) -> None:
         """Queue the events of a shared wait, and put the shards about which it is in doubt into backoff."""
-        if (failure := call.failure) is not None and failure.kind == REFUSED:
-            raise error_of(failure, self._client.manager)
         versions, values, statuses, _ = call.columns()
-        for shard, version, events, status in zip(poll.shards, versions, values, statuses, strict=True):
+        rows = zip(poll.shards, call.operands or (), versions, values, statuses, strict=True)
+        for shard, before, version, events, status in rows:
+            if events is not None:
+                self._enqueue_events(shard, before, None)  # the token may be minutes old, and outside the history
             if events is not None or version > self._tokens[shard]:
                 self._enqueue_events(shard, version, events)
-            if status or failure is not None:
+            if status or call.failures:
                 self._backoff[shard] = 0, 0.0
 
     def _handle_empty_reply(self, poll: _Poll, call: Call) -> bool:

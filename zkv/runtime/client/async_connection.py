@@ -208,9 +208,14 @@ class AsyncConnection(BaseConnection):
             raise ConnectionRetired("the connection belongs to the parent process")
         if not self._loop.is_closed():
             raise UsageError("this client belongs to another event loop: create a separate client for each loop")
-        self.failed = True
-        self.close()
+        self.close_if_orphaned()
         raise ConnectionRetired("the event loop of this connection is closed")
+
+    def close_if_orphaned(self) -> None:
+        """Close the connection if its event loop is closed."""
+        if not self.notice_fork() and self._loop.is_closed():
+            self.failed = True
+            self.close()
 
     def _schedule(self) -> None:
         if not self._scheduled:

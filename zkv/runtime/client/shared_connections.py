@@ -349,13 +349,14 @@ def open_connection(kind: type[H], manager: str, **options: Any) -> H:
 
 
 def acquire_connection(
-    user: ConnectionUser, kind: type[H], manager: str, seed: ClientCore | None = None, **options: Any
+    user: ConnectionUser, kind: type[H], manager: str, seed: ClientCore | None = None, cluster: int = 0, **options: Any
 ) -> H:
     """Add a user to the shared connection with these options, opening it if necessary, and return the connection.
 
-    Raises the same errors as `open_connection`.
+    A connection for waits is shared only for the same `cluster`, because an idle one does not notice that its cluster
+    was replaced. Raises the same errors as `open_connection`.
     """
-    name = (kind, manager, *options.items())
+    name = (kind, manager, cluster, *options.items())
     while True:
         connection = _shared.get(name)
         if connection is None:

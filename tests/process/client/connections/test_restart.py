@@ -76,6 +76,17 @@ def test_clients_reconnect_to_replaced_cluster(port: int) -> None:
                 assert event.value == 2
 
 
+def test_new_watch_works_although_the_last_wait_was_in_the_replaced_cluster(port: int) -> None:
+    with Client(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
+        for number in range(2):
+            with small_cluster(port):
+                kv.put("other", 1)
+                with kv.watch("key") as events:
+                    assert events.poll(0.05) is None
+                    kv.put("key", number)
+                    assert next(events).value == number
+
+
 def test_async_client_reconnects_to_replaced_cluster(port: int) -> None:
     async def main() -> None:
         async with AsyncClient(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:

@@ -2,6 +2,7 @@
 
 A shared WATCH gets the columns of an ordinary one. A shared AWAIT gets the version 1 for each key that has fired, and
 for a key whose change was awaited, a `Changed`. The status NOT_READY means that an ordinary request must find out.
+The operands of a finished WATCH advance to the last tokens that are known to lie before its events.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
     versions = silent_tokens(call, shares) if is_watch else [0] * call.count
     values: list[object] = [None] * call.count
     statuses = [wire.OK] * call.count
+    before: dict[int, int] = {}
     for interest, positions in shares:
         if interest.result is UNFIRED:
             continue
@@ -61,9 +63,17 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
             for shard, token, events in interest.result:
                 at = position_of[shard]
                 versions[at], values[at] = max(token, call.operands[at]), events
+                if events is not None:
+                    marks = interest.subscription.marks  # still those of the reply before
+                    before[at] = marks.tokens.get(shard, 0) if interest.number <= marks.number else 0
         else:
             (at,) = positions
             versions[at], values[at] = 1, interest.result if interest.fields[0] == KEY else None
+    if is_watch and call.operands is not None:
+        tokens = list(versions)
+        for at, token in before.items():
+            tokens[at] = max(token, call.operands[at])
+        call.operands = tokens
     call.store_columns(versions, values, statuses)
 
 

@@ -76,12 +76,12 @@ class Waits:
             self._finish(call)
 
     def tokens_of(self, call: Call) -> Sequence[int] | None:
-        """Return how far an unfinished WATCH has no events, or None. Any thread may call this."""
+        """Return how far a WATCH has no events. Any thread may call this."""
         if not (shares := self.calls.get(call)):
-            return None
+            return call.operands
         tokens = silent_tokens(call, shares)
         is_silent = all(interest.result is UNFIRED for interest, _ in shares) and self.calls.get(call) is shares
-        return tokens if is_silent else None  # otherwise the marks may have passed its events meanwhile
+        return tokens if is_silent else call.operands  # otherwise the marks may have passed its events meanwhile
 
     def _finish_by(self, call: Call, due_ms: float) -> None:
         if len(self._deadlines) > 2 * len(self.calls) + 64:
