@@ -83,6 +83,14 @@ def test_client_that_sends_no_poll_costs_no_evaluation(evaluations):
     assert fired(poll(bench, 2)) == {1: [version_of(bench, C), wire.pack(5)]}
 
 
+def test_call_of_a_client_that_has_stalled_since_the_change_ends_in_doubt():
+    bench = waiting_cluster()
+    assert fired(poll(bench, 1, [[1, KEY, C, 0, LENGTH], [2, KEY, C, 0, None]], hold_ms=0)) == {}
+    call(bench, *PUSH)
+    bench.advance(1500)
+    assert fired(poll(bench, 2)) == {1: None, 2: [version_of(bench, C), None]}
+
+
 def test_silent_waits_neither_end_idle_mode_nor_make_more_than_a_request_for_each_hold():
     bench = waiting_cluster()
     bench.advance(6000)

@@ -6,7 +6,7 @@ no lease: the reply does not claim that there is no newer state.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.node.serving.watch import Watches
@@ -18,6 +18,11 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import read_call
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import Op
+
+LATE_MS: Final = 1000.0
+"""A call is not evaluated if its client had no poll for this long after the change. A follower takes the result for the
+first change, but a stream may have vanished and been forgotten by then (SAFETY 54).
+"""
 
 
 class KeyInterests:
@@ -34,6 +39,7 @@ class KeyInterests:
         """Wake the interests in the keys of `part`."""
         for key in self.by_key.keys() & part.keys:
             for interest in self.by_key.pop(key):
+                interest.changed_ms = self.state.now_ms
                 interest.subscription.wake(interest)
 
     def read(self, shard: int, key: Key, call: bytes | None) -> tuple[int, bytes | None] | None:
@@ -60,7 +66,7 @@ class KeyInterests:
 class KeyInterest(Interest):
     """Waits until a key no longer has a version."""
 
-    __slots__ = ("_call", "_index", "_position", "_result", "_shard")
+    __slots__ = ("_call", "_index", "_position", "_result", "_shard", "changed_ms")
 
     def __init__(
         self, subscription: Subscription, row: tuple[int, Key, int, bytes | None], shard: int, index: KeyInterests
@@ -72,6 +78,7 @@ class KeyInterest(Interest):
         self._position: int | None = None
         """The position of the shard at which `_result` was read, or None if it has not been."""
         self._result: tuple[int, bytes | None] | None = None
+        self.changed_ms = index.state.now_ms
         # A version from a later epoch shows that this node has been replaced, or restored from a backup.
         self.is_lost = wire.epoch_of(version) > index.state.map.shards[shard].epoch
         if self.is_lost or version != index.state.storage.store.version(shard, key):
@@ -86,7 +93,8 @@ class KeyInterest(Interest):
         index = self._index
         if self._position is None:
             self._position = index.state.storage.store.positions[self._shard]
-            self._result = index.read(self._shard, self.key, self._call)
+            is_late = self._call is not None and index.state.now_ms > self.changed_ms + LATE_MS
+            self._result = None if is_late else index.read(self._shard, self.key, self._call)
         is_committed = self._position <= index.watches.committed(self._shard)
         return self._result if is_committed else UNCOMMITTED, len(self._result[1] or b"") if self._result else 0
 
