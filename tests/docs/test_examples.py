@@ -20,6 +20,7 @@ SAYS: Final = {
     "bank": ["totals that the audits saw: 2000", "every transfer is on one statement: True"],
     "batch_loader": ["all records are there: True", "the counts are right: True"],
     "cache_decorator": ["totals: 3142 3142 3142", "300 calls computed 100 results"],
+    "chat": ["the reader got all 60 messages once and in order: True"],
     "counter": ["4 processes counted 500 times each: 2000", "every call returned a unique number: True"],
     "leader_election": ["tokens grow: True", "late write of the first leader: rejected"],
     "sessions": ["ada's cart: ['lamp', 'book']", "secrets in use: 1", "20 vouchers were won 20 times"],
