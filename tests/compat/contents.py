@@ -122,3 +122,5 @@ ACCOUNTS = {"prepared": ("prepared:a", "prepared:b"), "committed": ("committed:a
 
 SET = {"text", "", b"\xff\0", -7, 2**63, 1.5}
 LONG_FIELD = "f" * 5000
+STREAM = [("5-1", {"text": "hello"}), ("6-0", b"\xff"), (f"{2**50}-3", None)]
+"""The entries after one with the id 5-0, which is trimmed."""

@@ -128,10 +128,13 @@ def run_old(*arguments):
 
 
 @pytest.mark.parametrize("kv", [0], indirect=True)
-def test_release_0_2_dumps_a_set_and_refuses_to_export_or_read_it(cluster, kv, tmp_path):
+@pytest.mark.parametrize("kind", ["set", "stream"])
+def test_release_0_2_dumps_a_new_kind_and_refuses_to_export_or_read_it(kind, cluster, kv, tmp_path):
     at = "--manager", cluster.manager, "--timeout=30"
     succeed("admin", "set", "--oldest-client", "0.2", *at)
     fill(kv)
+    kv.stream("stream").trim(0)
+    kv.delete("stream" if kind == "set" else "set")
     before, old_dump, dump, export = contents(kv), *(str(tmp_path / name) for name in ("old", "dump", "export"))
     refused = run_old("client", "export", export, *at)
     assert (refused.returncode, "holds a set" in refused.stderr, os.path.exists(export)) == (2, True, False)
@@ -139,8 +142,9 @@ def test_release_0_2_dumps_a_set_and_refuses_to_export_or_read_it(cluster, kv, t
     succeed("admin", "dump", dump, *at)
     succeed("client", "export", export, *at)
     kv._flush_all()
-    for refused in run_old("admin", "load", dump, *at), run_old("client", "import", export, *at):
-        assert (refused.returncode, "a newer zkv" in refused.stderr, contents(kv)) == (2, True, {})
+    loaded, imported = run_old("admin", "load", dump, *at), run_old("client", "import", export, *at)
+    for refused, cause in (loaded, "a newer zkv"), (imported, "a newer zkv" if kind == "set" else "last_id"):
+        assert (refused.returncode, cause in refused.stderr, contents(kv)) == (2, True, {})
     succeed("admin", "load", old_dump, *at)
     assert contents(kv) == before
 
@@ -228,6 +232,8 @@ def test_new_operations_are_refused_by_old_nodes_and_change_nothing(old_kv):
         attempts |= {
             (line, atomic): partial(in_pipeline, eval(f"lambda kv: {line}"), atomic=atomic) for atomic in (False, True)
         }
+    attempts["follow"] = old_kv.stream("e").follow
+    attempts["resume"] = partial(old_kv.stream("e").follow("1-0").poll, WAIT_S)
     with ThreadPoolExecutor(len(attempts)) as pool:  # each waits for the manager to confirm its features
         futures = {name: pool.submit(attempt) for name, attempt in attempts.items()}
     for name, future in futures.items():
@@ -289,7 +295,11 @@ def test_copy_into_old_nodes_is_complete_or_changes_nothing(kv, old_kv, tmp_path
     for line in save():
         assert (run_old(*line).returncode, contents(old_kv)) == (0, contents(kv))
         old_kv._flush_all()
-    for add in (lambda: kv.hash("new").put("x" * 5000, 1), lambda: kv.set("new").add(1)):
+    for add in (
+        lambda: kv.hash("new").put("x" * 5000, 1),
+        lambda: kv.set("new").add(1),
+        lambda: kv.stream("new", maxlen=0).add(1),
+    ):
         kv.delete("new")
         add()
         for line in save():
@@ -298,6 +308,37 @@ def test_copy_into_old_nodes_is_complete_or_changes_nothing(kv, old_kv, tmp_path
             assert ("upgrade all" in refused.stderr, "nothing was changed" in refused.stderr) == (True, True)
             assert contents(old_kv) == {}
     assert run("admin", "load", dump, "--prefix", "plain", "--manager", old_kv.manager).returncode == 0
+
+
+WAITS = """
+import sys, zkv
+from concurrent.futures import ThreadPoolExecutor, wait
+assert zkv.__file__.startswith(sys.argv[2])
+with zkv.Client(sys.argv[1], timeout_s=60) as kv, kv.watch("key") as events, ThreadPoolExecutor(4) as pool:
+    calls = (
+        lambda: next(events).value,
+        lambda: kv.wait("key", timeout_s=60),
+        lambda: kv.deque("deque").popleft(timeout_s=60),
+        lambda: kv.queue("queue").take(60).value,
+    )
+    waits = list(map(pool.submit, calls))
+    print(len(wait(waits, 0.3).done), flush=True)
+    print([future.result() for future in waits])
+"""
+
+
+@pytest.mark.parametrize("kv", [0], indirect=True)
+@pytest.mark.parametrize("is_client_old", [True, False])
+def test_watches_and_waits_work_between_the_releases(is_client_old, kv, old_kv):
+    writer, source = (kv, str(source_of("e55a988b"))) if is_client_old else (old_kv, str(ROOT))
+    line = [sys.executable, "-P", "-c", WAITS, writer.manager, source]
+    with subprocess.Popen(line, env=os.environ | {"PYTHONPATH": source}, stdout=subprocess.PIPE, text=True) as waiter:
+        try:
+            assert waiter.stdout.readline() == "0\n"
+            writer.put("key", 1), writer.deque("deque").append(2), writer.queue("queue").put(3)
+            assert waiter.communicate(timeout=WAIT_S)[0] == "[1, None, 2, 3]\n"
+        finally:
+            waiter.kill()
 
 
 def test_deques_stay_correct_when_old_and_new_nodes_take_turns_as_primary(tmp_path):

@@ -13,7 +13,7 @@ from tests.compat import contents, wal_contents
 from tests.compat.releases import RELEASES
 from tests.compat.support import FIXTURES, WAIT_S, cli, copy_of, read_json, versions_with
 from tests.process.support import cluster_of_module, eventually, run, succeed
-from zkv import Client, CollectionInfo, LocalCluster, SettingError, TimedOut
+from zkv import Client, CollectionInfo, EntriesLost, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
 from zkv.core.protocol.messages import SuffixesPart
 from zkv.dump.format import BadDump, Reader
@@ -36,6 +36,8 @@ SETS_AND_GAPS = {
     "members": CollectionInfo("set", len(contents.SET)),
     "long field": CollectionInfo("hash", 1),
     "edited deque": CollectionInfo("deque", 5),
+    "stream": CollectionInfo("stream", len(contents.STREAM)),
+    "empty stream": CollectionInfo("stream", 0),
 }
 
 
@@ -136,6 +138,26 @@ def check_sets_and_gaps(kv):
     assert "".join(kv.deque("edited deque")) == "abxcdef"
 
 
+def check_streams(kv, last_ids, is_copy):
+    assert exactly([tuple(entry) for entry in kv.stream("stream")]) == exactly(contents.STREAM)
+    assert kv.stream("stream").follow(from_start=True).position == "5-0"
+    assert kv.stream("stream").add("next") == f"{2**50}-4"
+    (line,) = map(format_line, scan_records(kv, "empty stream", pytest.fail))
+    assert json.loads(line)["max_age"] == contents.LONG_S
+    for name in ["empty stream"] if is_copy else last_ids:
+        assert kv.stream(name).last_id() == last_ids[name]
+        with pytest.raises(EntriesLost):
+            kv.stream(name).follow("0-0").poll(WAIT_S)
+
+
+def check_delayed_jobs(kv):
+    queue = kv.queue("priorities")
+    assert [queue.take(WAIT_S).value for _ in range(2)] == ["high", "low"]
+    lines = map(format_line, scan_records(kv, queue.key, pytest.fail))
+    (late,) = [job for line in lines for job in json.loads(line)["items"] if job["value"] == "late"]
+    assert (late["priority"], queue.counts()["delayed"]) == (7, 1)
+
+
 def check_namespace(shop):
     assert (set(shop.keys()), shop.keys(())) == ({"str", "hash"}, [("events", 7)])
     assert shop.mget(["str", ("events", 7)]) == ["in the namespace"] * 2
@@ -167,6 +189,8 @@ def check_everything(kv, facts, *, is_copy=False, **options):
         check_queue(kv, facts["jobs"], keeps_claims)
     if "sets" in facts:
         check_sets_and_gaps(kv)
+        check_streams(kv, facts["streams"], is_copy)
+        check_delayed_jobs(kv)
     if has_collections:
         check_retries(kv, facts["retries"])
         check_tuple_keys(kv)

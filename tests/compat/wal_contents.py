@@ -2,7 +2,7 @@
 
 import struct
 
-from zkv.core.keys import is_internal, is_member, mark_key
+from zkv.core.keys import ended_streams_key, is_internal, is_member, mark_key
 from zkv.core.node.wal.records import unpack_records
 from zkv.core.protocol import steps, wire
 
@@ -36,7 +36,7 @@ def open_transactions(run_dir):
                 if (
                     is_internal(key)
                     and not is_member(key)
-                    and key != mark_key(shard)
+                    and key not in (mark_key(shard), ended_streams_key(shard))
                     and version > newest.get(key, (0,))[0]
                 ):
                     newest[key] = version, shard, value

@@ -50,6 +50,23 @@ def store_sets_and_gaps(kv):
     items.discard("removed")
 
 
+def store_streams(kv):
+    """Store a trimmed, an empty and a deleted stream. Return the last ids of those whose ids the primary assigns."""
+    ids, values = zip(("5-0", "trimmed"), *contents.STREAM, strict=True)
+    kv.stream("stream", maxlen=len(contents.STREAM)).add_many(values, ids=ids)
+    last = {name: kv.stream(name, 0, contents.LONG_S).add("trimmed") for name in ("empty stream", "deleted stream")}
+    kv.delete("deleted stream")
+    return last
+
+
+def store_delayed_jobs(kv):
+    """Store delayed jobs with priorities. Two of them are due soon, the less urgent one first."""
+    queue = kv.queue("priorities")
+    queue.put("late", priority=7, delay_s=contents.LONG_S)
+    queue.put("low", priority=-1, delay_s=0.01)
+    queue.put("high", priority=5, delay_s=0.02)
+
+
 def store_namespace(shop):
     """Store keys whose names also exist outside the namespace."""
     shop.put("str", "in the namespace")

@@ -91,6 +91,8 @@ def write_cluster(target, scratch):
             if has_sets:
                 facts["sets"] = True
                 write_data_types.store_sets_and_gaps(kv)
+                facts["streams"] = write_data_types.store_streams(kv)
+                write_data_types.store_delayed_jobs(kv)
             cluster.add()
             cluster.drain("server1")
             cluster.wait_healthy()

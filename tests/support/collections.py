@@ -4,9 +4,9 @@ from zkv.client.collections.stored_items import ItemPages
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.client.scan import ALL_PREFIXES, Scan
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import MEMBER_BYTES, QUEUE, header_of
+from zkv.core.protocol.collections import MEMBER_BYTES, QUEUE, STREAM, header_of
 
-KEYS = 11
+KEYS = 13
 """The number of keys that `fill` stores."""
 LONGEST = bytes(MEMBER_BYTES)
 """The field or member that is longest when packed."""
@@ -29,6 +29,9 @@ def fill(kv):
     kv.set("set").update([*range(4200), "text", b"\xff", 1.5, LONGEST])
     kv.hash("names").update({LONGEST: 1, "é" * 16_384: 2})
     kv.sorted_set("ranks").update({LONGEST: 1} | {number: -number for number in range(4200)})
+    kv.stream("stream", max_age_s=1000).add_many([None, b"\xff", *range(2100)])
+    kv.stream("stream").trim(2101)
+    kv.stream("empty stream", maxlen=0).add("trimmed")
     edited = kv.deque("edited")
     edited.extend(range(5))
     edited.remove(3)
@@ -57,7 +60,7 @@ def contents(kv):
                 for key, value, expiry in zip(page.keys, page.values, page.expiries or [0] * 512, strict=False):
                     if header := header_of(value):
                         value = [item for items in ItemPages(kv, key, header.kind, stored=True) for item in items]
-                        assert len(value) == header.length
+                        assert len(value) == header.length + (header.kind == STREAM)  # its bounds
                         if header.kind == QUEUE:
                             value = [(*job[:3], round(job[3] / 300_000), *job[4:]) for job in value]
                             value.sort(key=lambda job: job[3])

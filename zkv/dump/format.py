@@ -14,8 +14,8 @@ Format 2 adds tuple keys, which a release that knows only format 1 would load in
 collection is one entry, whose value is its header, and members in separate blocks. A dump without either keeps format
 1. If the first of them is stored while the dump is running, an upgrade block raises the format.
 
-Format 3 adds sets. An upgrade block precedes the first of them, so that zkv 0.2 asks for a newer release instead of
-reporting damage. The reader also accepts sets in format 2, which is how zkv 0.2 dumps a newer cluster.
+Format 3 adds sets and streams. An upgrade block precedes the first of them, so that zkv 0.2 asks for a newer release
+instead of reporting damage. The reader also accepts them in format 2, which is how zkv 0.2 dumps a newer cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from msgpack import ExtType, Timestamp
 
 from zkv.core.keys import PREFIX, any_special, is_member, is_tuple, pack_tuple, split_member, unpack_tuple
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import KIND_NAMES, SET, header_of, is_header
+from zkv.core.protocol.collections import KIND_NAMES, SET, STREAM, header_of, is_header
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
@@ -276,8 +276,8 @@ def _format_for(values: Sequence[Any], has_special_keys: bool) -> int:
     """Return the lowest format that can hold a page."""
     if not has_headers(values):
         return FORMAT_WITHOUT_SETS if has_special_keys else FORMAT_WITHOUT_TUPLES
-    has_sets = any(header.kind == SET for header in filter(None, map(header_of, values)))
-    return FORMAT if has_sets else FORMAT_WITHOUT_SETS
+    has_new_kinds = any(header.kind in (SET, STREAM) for header in filter(None, map(header_of, values)))
+    return FORMAT if has_new_kinds else FORMAT_WITHOUT_SETS
 
 
 def _split_members(page: Entries) -> tuple[Entries, Members]:

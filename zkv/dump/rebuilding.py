@@ -10,16 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.collections.calls import call_plan, result_of
 from zkv.client.collections.stored_items import Item, adding_call, replies_of
 from zkv.client.plans import Many
+from zkv.client.streams.copies import writing_calls
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
-from zkv.core.protocol.collections import HASH, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, PREFIX_OF, SET
+from zkv.core.protocol.collections import HASH, KIND_NAMES, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, PREFIX_OF, SET, STREAM
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import Loaded, stored_size
 from zkv.dump.tally import WriteCounts, WriteTally
@@ -44,12 +46,12 @@ class Copy(NamedTuple):
 
 
 class _Begun(NamedTuple):
-    """A collection with its first call, and the calls that follow."""
+    """A collection with the calls that remain to be sent."""
 
     key: str | bytes
+    kind: int
     expires_ms: int
-    first: bytes
-    rest: Iterator[tuple[bytes, int]]
+    calls: Iterator[tuple[bytes, int]]
 
 
 def require_collections(kv: Client, kind: int = HASH) -> None:
@@ -61,8 +63,8 @@ def require_collections(kv: Client, kind: int = HASH) -> None:
 class ItemLimits:
     """Checks before the first write that a cluster can store the kinds of collections and the names of their items.
 
-    Nodes of zkv 0.2 have no sets, and apply the limit for keys to fields and members. If that matters, the cluster is
-    asked through `open_client`. Without it, the nodes are assumed to be of this release.
+    Nodes of zkv 0.2 have no sets or streams, and apply the limit for keys to fields and members. If that matters, the
+    cluster is asked through `open_client`. Without it, the nodes are assumed to be of this release.
     """
 
     def __init__(self, key_limit_bytes: int, open_client: Callable[[], Client] | None) -> None:
@@ -72,8 +74,11 @@ class ItemLimits:
     def check(self, key: str | bytes, kind: int, name_bytes: int) -> None:
         """Raise Unsupported or TooLarge if the cluster would refuse an item whose packed name has this size."""
         upgrade = "upgrade all processes of the cluster (`zkv status` shows their versions)"
-        if kind == SET and not self._is_current:
-            raise Unsupported(f"the entry {name_of(key).describe()} is a set, which needs zkv 0.3: {upgrade}")
+        if kind in (SET, STREAM) and not self._is_current:
+            what = f"the entry {name_of(key).describe()} is a {KIND_NAMES[kind]}"
+            raise Unsupported(f"{what}, which needs zkv 0.3: {upgrade}")
+        if kind == STREAM:  # its ids have a fixed size
+            return
         if name_bytes > NAME_BYTES:
             limit, advice = NAME_BYTES, "shorten it"
         elif name_bytes > self._key_limit_bytes and not self._is_current:
@@ -97,17 +102,23 @@ class ItemLimits:
 
 
 def _calls(copy: Copy) -> Iterator[tuple[bytes, int]]:
-    """Yield each call with its number of items. All but the last count as `CALL_ITEMS`."""
+    """Yield each call with its number of items."""
+    if copy.kind == STREAM:
+        return writing_calls(copy.items, _parts)
+    return ((adding_call(copy.kind, part), len(part)) for part in _parts(copy.items))
+
+
+def _parts(items: Iterable[Item]) -> Iterator[list[Item]]:
     part: list[Item] = []
     size = 0
-    for item in copy.items:
+    for item in items:
         length = len(item[0]) + stored_size(item[1])
         if part and (len(part) == CALL_ITEMS or size + length > PAGE_BYTES):
-            yield adding_call(copy.kind, part), CALL_ITEMS
+            yield part
             part, size = [], 0
         part.append(item)
         size += length
-    yield adding_call(copy.kind, part), len(part)
+    yield part
 
 
 class Rebuilder:
@@ -132,11 +143,13 @@ class Rebuilder:
             if copy.kind not in self._supported_kinds:
                 require_collections(self._kv, copy.kind)  # before its key is deleted
                 self._supported_kinds.add(copy.kind)
-            calls = _calls(copy)
-            first, count = next(calls)
-            group.append(_Begun(copy.key, copy.expires_ms, first, calls))
-            items, size = items + count, size + len(first)
-            if items >= CALL_ITEMS or size >= PAGE_BYTES:  # so only the last of a group has further calls
+            calls, first, is_full = _calls(copy), [], False
+            while not is_full and (call := next(calls, None)):  # so only the last of a group can be large
+                first.append(call)
+                items, size = items + call[1], size + len(call[0])
+                is_full = items >= CALL_ITEMS or size >= PAGE_BYTES
+            group.append(_Begun(copy.key, copy.kind, copy.expires_ms, chain(first, calls)))
+            if is_full:
                 yield self._write_group(group)
                 group, items, size = [], 0, 0
         if group:
@@ -162,15 +175,18 @@ class Rebuilder:
         return Loaded(len(group), 0, kept, 0)
 
     def _add_items(self, group: list[_Begun]) -> None:
-        self._send(operations.COLLECTION, group, values=[collection.first for collection in group])
-        self._set_expiries(group)
-        for collection in group:
-            has_more = False
-            for call, _ in collection.rest:
-                self._send(operations.COLLECTION, [collection], values=[call])
-                has_more = True
-            if has_more:  # if it has expired meanwhile, the later calls have created it again
-                self._set_expiries([collection])
+        self._set_expiries(self._send_next_calls(group))
+        unfinished = continued = self._send_next_calls(group)
+        while unfinished:
+            unfinished = self._send_next_calls(unfinished)
+        self._set_expiries(continued)  # if one has expired meanwhile, the later calls have created it again
+
+    def _send_next_calls(self, group: list[_Begun]) -> list[_Begun]:
+        """Send the next call of each collection that has one, and return those collections."""
+        calls = [(collection, call) for collection in group for call, _ in islice(collection.calls, 1)]
+        group = [collection for collection, _ in calls]
+        self._send(operations.COLLECTION, group, values=[call for _, call in calls])
+        return group
 
     def _set_expiries(self, group: list[_Begun]) -> None:
         expiring = [collection for collection in group if collection.expires_ms]
@@ -184,8 +200,12 @@ class Rebuilder:
         def finish(call: Call, shard_map: ShardMap) -> list[OpResult]:
             replies = replies_of(call, self._kv.manager)
             if op == operations.COLLECTION:
-                for key, reply in zip(keys, replies, strict=True):
-                    result_of(reply, key, shard_map)
+                for collection, reply in zip(group, replies, strict=True):
+                    if not result_of(reply, collection.key, shard_map) and collection.kind == STREAM:
+                        raise ZkvError(
+                            f"another client added an entry to the stream {name_of(collection.key).describe()} while "
+                            "it was being copied: stop its writers, and repeat the command"
+                        )
             return replies
 
         options.setdefault("timeout_s", self._timeout_s)

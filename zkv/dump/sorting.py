@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgpack
 
 from zkv.client.collections.stored_items import Item
+from zkv.client.streams.copies import Bounds
 from zkv.core.key_names import name_of
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol import wire
@@ -22,12 +23,15 @@ from zkv.core.protocol.collections import (
     READY_LINE,
     SCORE,
     SORTED_SET,
+    STREAM,
     Header,
 )
+from zkv.core.protocol.streams import ENTRY, STATE, STATE_BYTES, STREAM_ID_BYTES, StreamState
 from zkv.dump.format import BadDump, Members
 from zkv.dump.rebuilding import Copy
 
 _MEMBERS: Final = "SELECT suffix, value FROM members WHERE owner = ? ORDER BY suffix"
+_VALUE: Final = "SELECT value FROM members WHERE owner = ? AND suffix = ?"
 _JOBS: Final = "SELECT id, state FROM jobs WHERE owner = ? ORDER BY sequence"
 
 
@@ -58,12 +62,23 @@ class SortedCollections:
         for owner, packed, kind, length, expires_ms in self._db.execute("SELECT * FROM headers"):
             key = msgpack.unpackb(packed)
             items = self._jobs(owner) if kind == QUEUE else self._items(owner, kind)
-            yield Copy(key, kind, int(expires_ms), _complete(key, items, int(length)))
+            items = _complete(key, items, int(length))
+            yield Copy(key, kind, int(expires_ms), self._with_bounds(owner, key, items) if kind == STREAM else items)
 
     def _items(self, owner: str, kind: int) -> Iterator[Item]:
-        start = len(SCORE) if kind == SORTED_SET else 0
+        start = {SORTED_SET: len(SCORE), STREAM: len(ENTRY)}.get(kind, 0)
         for suffix, value in self._db.execute(_MEMBERS, (owner,)):
-            yield b"" if kind == DEQUE else suffix[start:], msgpack.unpackb(value)
+            if kind != STREAM or len(suffix) == start + STREAM_ID_BYTES:
+                yield b"" if kind == DEQUE else suffix[start:], msgpack.unpackb(value)
+
+    def _with_bounds(self, owner: str, key: Any, entries: Iterator[Item]) -> Iterator[Item]:
+        """Yield the items of a stream."""
+        row = self._db.execute(_VALUE, (owner, STATE)).fetchone()
+        if type(packed := row and msgpack.unpackb(row[0])) is not bytes or len(packed) != STATE_BYTES:
+            raise BadDump(f"the dump is damaged: it lacks the state of the stream {name_of(key).describe()}")
+        state = StreamState.unpacked(packed)
+        yield Bounds(state.last, state.trimmed, state.is_exact, state.max_age_ms).item()
+        yield from entries
 
     def _jobs(self, owner: str) -> Iterator[Item]:
         """Yield the jobs in their order of arrival. A job that was taken becomes ready when its claim would end."""
@@ -72,11 +87,10 @@ class SortedCollections:
             if type(state := msgpack.unpackb(packed)) is bytes and len(state) == JOB_FIELDS.size:
                 row = owner, JOB_FIELDS.unpack(state)[2].to_bytes(8), suffix[len(JOB_STATE) :], state
                 self._db.execute("REPLACE INTO jobs VALUES (?, ?, ?, ?)", row)
-        values = "SELECT value FROM members WHERE owner = ? AND suffix = ?"
         for name, state in self._db.execute(_JOBS, (owner,)):
             line, priority, _, due_ms, tries, _ = JOB_FIELDS.unpack(state)
             delay_ms = 0 if line == READY_LINE else min(max(0, due_ms - self._now_ms()), TTL_LIMIT_MS)
-            for (value,) in self._db.execute(values, (owner, JOB_VALUE + name)):
+            for (value,) in self._db.execute(_VALUE, (owner, JOB_VALUE + name)):
                 yield name, msgpack.unpackb(value), priority, delay_ms, tries, line == LAST_LINE
 
 

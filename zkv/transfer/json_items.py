@@ -6,8 +6,11 @@ from typing import Any, Final
 
 from zkv.client.collections.elements import checked_number, packed_element, unpacked_element
 from zkv.client.collections.stored_items import Item
+from zkv.client.streams.copies import Bounds
+from zkv.client.streams.ids import id_text, packed_id
 from zkv.core.limits import TTL_LIMIT_MS
-from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SET, SORTED_SET
+from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SET, SORTED_SET, STREAM
+from zkv.core.protocol.streams import ZERO_ID
 from zkv.errors import UsageError
 from zkv.transfer.json_types import from_json, to_json
 from zkv.values.codes import short
@@ -19,9 +22,12 @@ _TYPED_FIELDS: Final = {
     SET: ("member",),
     SORTED_SET: ("member", "score"),
     QUEUE: ("id", "value"),
+    STREAM: ("id", "value"),
 }
 """The required fields of an item. Each may have a second field that names its type."""
 _JOB_FIELDS: Final = ("priority", "delay", "tries", "last_try")
+STREAM_FIELDS: Final = ("last_id", "trimmed_id", "maybe_trimmed", "max_age")
+"""The fields of a line that hold the `Bounds` of a stream."""
 
 
 def _type_field(name: str) -> str:
@@ -31,7 +37,9 @@ def _type_field(name: str) -> str:
 def item_to_json(kind: int, item: Item) -> dict[str, Any]:
     """Return the JSON object of an item."""
     name, value, *job = item
-    values = (value,) if kind == DEQUE else (name if kind == QUEUE else unpacked_element(name), value)
+    if kind == STREAM:
+        name = str(id_text(name))
+    values = (value,) if kind == DEQUE else (name if kind in (QUEUE, STREAM) else unpacked_element(name), value)
     fields: dict[str, Any] = {}
     for field, field_value in zip(_TYPED_FIELDS[kind], values, strict=False):  # a set has no value
         type_name, fields[field] = to_json(field_value)
@@ -61,9 +69,29 @@ def item_from_json(kind: int, fields: Any) -> Item:
     if kind == SORTED_SET:
         return packed_element(plain("member"), "member"), checked_number(plain("score"), "a score", finite=False)
     value = from_json(fields.get("type"), fields["value"])
+    if kind == STREAM:
+        return packed_id(plain("id"), "the id of an entry"), value
     if kind == QUEUE:
         return _job_id(plain("id")), value, *_job_state(fields)
     return b"" if kind == DEQUE else packed_element(plain("field"), "field"), value
+
+
+def bounds_to_json(bounds: Bounds) -> dict[str, Any]:
+    """Return the fields that describe a stream besides its entries."""
+    trimmed = bounds.trimmed != ZERO_ID and str(id_text(bounds.trimmed))
+    values = str(id_text(bounds.last)), trimmed, trimmed and not bounds.is_exact, bounds.max_age_ms / 1000
+    return {name: value for name, value in zip(STREAM_FIELDS, values, strict=True) if value}
+
+
+def bounds_from_json(fields: dict[str, Any]) -> Bounds:
+    """Return the bounds in the fields of a line. Raises UsageError."""
+    last, trimmed = (packed_id(fields.get(name, "0-0"), name) for name in ("last_id", "trimmed_id"))
+    if type(is_bound := fields.get("maybe_trimmed", False)) is not bool:
+        raise UsageError(f"maybe_trimmed is {short(is_bound)}: give true or false")
+    age, most = fields.get("max_age"), TTL_LIMIT_MS // 1000
+    if age is not None and (type(age) not in (int, float) or not 0.001 <= age <= most):
+        raise UsageError(f"max_age is {short(age)}: give a number of seconds from 0.001 to {most}, or leave it out")
+    return Bounds(last, trimmed, not is_bound, round(1000 * (age or 0)))
 
 
 def _job_id(name: Any) -> bytes:

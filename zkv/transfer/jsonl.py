@@ -9,12 +9,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from zkv.client.recipes.queues.layout import QueueKeys, queue_name
+from zkv.client.streams.copies import Bounds
 from zkv.core.locations import checked_namespace
-from zkv.core.protocol.collections import KIND_NAMES, QUEUE
+from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
 from zkv.core.text import CONTROLS
 from zkv.errors import UsageError
 from zkv.text.tuple_keys import key_to_json, parse_tuple, tuple_from_json
-from zkv.transfer.json_items import item_from_json, item_to_json
+from zkv.transfer.json_items import STREAM_FIELDS, bounds_from_json, bounds_to_json, item_from_json, item_to_json
 from zkv.transfer.json_objects import JsonObject, located, objects_of_arrays, objects_of_lines
 from zkv.transfer.json_types import from_json, to_json
 from zkv.transfer.records import BadInput, CollectionPart, ReadOptions, Record, ttl_to_ms
@@ -54,22 +55,31 @@ def _part_to_json(part: CollectionPart) -> dict[str, Any]:
     fields: dict[str, Any] = {"collection": KIND_NAMES[part.kind]}
     if part.has_more or part.number > 1:
         fields |= {"part": part.number, "more": part.has_more}
-    return fields | {"items": [item_to_json(part.kind, item) for item in part.items]}
+    items = part.items
+    if part.kind == STREAM and (bounds := Bounds.of(items[0])):
+        fields, items = fields | bounds_to_json(bounds), items[1:]
+    return fields | {"items": [item_to_json(part.kind, item) for item in items]}
 
 
 def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
-    if unknown := [name for name in fields if name not in COLLECTION_FIELDS]:
-        known = ", ".join(COLLECTION_FIELDS)
-        raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {known}: remove it")
+    is_stream = fields.get("collection") == KIND_NAMES[STREAM]
+    known = COLLECTION_FIELDS + STREAM_FIELDS * is_stream
+    if unknown := [name for name in fields if name not in known]:
+        raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {', '.join(known)}: remove it")
     name, items = fields.get("collection"), fields.get("items")
     number, has_more = fields.get("part", 1), fields.get("more", False)
     if not isinstance(name, str) or name not in _KINDS:
         raise UsageError(f"the collection {short(name)} is unknown: use one of {', '.join(_KINDS)}, or a newer zkv")
-    if not isinstance(items, list) or not items:
+    if not isinstance(items, list) or not (items or is_stream):
         raise UsageError(f"items is {short(items)}: give an array with at least one item, or remove the line")
     if type(number) is not int or number < 1 or type(has_more) is not bool:
         raise UsageError(f"part is {short(number)} and more is {short(has_more)}: give a number from 1 and a boolean")
-    return CollectionPart(_KINDS[name], [item_from_json(_KINDS[name], item) for item in items], number, has_more)
+    stored = [item_from_json(_KINDS[name], item) for item in items]
+    if is_stream and (number == 1 or any(field in fields for field in STREAM_FIELDS)):
+        stored.insert(0, bounds_from_json(fields).item())
+    if not stored:
+        raise UsageError(f"part {number} has no items: give at least one")
+    return CollectionPart(_KINDS[name], stored, number, has_more)
 
 
 def read_json(text: TextInput, options: ReadOptions) -> Iterator[Record]:
@@ -87,7 +97,7 @@ def read_jsonl(lines: Iterable[Line], options: ReadOptions) -> Iterator[Record]:
 def _valid_fields(options: ReadOptions) -> frozenset[str] | None:
     """Return the fields that an object may have, or None if the options select some from arbitrary objects."""
     selects_fields = options.key_column or options.value_column or options.ttl_column or options.as_dict
-    return None if selects_fields else frozenset((*FIELDS, *COLLECTION_FIELDS))
+    return None if selects_fields else frozenset((*FIELDS, *COLLECTION_FIELDS, *STREAM_FIELDS))
 
 
 def _records(objects: Iterable[JsonObject], options: ReadOptions) -> Iterator[Record]:

@@ -46,8 +46,8 @@ class RedisServer:
     def ask(self, commands: Sequence[Command]) -> list[Any]:
         """Send commands of the form (method of redis-py, key, …) in one round trip, and return their replies.
 
-        A reply is None if the key has another type, and a PermissionError if the user may not read that key. MEMORY
-        USAGE gives None for any error, because many providers disable it.
+        A reply is None if the key has another type or XINFO misses it, and a PermissionError if the user may not read
+        that key. MEMORY USAGE gives None for any error, because many providers disable it.
         """
         pipeline = self._client.pipeline(transaction=False)
         for method, *arguments in commands:
@@ -56,7 +56,7 @@ class RedisServer:
         for index, reply in enumerate(replies):
             if not isinstance(reply, Exception):
                 continue
-            if "WRONGTYPE" in str(reply) or commands[index][0] == "memory_usage":
+            if re.search("WRONGTYPE|no such key", str(reply)) or commands[index][0] == "memory_usage":
                 replies[index] = None
             elif "permissions to access" in str(reply):
                 replies[index] = PermissionError()
@@ -91,6 +91,11 @@ def connect(url: str, timeout_s: float) -> Iterator[RedisServer]:
             has_field_ttls, others = _has_field_ttls(client), {} if is_cluster else _other_databases(client)
             if is_cluster:
                 client = stack.enter_context(redis.RedisCluster.from_url(url, **options))
+            # redis-py would return the fields of an entry as a dict, although their names can repeat.
+            for server in (
+                [client.get_redis_connection(node) for node in client.get_nodes()] if is_cluster else [client]
+            ):
+                server.set_response_callback("XRANGE", lambda reply, **_: reply)
             yield RedisServer(client, has_field_ttls=has_field_ttls, other_databases=others)
     except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
         advice = next(advice for pattern, advice in _ADVICE.items() if re.search(pattern, str(error)))

@@ -4,6 +4,8 @@ A hash stays a hash, and a list becomes a deque. A set becomes a sorted set whos
 given. Strings and small collections are read in batches, each with one command, and so as they were at one moment. A
 large collection is read in pages. It is then read again, because only a comparison shows a read-only user that it has
 changed.
+
+A stream keeps its ids, and the fields of an entry become a dict. It is read once, up to its last id at the start.
 """
 
 from __future__ import annotations
@@ -18,13 +20,17 @@ from zkv.client.arguments import TTL_LIMIT_S
 from zkv.client.collections.base import parts_of
 from zkv.client.collections.elements import packed_element
 from zkv.client.collections.stored_items import Item
+from zkv.client.streams.copies import Bounds, id_beside
+from zkv.client.streams.ids import id_text, packed_id
 from zkv.core.key_names import KeyName
-from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET
+from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET, STREAM
+from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.load_batches import BATCH_BYTES
 from zkv.text.render import counted
 from zkv.transfer.records import Record, in_parts
 from zkv.transfer.redis_server import Command, RedisServer, connect, without_credentials
+from zkv.values import TYPED
 
 SCAN_KEYS: Final = 1000
 PAGE_ITEMS: Final = 256
@@ -55,10 +61,13 @@ _TYPES: Final = {
     b"list": _Type(DEQUE, "llen", ("lrange", 0, -1), "lrange"),
     b"set": _Type(SET, "scard", ("smembers",), "sscan"),
     b"zset": _Type(SORTED_SET, "zcard", ("zrange", 0, -1, False, True), "zscan"),
+    b"stream": _Type(STREAM, "xlen", ()),
 }
 _REMARKS: Final = {
     "changed": "changed while they were read, so items may be missing or repeated",
     "field TTLs": "have fields with TTLs of their own, which were copied without them and will not expire",
+    "groups": "are streams with consumer groups, which were not copied, nor were their pending entries",
+    "repeated fields": "have entries in which a field repeats, which were stored as lists of pairs instead of dicts",
     "long TTL": "have a TTL of over 100 years, which was shortened to that",
 }
 
@@ -98,10 +107,13 @@ class RedisSource:
             names = self._server.keys(self._match, SCAN_KEYS)
             while page := list(islice(names, SCAN_KEYS)):
                 small, large = self._sort_by_size(self._typed(page))
-                for batch in _batches(small):
+                for batch in _batches(key for key in small if key.type.kind != STREAM):
                     yield from self._read_whole(batch)
+                for batch in _batches(key for key in small if key.type.kind == STREAM):
+                    yield from self._read_streams(batch, WHOLE_ITEMS)
                 for key in large:
-                    yield from self._read_pages(key)
+                    is_stream = key.type.kind == STREAM
+                    yield from self._read_streams([key], _page_items(key)) if is_stream else self._read_pages(key)
         notes += self._notes(self._server)
 
     def skip(self, cause: object) -> None:
@@ -187,7 +199,7 @@ class RedisSource:
 
         The sum of the checksums does not depend on the pages, and only for a list on the order of the items.
         """
-        cursor, count = 0, max(1, min(PAGE_ITEMS, BATCH_BYTES * key.length // max(key.size, 1)))
+        cursor, count = 0, _page_items(key)
         is_list = key.type.kind == DEQUE
         (length,) = self._server.ask([(key.type.length, key.name)])
         if not isinstance(length, int):
@@ -204,6 +216,52 @@ class RedisSource:
             cursor = (cursor + count) * (len(items) == count and cursor + count < length) if is_list else reply[0]
             if not cursor:
                 return
+
+    def _read_streams(self, keys: Sequence[_Key], count: int) -> Iterator[Record]:
+        """Read the first `count` entries of the streams together, and then the others in pages of that size."""
+        asked_ms = self._now_ms()
+        commands = [(*_stream_commands(key, ZERO_ID, count), ("pttl", key.name)) for key in keys]
+        replies = self._server.ask([command for group in commands for command in group])
+        for key, entries, info, ttl_ms in zip(keys, replies[::3], replies[1::3], replies[2::3], strict=True):
+            if isinstance(entries, PermissionError) or isinstance(info, PermissionError):
+                self.skipped["not permitted"] += 1
+            elif ttl_ms == -2 or entries is None or info is None:
+                self.skipped["vanished"] += 1
+            else:
+                if info["groups"]:
+                    self._remark("groups", key)
+                parts = (
+                    list(part) for page in self._stream_pages(key, entries, info, count) for part in parts_of(page)
+                )
+                yield from in_parts(self._record(key, asked_ms, ttl_ms), STREAM, parts)
+
+    def _stream_pages(self, key: _Key, entries: list[Any], info: dict[str, Any], count: int) -> Iterator[list[Item]]:
+        """Yield the items of a stream, given its first entries and the reply to the XINFO that followed them."""
+        last, remarks = _stream_id(info["last-generated-id"]), set[str]()
+        items = self._entries(entries, remarks)
+        yield [_first_bounds(items, info).item(), *items]
+        while items and (after := items[-1][0]) < last:
+            entries, info = self._server.ask(_stream_commands(key, after, count))
+            items = self._entries(entries, remarks) if isinstance(entries, list) else []
+            oldest = info["first-entry"] if isinstance(info, dict) else None
+            if oldest and _stream_id(oldest[0]) <= after:
+                yield items
+            else:  # trimming may have overtaken the copy
+                remarks.add("changed")
+                yield [Bounds(last, id_beside(items[0][0], -1) if items else last, is_exact=False).item(), *items]
+        for kind in sorted(remarks):
+            self._remark(kind, key)
+
+    def _entries(self, reply: list[Any], remarks: set[str]) -> list[Item]:
+        """Return the entries in a reply to XRANGE. It has dicts if a node has joined Redis Cluster meanwhile."""
+        items: list[Item] = []
+        for entry_id, flat in reply:
+            raw = flat.items() if isinstance(flat, dict) else zip(flat[::2], flat[1::2], strict=True)
+            pairs = [(self._decode(field), self._decode(value)) for field, value in raw]
+            if has_repeats := len(fields := dict(pairs)) < len(pairs):
+                remarks.add("repeated fields")
+            items.append((_stream_id(entry_id), TYPED.encode(list(map(list, pairs)) if has_repeats else fields)))
+        return items
 
     def _find_field_ttls(self, hashes: Sequence[tuple[_Key, Sequence[bytes]]]) -> bool:
         """Record the hashes in which one of the given fields expires, and return whether there is one."""
@@ -287,6 +345,35 @@ def _batches(keys: Iterable[_Key]) -> Iterator[list[_Key]]:
         batch.append(key)
         size += key.size
     yield batch
+
+
+def _page_items(key: _Key) -> int:
+    """Return how many items of a large collection to request at a time."""
+    return max(1, min(PAGE_ITEMS, BATCH_BYTES * key.length // max(key.size, 1)))
+
+
+def _stream_id(text: bytes) -> bytes:
+    return packed_id(text.decode())
+
+
+def _stream_commands(key: _Key, after: bytes, count: int) -> list[Command]:
+    """Return the commands that read the entries after an id, and then the state of their stream."""
+    return [("xrange", key.name, str(id_text(id_beside(after, 1))), "+", count), ("xinfo_stream", key.name)]
+
+
+def _first_bounds(entries: Sequence[Item], info: dict[str, Any]) -> Bounds:
+    """Return the bounds of a stream that begins with these entries.
+
+    Redis does not record how far it has trimmed. Since 7.0, it tells whether it has removed any entry, and the highest
+    id that XDEL has removed.
+    """
+    last, added = _stream_id(info["last-generated-id"]), info.get("entries-added")
+    if not entries:
+        return Bounds(last, last)
+    if added == info["length"]:
+        return Bounds(last)
+    is_exact = added is not None and _stream_id(info["max-deleted-entry-id"]) < entries[0][0]
+    return Bounds(last, id_beside(entries[0][0], -1), is_exact)
 
 
 def _raw_items(key: _Key, reply: Any) -> list[RawItem]:

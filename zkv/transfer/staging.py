@@ -14,8 +14,12 @@ import msgpack
 
 from zkv.client.arguments import TTL_LIMIT_S, checked_key
 from zkv.client.namespaces import stored_key, user_key
+from zkv.client.streams.copies import Bounds
+from zkv.client.streams.ids import id_text
 from zkv.core.namespaces import is_reserved, split
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import STREAM
+from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
 from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
 from zkv.dump.rebuilding import Copy, ItemLimits
@@ -58,11 +62,13 @@ class ImportStaging:
         """Whether the collection that is being added is kept, rather than skipped as a duplicate."""
         self._is_skipping = False
         """Whether `add_or_skip` has left out the latest key."""
+        self._passed_id = ZERO_ID
+        """The id that the next entry of the current stream must exceed."""
         db.execute("CREATE TABLE records (key BLOB UNIQUE, value BLOB, expires_ms INT, ttl_ms INT, kind INT, line INT)")
         db.execute("CREATE TABLE parts (key BLOB, number INT, has_more INT, items BLOB, UNIQUE (key, number))")
 
     def add(self, record: Record) -> None:
-        """Check a record and keep it. Raises BadInput, and Unsupported for a set if the cluster has none."""
+        """Check a record and keep it. Raises BadInput, and Unsupported for a kind that the cluster lacks."""
         key, value = _stored_key(record), record.value
         self._check(record, key)
         self._check_order(record)
@@ -70,6 +76,8 @@ class ImportStaging:
         if not isinstance(value, CollectionPart):
             self._add_key(record, (packed, wire.pack(value), record.expires_ms, record.ttl_ms, 0, record.line))
             return
+        if value.kind == STREAM:
+            self._check_ids(record, value)
         if value.number == 1:
             row = packed, None, record.expires_ms, record.ttl_ms, value.kind, record.line
             self._keeps_parts = self._add_key(record, row)
@@ -128,6 +136,20 @@ class ImportStaging:
             cause = f"part {part.number - 1} of the collection {record.name} does not precede this line"
             raise BadInput(f"{cause}: {advice}", record.line)
         self._unfinished = record if part and part.has_more else None
+
+    def _check_ids(self, record: Record, part: CollectionPart) -> None:
+        """Raise BadInput unless the ids of a stream increase from its trimmed position."""
+        passed = ZERO_ID if part.number == 1 else self._passed_id
+        for item in part.items:
+            bounds = Bounds.of(item)
+            if not bounds and item[0] <= passed:
+                raise BadInput(
+                    f"the id {id_text(item[0])} in the stream {record.name} is not greater than {id_text(passed)}: "
+                    "give the entries increasing ids that exceed trimmed_id",
+                    record.line,
+                )
+            passed = max(passed, bounds.trimmed if bounds else item[0])
+        self._passed_id = passed
 
     def records(self) -> Iterator[Record]:
         """Yield the records."""

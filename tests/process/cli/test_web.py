@@ -88,6 +88,11 @@ def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
         press("List")
         assert page.locator(".value", has_text="sale").inner_text().splitlines() == ["'sale'", repr(evil)]
         kv.delete("tags")
+        kv.stream("room").add(evil, id="5-0")
+        page.get_by_label("Key prefix").fill("room")
+        press("List")
+        assert page.locator(".value", has_text="5-0").inner_text() == repr(("5-0", evil))
+        kv.delete("room")
         kv.mput({f"user:{number:02}": number for number in range(12)} | {evil: 1, "other": 0}, ttl_s=600)
         page.get_by_label("Key prefix").fill("user:")
         press("List")

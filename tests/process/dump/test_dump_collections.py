@@ -1,4 +1,4 @@
-"""Dumps and loads of hashes, deques, sets, sorted sets and queues."""
+"""Dumps and loads of hashes, deques, sets, sorted sets, streams and queues."""
 
 import io
 import time

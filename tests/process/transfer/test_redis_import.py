@@ -162,6 +162,7 @@ def test_read_only_user_never_copies_just_one_node_of_a_cluster():
         until(lambda: all(side.cluster("info")["cluster_state"] == "ok" for side in (a, b)), "the cluster forms")
         a.hset("b", "f", 1)  # slot 3300
         b.set("a", 2)  # slot 15495
+        b.execute_command("XADD", "{a}s", "1-0", "f", 1, "f", 2)
         url = f"redis://reader:secret@127.0.0.1:{first}"
         for side in (a, b):
             side.execute_command("ACL", "SETUSER", "reader", *READER, "~*")
@@ -170,7 +171,16 @@ def test_read_only_user_never_copies_just_one_node_of_a_cluster():
         assert "+cluster|slots" in refused.stderr
         for side in (a, b):
             side.execute_command("ACL", "SETUSER", "reader", "+cluster|slots")
-        assert sorted(dry_run(url)[0]) == ["a", "b"]
+        copied = dry_run(url)[0]
+        assert sorted(copied) == ["a", "b", "{a}s"]
+        assert copied["{a}s"] == [{"id": "1-0", "value": [["f", "1"], ["f", "2"]]}]
+
+
+def test_keys_of_other_types_are_counted(source, monkeypatch):
+    source.sadd("set", 1)
+    monkeypatch.delitem(redis_source._TYPES, b"set")  # the remaining types need modules
+    copied, summary = dry_run(url_of(source))
+    assert (copied, "1 set" in summary) == ({}, True)
 
 
 def test_small_collections_take_as_few_round_trips_as_strings(source, monkeypatch):

@@ -169,7 +169,7 @@ def start_redis(children, port, *options):
 
 
 @needs_redis
-def test_redis_strings_and_collections_are_copied_and_other_types_are_counted(kv, run):
+def test_redis_strings_and_collections_are_copied(kv, run):
     (port,) = free_ports(1)
     with Children() as children, redis.Redis("127.0.0.1", port, db=2, password="hunter2") as source:
         start_redis(children, port, "--requirepass", "hunter2")
@@ -183,7 +183,7 @@ def test_redis_strings_and_collections_are_copied_and_other_types_are_counted(kv
         source.xadd("stream", {"a": 1})
         url = f"redis://:hunter2@127.0.0.1:{port}/2"
         result = run("import", url)
-        assert json.loads(result.stdout).items() >= {"keys": 2506, "skipped": {"stream": 1}}.items()
+        assert json.loads(result.stdout).items() >= {"keys": 2507, "skipped": {}}.items()
         assert dict(kv.hash("hash").items()) == {f"f{n}": str(n) for n in range(700)} | {b"\xff": b"\xfe", "": ""}
         assert list(kv.deque("list")) == list(map(str, range(512)))
         assert (kv.ttl("list"), kv.ttl("hash")) == (pytest.approx(1000, abs=100), inf)

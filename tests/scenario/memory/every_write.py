@@ -120,7 +120,7 @@ def _collection_writes(size):
         growing=[verb("stream.add", [(b"", new)] * size.items, None, 0)],
         steady=[
             verb("stream.add", [(b"", new)], size.items, 0),
-            verb("stream.restore", MAX_ID, ZERO_ID, HOUR_MS),
+            verb("stream.restore", MAX_ID, ZERO_ID, True, HOUR_MS),
             verb("stream.trim", 1, ZERO_ID),
             verb("stream.clear"),
         ],

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.collections.calls import result_of
 from zkv.client.plans import Many
 from zkv.client.results import StoredKey
+from zkv.client.streams.copies import stream_pages
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import END, NUMBER_BYTES, unpack_elements
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET
+from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM
+from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.core.shardmap import ShardMap
 from zkv.errors import Unsupported, WrongType
 
@@ -23,7 +26,7 @@ if TYPE_CHECKING:
 Item = tuple[Any, ...]
 """Of a hash, (packed field, value). Of a deque, (b"", value). Of a sorted set, (packed member, score). Of a set,
 (packed member, True). Of a queue, (id, value, priority, delay in milliseconds, tries, whether it has no attempts
-left)."""
+left). Of a stream, see `zkv.client.streams.copies`."""
 _Page = tuple[list[Item], Any]
 """Items, and the cursor of the next page or None. The first page has the cursor None too."""
 
@@ -57,6 +60,9 @@ class ItemPages:
 
     def __iter__(self) -> Iterator[list[Item]]:
         try:
+            if self._kind == STREAM:
+                yield from filter(None, stream_pages(self._call, partial(setattr, self, "has_changed", True)))
+                return
             items, cursor = self._first_page()
             while True:
                 if items:
@@ -69,6 +75,9 @@ class ItemPages:
 
     def first(self, most: int) -> list[Item]:
         """Return up to `most` items of the first page. Of a queue, continue with the jobs in other states."""
+        if self._kind == STREAM:
+            page = StreamPage(*self._call("stream.read", ZERO_ID, None, most, False))
+            return list(zip(page.ids, page.values, strict=True))
         items, cursor = self._page(None, most)
         for _ in range(3 * (self._kind == QUEUE)):
             if cursor is not None and len(items) < most:

@@ -3,4 +3,5 @@
 stream     the operations of a stream, and its blocking and asyncio class
 followers  delivers each entry once and in order, or reports that some are lost
 ids        the entries, and their ids as text
+copies     whole streams in stored form, for dumps, exports and imports
 """

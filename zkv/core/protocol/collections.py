@@ -259,7 +259,7 @@ VERBS: Final = {
     "stream.add": Verb(
         STREAM, GROWS, (_many(_row(_is_new_id, _is_value), BRIEF_ITEMS), _optional(_COUNT), _MS), _STREAMS
     ),
-    "stream.restore": Verb(STREAM, GROWS, (_is_id, _is_id, _MS), _STREAMS),
+    "stream.restore": Verb(STREAM, GROWS, (_is_id, _is_id, _is_flag, _MS), _STREAMS),
     "stream.trim": Verb(STREAM, CHANGES, (_optional(_COUNT), _is_id), _STREAMS),
     "queue.counts": Verb(QUEUE, READS),
     "queue.dead": Verb(QUEUE, READS, (_COUNT, _COUNT)),

@@ -135,14 +135,14 @@ def trim(stream: Collection, maxlen: int | None, before: bytes, most: int = BRIE
     return len(oldest), stream.is_partial
 
 
-def restore(stream: Collection, last: bytes, trimmed: bytes, max_age_ms: int) -> bool:
-    """Give a copy the state of its original, after its entries were added. Return False if they contradict it."""
+def restore(stream: Collection, last: bytes, trimmed: bytes, is_exact: bool, max_age_ms: int) -> bool:
+    """Give a copy the state of its original. Return False if the entries that it has contradict that state."""
     state = state_of(stream)
     is_behind = state.origin != ZERO_ID and last < state.last
     stream.is_unmet = is_behind or trimmed > last or stream.count(ENTRY, ENTRY + trimmed + FIRST) > 0
     if not stream.is_unmet:
         origin = last if state.origin == ZERO_ID else state.origin
-        _save(stream, StreamState(last, trimmed, origin, True, state.clock_ms, max_age_ms))
+        _save(stream, StreamState(last, trimmed, origin, is_exact, state.clock_ms, max_age_ms))
     return not stream.is_unmet
 
 

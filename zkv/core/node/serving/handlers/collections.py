@@ -17,10 +17,10 @@ from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.transactions.lock_queue import Blocker
 from zkv.core.protocol import messages, wire
-from zkv.core.protocol.collections import SET, header_of
+from zkv.core.protocol.collections import SET, STREAM, header_of
 from zkv.core.protocol.steps import DraftCall, read_collection_ops
 
-OLD_EXPORT: Final = "the cluster holds a set, which this release can neither export nor show: use zkv 0.3 or later"
+OLD_EXPORT: Final = "the cluster holds a set or stream, which this release cannot export or show: use zkv 0.3 or later"
 
 
 class CollectionHandler(PrimaryHandler):
@@ -46,20 +46,20 @@ class CollectionHandler(PrimaryHandler):
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for the disk, a takeover or a lock."""
-        if request.op == operations.EVALUATE and self._exports_set_as_queue(request):
+        if request.op == operations.EVALUATE and self._exports_new_kind_as_queue(request):
             self.state.outbox.send(reply.route, messages.Refused(reply.request, wire.BAD_REQUEST, OLD_EXPORT))
         elif not (self.state.storage.store.spilled_bytes and self._waits_for_values(request)):
             super().serve(request, reply)
 
-    def _exports_set_as_queue(self, request: ClientRequest) -> bool:
-        """Return whether a request reads a set as zkv 0.2 does. After WRONG_TYPE, its export would omit the set."""
+    def _exports_new_kind_as_queue(self, request: ClientRequest) -> bool:
+        """Return whether a request reads a set or stream as zkv 0.2 does, whose export omits it after WRONG_TYPE."""
         op = request.values[0][0] if request.values else None
         if op is None or op.op != operations.COLLECTION or op.value[0] != "queue.page":
             return False
         shard = request.shards[0]
         is_primary = self.state.map.shards[shard].primary == self.state.boot
         header = header_of(self.state.storage.store.value(shard, op.key)) if is_primary else None
-        return header is not None and header.kind == SET
+        return header is not None and header.kind in (SET, STREAM)
 
     def _waits_for_values(self, request: ClientRequest) -> bool:
         """Queue a request in which an operation on the whole key, such as a TOUCH, needs a value that is on disk."""

@@ -1,0 +1,195 @@
+"""Streams keep their entries, ids and trimmed positions through dumps, exports and imports from Redis."""
+
+import json
+from contextlib import suppress
+
+import pytest
+
+from tests.process.support import WAIT_S, cluster_of_module, invoke
+from tests.process.transfer.test_redis_import import READER, source, url_of  # noqa: F401
+from tests.process.transfer.test_transfer import needs_redis
+from zkv import EntriesLost
+from zkv.client.collections.stored_items import ItemPages
+from zkv.dump.rebuilding import Rebuilder
+from zkv.transfer import redis_server, redis_source
+
+pytestmark = pytest.mark.process
+
+FUTURE = 2**50
+TOOLS = {"dump": (("admin", "dump"), ("admin", "load")), "export": (("client", "export"), ("client", "import"))}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        kv._flush_all()
+        yield kv
+
+
+@pytest.fixture
+def run(kv):
+    def run(*arguments, status=0, stdin=None):
+        result = invoke(*arguments, stdin=stdin, ZKV_MANAGER=kv.manager, ZKV_TIMEOUT="30")
+        assert result.exit_code == status, result.stderr
+        return result
+
+    return run
+
+
+@pytest.fixture(params=TOOLS)
+def tools(request, run, tmp_path):
+    """Functions that save the cluster in a file, and that write the file back."""
+    save, restore = ((*words, str(tmp_path / "file")) for words in TOOLS[request.param])
+    return lambda: run(*save), lambda **options: run(*restore, **options)
+
+
+def add_numbers(stream, numbers):
+    stream.add_many(numbers, ids=[f"{number}-0" for number in numbers])
+
+
+def first_after(stream, after):
+    """Return the first value that a follower gets, or where it is told to resume."""
+    try:
+        return stream.follow(after).poll(WAIT_S).value
+    except EntriesLost as error:
+        return error.resume_after
+
+
+def after_call(monkeypatch, owner, name, action):
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: (original(*arguments), action())[0])
+
+
+def test_copy_continues_ids_reports_gaps_and_keeps_the_maximum_age(kv, run, tools):
+    add_numbers(kv.stream("trimmed", maxlen=2), range(1, 6))
+    kv.stream("empty", maxlen=0, max_age_s=1000).add("gone", id=f"{FUTURE}-7")
+    tools[0]()
+    kv._flush_all()
+    tools[1]()
+    assert [first_after(kv.stream("trimmed"), after) for after in ("2-0", "3-0")] == ["3-0", 4]
+    assert (kv.kind("empty"), len(kv.stream("empty"))) == ("stream", 0)
+    assert json.loads(run("client", "export", "--prefix", "empty").stdout)["max_age"] == 1000
+    assert kv.stream("empty").add("next") == f"{FUTURE}-8"
+
+
+def test_upper_bound_of_a_trimmed_position_does_not_become_a_certain_loss(kv, run, tools):
+    line = {"key": "s", "collection": "stream", "last_id": "9-0", "trimmed_id": "5-0", "maybe_trimmed": True}
+    line["items"] = [{"id": "7-0", "value": 7}]
+    run("client", "import", "-", stdin=json.dumps(line))
+    tools[0](), tools[1]()
+    assert json.loads(run("client", "export").stdout) == line
+    assert [first_after(kv.stream("s"), after) for after in ("0-0", "1-0")] == [7, "5-0"]
+
+
+def test_followers_see_no_silent_gap_or_repetition_during_a_copy(kv, tools, monkeypatch):
+    stream = kv.stream("s")
+    add_numbers(stream, range(1, 1201))
+    stream.trim(before="101-0")
+    tools[0]()
+    running, early, resumed, values = stream.follow(), stream.follow("50-0"), stream.follow("1150-0"), []
+
+    def look():
+        with pytest.raises(EntriesLost):
+            early.poll(0)
+        with suppress(EntriesLost):
+            assert running.poll(0) is None
+        while entry := resumed.poll(0):
+            values.append(entry.value)
+
+    after_call(monkeypatch, Rebuilder, "_send_next_calls", look)
+    tools[1]()
+    assert values == list(range(1151, 1201))
+
+
+def test_writer_during_a_copy_makes_it_fail(kv, tools, monkeypatch):
+    add_numbers(kv.stream("s"), range(1, 4))
+    tools[0]()
+    after_call(monkeypatch, Rebuilder, "_send_next_calls", lambda: kv.stream("s").add("new"))
+    assert "stop its writers" in tools[1](status=3).stderr
+
+
+@pytest.mark.parametrize(
+    ("change", "first", "last"),
+    [
+        (lambda kv: kv.stream("s").add("new"), 1, 2500),
+        (lambda kv: kv.stream("s").trim(before="1000-0"), 1, 2500),
+        (lambda kv: kv.stream("s").trim(before="2001-0"), 2001, 2500),
+        (lambda kv: kv.delete("s"), 2501, 2500),
+        (lambda kv: kv.put("s", 1), 2501, 2500),
+    ],
+)
+def test_export_of_a_changing_stream_ends_and_has_no_gap(change, first, last, kv, run, monkeypatch):
+    add_numbers(stream := kv.stream("s"), range(1, 2501))
+    with monkeypatch.context() as patch:
+        after_call(patch, ItemPages, "_call", lambda: change(kv))
+        exported = run("client", "export")
+    assert "changed" in exported.stderr
+    run("client", "import", "-", stdin=exported.stdout)
+    assert ([entry.value for entry in stream], stream.last_id()) == (list(range(first, last + 1)), "2500-0")
+    assert stream.follow(from_start=True).position == f"{first - 1}-0"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"items": [{"id": "2-0", "value": 1}, {"id": "2-0", "value": 1}]},
+        {"items": [{"id": "0-0", "value": 1}]},
+        {"items": [{"id": "2-0", "value": 1}], "trimmed_id": "2-0"},
+        {"items": [{"id": 5, "value": 1}]},
+        {"items": [{"value": 1}]},
+        {"last_id": "soon"},
+        {"max_age": "1"},
+        {"max_age": 0},
+        {"maybe_trimmed": 1},
+        {"collection": "deque", "items": [{"value": 1}], "last_id": "1-0"},
+    ],
+)
+def test_invalid_stream_is_refused_before_the_first_write(fields, kv, run):
+    lines = {"key": "plain", "value": 1}, {"key": "s", "collection": "stream", "items": []} | fields
+    assert "line 2" in run("client", "import", "-", stdin="\n".join(map(json.dumps, lines)), status=2).stderr
+    assert kv.count() == 0
+
+
+@needs_redis
+def test_redis_streams_keep_ids_and_fields_and_report_their_groups(kv, run, source):  # noqa: F811
+    source.execute_command("ACL", "SETUSER", "reader", *READER, "~*")
+    for number in range(1, 6):
+        source.xadd("s", {"n": number, b"\xff": b"\xfe"}, id=f"{number}-0")
+    source.xtrim("s", 3, approximate=False), source.expire("s", 1000)
+    source.execute_command("XADD", "repeats", "1-1", "a", 1, "a", 2)
+    source.xadd("repeats", {"a": 3}, id=f"{FUTURE}-0"), source.xdel("repeats", f"{FUTURE}-0")
+    source.xgroup_create("empty", "workers", mkstream=True)
+    report = json.loads(run("client", "import", url_of(source, "reader"), "--json").stdout)
+    assert list(kv.stream("s")) == [(f"{n}-0", {"n": str(n), b"\xff": b"\xfe"}) for n in (3, 4, 5)]
+    assert (first_after(kv.stream("s"), "1-0"), kv.ttl("s")) == (f"2-{2**64 - 1}", pytest.approx(1000, abs=100))
+    assert first_after(kv.stream("repeats"), "0-0") == [["a", "1"], ["a", "2"]]
+    assert (kv.stream("repeats").last_id(), kv.kind("empty")) == (f"{FUTURE}-0", "stream")
+    assert [sum(words in note for note in report["notes"]) for words in ("consumer groups", "repeats")] == [1, 1]
+
+
+@needs_redis
+@pytest.mark.parametrize(("kept", "first"), [(1000, 1), (100, 502)])
+def test_large_redis_stream_that_changes_is_copied_without_a_gap(kept, first, kv, run, source, monkeypatch):  # noqa: F811
+    with source.pipeline() as pipeline:
+        for number in range(1, 601):
+            pipeline.xadd("s", {"n": number}, id=f"{number}-0")
+        pipeline.execute()
+    ask = redis_server.RedisServer.ask
+
+    def ask_and_add(self, commands):
+        replies = ask(self, commands)
+        if commands and commands[0][0] == "xrange":
+            source.xadd("s", {"n": source.xinfo_stream("s")["entries-added"] + 1}, maxlen=kept, approximate=False)
+        return replies
+
+    monkeypatch.setattr(redis_server.RedisServer, "ask", ask_and_add)
+    monkeypatch.setattr(redis_source, "WHOLE_ITEMS", 10)
+    summary = run("client", "import", url_of(source)).stdout
+    numbers = [int(entry.value["n"]) for entry in kv.stream("s")]
+    assert (numbers, "changed" in summary) == (list(range(first, max(600, numbers[-1]) + 1)), first > 1)
