@@ -122,6 +122,12 @@ zkv sorted-set add board ada 1 --json
 zkv sorted-set rank board ada --json
 zkv sorted-set range board --json
 zkv sorted-set pop board --json
+zkv stream add log a b --json
+zkv stream read log --json
+zkv stream follow log --from-start --limit 1 --json
+zkv stream trim log --maxlen 1 --json
+zkv stream follow log --after 1-0 --json
+zkv stream length log --json
 zkv export keys.jsonl --prefix fields --json
 zkv export --prefix greeting --json
 zkv export keys.csv

@@ -42,7 +42,7 @@ Examples:
   zkv-client incr visits                         visits, 6
   zkv-client put leader host1 --if-absent        exit status 5 if the key exists
   zkv-client put session:7 ada --ttl 60          expire the key after a minute
-  zkv-client hash put user:1 name Ada            change one item; also deque, set and sorted-set
+  zkv-client hash put user:1 name Ada            change one item; also deque, set, sorted-set and stream
   zkv-client count user:                         count the keys that start with user:
   zkv-client scan user:                          print those keys and their values
   zkv-client range events:ada --limit 20         print the tuple keys of a partition in order

@@ -1,4 +1,4 @@
-"""`zkv hash`, `zkv deque`, `zkv set` and `zkv sorted-set` against a cluster."""
+"""`zkv hash`, `zkv deque`, `zkv set`, `zkv sorted-set` and `zkv stream` against a cluster."""
 
 import json
 import os
@@ -90,6 +90,28 @@ sorted-set pop z --reverse -> 0 z, eve, 2.5
 sorted-set remove z ada bob -> 0 OK
 sorted-set length z -> 0 0
 sorted-set pop z -> 1
+stream length e -> 0 0
+stream read e -> 0
+stream add e a --id 5 -> 0 5-0
+stream add e 2 --id '5-*' --type int --json -> 0 {"key": "e", "ok": true, "id": "5-1"}
+stream add e - --id 6-0 -> 0 6-0
+stream add e low --id 6-0 -> 2
+stream add e a b --id 7-0 -> 2
+stream add h a -> 6
+stream list e -> 0 5-0, a|5-1, 2|6-0, input
+stream read e --after 5-0 --before 6 --json -> 0 {"key": "e", "id": "5-1", "value": 2}
+stream read e --reverse --limit 2 -> 0 6-0, input|5-1, 2
+stream read e --after soon -> 2
+stream follow e --after 5-0 --from-start -> 2
+stream trim e -> 2
+stream trim e --before 5-1 --json -> 0 {"key": "e", "ok": true, "removed": 1}
+stream add e d --id 7 --maxlen 2 -> 0 7-0
+stream follow e --after 5-0 -> 7
+get e -> 0 e, <stream of 2 items: ('6-0', 'input'), ('7-0', 'd')>, server1
+stream trim e --maxlen 0 -> 0 OK
+scan e -> 0 e, <stream of 0 items>
+kind e --raw -> 0 stream
+stream add e old --max-age 1000 --id 9000000000000 -> 0 9000000000000-0
 """
 """Commands, each with its exit status and its lines of output."""
 POPS = {
@@ -138,7 +160,17 @@ def test_control_characters_are_escaped_and_each_item_takes_one_line(shell, kv):
     text = "a\n\x1b[2J"
     kv.hash("h")[text] = text
     kv.set("s").add(text)
-    for line in ("hash list h", "set list s", "get s", "scan s", "set pop s", f"hash get h 'no{text}'"):
+    kv.stream("e").add(text)
+    for line in (
+        "stream read e",
+        "get e",
+        "hash list h",
+        "set list s",
+        "get s",
+        "scan s",
+        "set pop s",
+        f"hash get h 'no{text}'",
+    ):
         result = shell(line)
         assert ((result.stdout + result.stderr).count("\n"), "\x1b" in result.stdout + result.stderr) == (1, False)
 
@@ -202,3 +234,35 @@ def test_waiting_pop_ends_with_an_item_or_a_signal(kind, is_interrupted, shell, 
     monkeypatch.setattr(CollectionCalls, "_await_item", add_and_wait)
     result = shell(f"{kind} pop c --wait inf --raw")
     assert (result.exit_code, result.stdout, kv.exists("c")) == ((130, "", True) if is_interrupted else (0, "a", False))
+
+
+def test_read_prints_a_stream_of_several_pages_in_both_directions(shell, kv):
+    lines = [f"{entry_id}, {number}" for number, entry_id in enumerate(kv.stream("s").add_many(range(2048)))]
+    assert shell("stream read s").stdout.splitlines() == lines
+    assert shell("stream read s --reverse --limit 1500").stdout.splitlines() == lines[::-1][:1500]
+
+
+def test_follow_reports_missed_entries_and_resumes_where_it_says(shell, kv):
+    kv.stream("s", maxlen=1).add_many("abc", ids="123")
+    lost = shell("stream follow s --after 1-0 --json")
+    assert (lost.exit_code, json.loads(lost.stdout)["resume_after"], "--after 2-0" in lost.stderr) == (7, "2-0", True)
+    for start in ("--after 2-0", "--from-start"):
+        result = shell(f"stream follow s {start} --limit 1")
+        assert (result.exit_code, result.stdout) == (0, "3-0, c\n")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGPIPE])
+def test_follow_flushes_each_line_and_ends_on_a_signal_or_a_closed_pipe(number, kv):
+    kv.stream("s").add("earlier", id="1-0")
+    line, env = command("client", "stream", "follow", "s", "--timeout=30"), environment(ZKV_MANAGER=kv.manager)
+    env.pop("PYTHONUNBUFFERED", None)
+    with subprocess.Popen(line, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as follower:
+        try:
+            assert "after 1-0" in follower.stderr.readline()
+            kv.stream("s").add("new", id="2-0")
+            assert follower.stdout.readline() == "2-0, new\n"
+            follower.stdout.close() if number == signal.SIGPIPE else follower.send_signal(number)
+            assert follower.wait(WAIT_S) == 128 + number
+            assert follower.stderr.read().count("\n") == (number != signal.SIGPIPE)
+        finally:
+            follower.kill()

@@ -91,6 +91,7 @@ CLIENT_COMMANDS = (
     "deque",
     "set",
     "sorted-set",
+    "stream",
     "keys",
     "scan",
     "range",

@@ -29,6 +29,8 @@ from zkv.cli.client import main
         ("kind a", "a"),
         ("hash get a b", "a"),
         ("deque pop a", "a"),
+        ("stream add a b", "a"),
+        ("stream follow a", "a"),
     ],
 )
 def test_json_error_without_cluster_names_each_key(words, keys, tmp_path):

@@ -22,7 +22,7 @@ from zkv.core.locations import Location, checked_namespace
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.text import decode_text
 from zkv.core.units import exact_size
-from zkv.errors import SettingError, TooLarge, UsageError, ZkvError
+from zkv.errors import EntriesLost, SettingError, TooLarge, UsageError, ZkvError
 from zkv.text.key_lines import Key, key_text
 from zkv.text.render import as_json, as_raw
 from zkv.text.tuple_keys import key_to_json, looks_like_tuple, parse_tuple
@@ -400,6 +400,7 @@ class ClientContext:
         """With --json, print an error as JSON. The caller re-raises the error, which produces the line on stderr."""
         if self.json:
             what = {"error": type(error).__name__, "message": str(error), "outcome_unknown": error.outcome_unknown}
+            what |= {"resume_after": str(error.resume_after)} if isinstance(error, EntriesLost) else {}
             echo(as_json({**_with_json_keys(about), "ok": False, **what}))
 
     def show_all(self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None]) -> None:

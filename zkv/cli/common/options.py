@@ -13,6 +13,7 @@ All commands use the same exit statuses:
     4     timed out
     5     a condition was not met
     6     the stored value does not allow the operation
+    7     entries of a stream were removed before they were read
     70    a bug in zkv
     75    a lock was not acquired
     76    a lock was lost
@@ -44,6 +45,7 @@ from zkv.core.units import exact_size, parse_size
 from zkv.errors import (
     RESTART_ADVICE,
     AccessDenied,
+    EntriesLost,
     LockLost,
     ManagerUnreachable,
     SettingError,
@@ -89,6 +91,7 @@ EXIT_UNAVAILABLE: Final = 3
 EXIT_TIMED_OUT: Final = 4
 EXIT_CONDITION: Final = 5
 EXIT_VALUE: Final = 6
+EXIT_ENTRIES_LOST: Final = 7
 EXIT_INTERNAL: Final = 70
 EXIT_NOT_LOCKED: Final = 75
 EXIT_LOCK_LOST: Final = 76
@@ -181,6 +184,8 @@ def to_failure(error: Exception) -> CommandFailure:
         return CommandFailure(f"{error}: check `zkv status`", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
         return CommandFailure(str(error), EXIT_TIMED_OUT)
+    if isinstance(error, EntriesLost):
+        return CommandFailure(str(error), EXIT_ENTRIES_LOST)
     if isinstance(error, LockLost):
         return CommandFailure(str(error), EXIT_LOCK_LOST)
     if isinstance(error, ZkvError):

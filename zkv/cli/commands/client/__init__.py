@@ -2,7 +2,8 @@
 
 keys         operations on named keys: put, get, delete and others
 collections  hash, deque, set and sorted-set, as a table
-items        runs a row of that table
+streams      stream, as another table
+items        runs a row of these tables
 scans        operations on a prefix: keys, scan, count, flush, watch
 lock         runs the command of `lock` and renews its lock
 queue        queue list, counts, jobs, dead, revive, put

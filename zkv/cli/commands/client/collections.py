@@ -6,7 +6,8 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.commands.client.items import ItemCall, Row, command_group, parameter
+from zkv.cli.commands.client import streams
+from zkv.cli.commands.client.items import ItemCall, Row, command_group, count_option, flag, parameter, several
 from zkv.cli.common.client_context import Number, raw_option, ttl_option, type_option
 
 _ABSENT: Final = object()
@@ -17,18 +18,6 @@ _SCORE_CONDITIONS: Final = {
     "if_greater": "Do not lower or repeat an existing score.",
     "if_less": "Do not raise or repeat an existing score.",
 }
-
-
-def _flag(name: str, text: str) -> click.Parameter:
-    return click.Option([f"--{name.replace('_', '-')}"], is_flag=True, help=text)
-
-
-def _several(name: str) -> click.Parameter:
-    return click.Argument([f"{name}s"], nargs=-1, required=True, metavar=f"{name.upper()}...")
-
-
-def _count(name: str, text: str) -> click.Parameter:
-    return click.Option([name], type=click.IntRange(min=0), metavar="N", help=text)
 
 
 _RAW: Final = parameter(raw_option)
@@ -42,12 +31,12 @@ _MEMBER_TYPE: Final = click.Option(
 )
 _FIELD: Final = click.Argument(["field"]), _FIELD_TYPE
 _MEMBER: Final = click.Argument(["member"]), _MEMBER_TYPE
-_MEMBERS: Final = _several("member"), _MEMBER_TYPE
+_MEMBERS: Final = several("member"), _MEMBER_TYPE
 _VALUE: Final = click.Argument(["value"]), _TYPE
 _INDEX: Final = click.Argument(["index"], type=int)
 _BY: Final = click.Argument(["by"], type=Number(), default=1)
-_LEFT: Final = _flag("left", "Use the left end, which has the index 0.")
-_REVERSE: Final = _flag("reverse", "Start with the highest score.")
+_LEFT: Final = flag("left", "Use the left end, which has the index 0.")
+_REVERSE: Final = flag("reverse", "Start with the highest score.")
 _WAIT: Final = click.Option(
     ["--wait", "wait_s"],
     type=click.FloatRange(min=0),
@@ -93,7 +82,7 @@ _HASH: Final = command_group(
         "put",
         "Store VALUE in FIELD. If VALUE is -, it is read from standard input.",
         _put_field,
-        (*_FIELD, *_VALUE, _flag("if_absent", "Write only if FIELD does not exist."), _TTL),
+        (*_FIELD, *_VALUE, flag("if_absent", "Write only if FIELD does not exist."), _TTL),
     ),
     Row(
         "incr",
@@ -105,7 +94,7 @@ _HASH: Final = command_group(
         "delete",
         "Delete the FIELDs.",
         lambda hash_, call: call.removed(hash_.delete(*call["fields"]), call["fields"]),
-        (_several("field"), _FIELD_TYPE, _TTL),
+        (several("field"), _FIELD_TYPE, _TTL),
     ),
     Row("pop", "Delete FIELD, and print its value.", _pop_field, (*_FIELD, _RAW)),
     Row("contains", "Print yes if FIELD exists.", lambda hash_, call: call.confirm(call["field"] in hash_), _FIELD),
@@ -158,7 +147,7 @@ _DEQUE: Final = command_group(
         "append",
         "Add the VALUEs at the right end, one after the other.",
         _append,
-        (_several("value"), _TYPE, _LEFT, _count("--maxlen", "Discard items beyond N at the other end."), _TTL),
+        (several("value"), _TYPE, _LEFT, count_option("--maxlen", "Discard items beyond N at the other end."), _TTL),
     ),
     Row("pop", "Remove and print the item at the right end.", _pop_end, (_LEFT, _WAIT, _RAW)),
     Row("get", "Print the item at INDEX.", _get_index, (_INDEX, _RAW)),
@@ -173,7 +162,7 @@ _DEQUE: Final = command_group(
         "remove",
         "Remove the first item that equals VALUE.",
         lambda deque, call: call.removed(deque.discard(call["value"], None if call["all"] else 1), [0]),
-        (*_VALUE, _flag("all", "Remove every such item."), _TTL),
+        (*_VALUE, flag("all", "Remove every such item."), _TTL),
     ),
     Row("index", "Print the first index of VALUE.", _find, (*_VALUE, _RAW)),
     Row(
@@ -223,7 +212,7 @@ def _pop_member(set_: Any, call: ItemCall) -> None:
 _SET: Final = command_group(
     "set",
     "Read and change the members of a set.\n\nTo store a value under a key, use `put`.",
-    Row("add", "Add the MEMBERs.", _add_members, (*_MEMBERS, _flag("if_absent", "Fail if MEMBER exists."), _TTL)),
+    Row("add", "Add the MEMBERs.", _add_members, (*_MEMBERS, flag("if_absent", "Fail if MEMBER exists."), _TTL)),
     Row(
         "remove",
         "Remove the MEMBERs.",
@@ -276,10 +265,10 @@ _RANGE: Final = Row(
     (
         click.Option(["--low"], type=Number(), metavar="SCORE", help="The lowest score to print."),
         click.Option(["--high"], type=Number(), metavar="SCORE", help="The highest score to print."),
-        _flag("exclude_low", "Leave out the score --low itself."),
-        _flag("exclude_high", "Leave out the score --high itself."),
+        flag("exclude_low", "Leave out the score --low itself."),
+        flag("exclude_high", "Leave out the score --high itself."),
         _REVERSE,
-        _count("--limit", "Print at most N members."),
+        count_option("--limit", "Print at most N members."),
     ),
 )
 _SORTED_SET: Final = command_group(
@@ -292,7 +281,7 @@ _SORTED_SET: Final = command_group(
         (
             *_MEMBER,
             click.Argument(["score"], type=Number()),
-            *map(_flag, _SCORE_CONDITIONS, _SCORE_CONDITIONS.values()),
+            *map(flag, _SCORE_CONDITIONS, _SCORE_CONDITIONS.values()),
             _TTL,
         ),
     ),
@@ -333,4 +322,4 @@ _SORTED_SET: Final = command_group(
 """,
 )
 
-COMMANDS: Final[tuple[click.Command, ...]] = (_HASH, _DEQUE, _SET, _SORTED_SET)
+COMMANDS: Final[tuple[click.Command, ...]] = (_HASH, _DEQUE, _SET, _SORTED_SET, streams.COMMAND)

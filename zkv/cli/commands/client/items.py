@@ -1,4 +1,4 @@
-"""Runs one row of the table in `collections`: parses its arguments, and prints its result as the key commands do."""
+"""Runs one row of the tables in `collections` and `streams`: parses its arguments, and prints its result."""
 
 from __future__ import annotations
 
@@ -46,6 +46,21 @@ def parameter(decorator: Callable[[Any], Any]) -> click.Parameter:
     return command.params[0]
 
 
+def flag(name: str, text: str) -> click.Parameter:
+    """Return an option without a value."""
+    return click.Option([f"--{name.replace('_', '-')}"], is_flag=True, help=text)
+
+
+def several(name: str) -> click.Parameter:
+    """Return an argument that is given at least once."""
+    return click.Argument([f"{name}s"], nargs=-1, required=True, metavar=f"{name.upper()}...")
+
+
+def count_option(name: str, text: str) -> click.Parameter:
+    """Return an option that takes a number of items."""
+    return click.Option([name], type=click.IntRange(min=0), metavar="N", help=text)
+
+
 _KEY: Final = click.Argument(["key"]), parameter(tuple_option)
 _COMMON: Final = common_options()
 
@@ -74,14 +89,14 @@ class _Group(CommandGroup):
         return super().resolve_command(ctx, args)
 
 
-def command_group(name: str, summary: str, *rows: Row, epilog: str) -> click.Command:
+def command_group(name: str, summary: str, *rows: Row, epilog: str, statuses: str = _STATUSES) -> click.Command:
     """Return the commands for the collections that the client's method `name` opens. `epilog` has examples."""
 
     @click.pass_context
     def pass_options(ctx: click.Context, /, **options: Any) -> None:
         ctx.obj = given_options(ctx, options)
 
-    epilog = f"Examples:\n\n{epilog}\n{_STATUSES}"
+    epilog = f"Examples:\n\n{epilog}\n{statuses}"
     group = _Group(name.replace("_", "-"), help=summary, epilog=epilog, params=[*_COMMON], callback=pass_options)
     for row in rows:
         parameters = [*_KEY, *row.parameters, *_COMMON]
@@ -93,8 +108,9 @@ def command_group(name: str, summary: str, *rows: Row, epilog: str) -> click.Com
 
 def _run(opener: str, row: Row, /, **options: Any) -> None:
     call = ItemCall(ClientContext(click.get_current_context(), options), options)
-    with call.context.client(subscribe=bool(options.get("wait_s")), key=call.key) as call.kv:
-        settings = {name: options[name] for name in ("ttl_s", "maxlen") if name in options}
+    waits = bool(options.get("wait_s")) or row.name == "follow"
+    with call.context.client(subscribe=waits, key=call.key) as call.kv:
+        settings = {name: options[name] for name in ("ttl_s", "maxlen", "max_age_s") if name in options}
         row.run(getattr(call.kv, opener)(call.key, **settings), call)
 
 

@@ -321,7 +321,7 @@ def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
 
 @operation("""\
   zkv-client kind key1                           key1, value
-  zkv-client kind tags --raw                     value, hash, deque, set, sorted set or queue
+  zkv-client kind tags --raw                     value, hash, deque, set, sorted set, stream or queue
 """)
 @key_argument
 @raw_option

@@ -1,0 +1,157 @@
+"""`zkv stream`: the commands that add, read, follow and trim the entries of a stream."""
+
+from __future__ import annotations
+
+import errno
+import sys
+from contextlib import suppress
+from typing import Any, Final
+
+import click
+
+from zkv.cli.commands.client.items import ItemCall, Row, command_group, count_option, flag, parameter, several
+from zkv.cli.common.client_context import type_option
+from zkv.cli.common.output import echo
+from zkv.errors import EntriesLost
+from zkv.text.key_lines import key_text
+
+_PIPE_CHECK_S: Final = 1.0
+"""How often a follower of a silent stream checks whether its output still has a reader."""
+_PAGE_ENTRIES: Final = 1024
+_NAMES: Final = ("id", "value")
+_STATUSES: Final = """\
+Exit status: 6 KEY holds something else; 7 entries were removed before `follow` read them. A missing KEY counts as
+empty. A VALUE of - is read from standard input.
+"""
+
+
+def _id_option(name: str, text: str) -> click.Parameter:
+    return click.Option([name], metavar="ID", help=text)
+
+
+def _add(stream: Any, call: ItemCall) -> None:
+    if call["id"] is not None and len(call["values"]) > 1:
+        raise click.UsageError("--id takes one VALUE: run the command once for each entry")
+    for entry_id in stream.add_many(call["values"], ids=None if call["id"] is None else [call["id"]]):
+        call.context.show(entry_id, key=call.key, ok=True, id=str(entry_id))
+
+
+def _print(call: ItemCall, entries: Any) -> None:
+    call.lines(_NAMES, ((str(entry.id), entry.value) for entry in entries))
+
+
+def _read(stream: Any, call: ItemCall) -> None:
+    """Print the entries that the stream has now, a page at a time."""
+    from zkv.client.streams.ids import packed_id
+
+    after, before, reverse = call["after"], call["before"], call["reverse"]
+    left, last = sys.maxsize if call["limit"] is None else call["limit"], packed_id(stream.last_id())
+    while page := stream.read(after, wanted := min(left, _PAGE_ENTRIES), before=before, reverse=reverse):
+        _print(call, page)
+        if len(page) < wanted or (not reverse and packed_id(page[-1].id) >= last):
+            return
+        left -= len(page)
+        after, before = (after, page[-1].id) if reverse else (page[-1].id, before)
+
+
+def _check_pipe() -> None:
+    """Raise BrokenPipeError if standard output is a pipe without a reader."""
+    import select
+
+    poller = select.poll()
+    with suppress(OSError, ValueError):  # it is not a file
+        poller.register(sys.stdout, 0)
+    if poller.poll(0):
+        raise BrokenPipeError(errno.EPIPE, "the output has been closed")
+
+
+def _follow(stream: Any, call: ItemCall) -> None:
+    from zkv.cli.common.signals import exit_on_signal
+
+    if sys.stdout is None:
+        raise click.UsageError("standard output is closed: redirect it to a pipe or a file")
+    if call["from_start"] and call["after"] is not None:
+        raise click.UsageError("--after and --from-start cannot be used together")
+    printed, count = call["after"], 0
+    with exit_on_signal(lambda: f"continue with --after {printed}" if printed else ""):
+        follower = stream.follow(call["after"], from_start=call["from_start"])
+        printed = follower.position
+        echo(f"following {key_text(call.key)} after {printed}; press Ctrl-C to stop", err=True)
+        try:
+            while count != call["limit"]:
+                if (entry := follower.poll(_PIPE_CHECK_S)) is None:
+                    _check_pipe()
+                else:
+                    _print(call, [entry])
+                    printed, count = entry.id, count + 1
+        except EntriesLost as error:
+            error.args = (f"{str(error).rpartition(': continue')[0]}: continue with --after {error.resume_after}",)
+            raise
+
+
+def _trim(stream: Any, call: ItemCall) -> None:
+    if call["maxlen"] is None and call["before"] is None:
+        raise click.UsageError("give --maxlen or --before: --maxlen 0 removes all entries")
+    call.done(removed=stream.trim(call["maxlen"], before=call["before"]))
+
+
+_AFTER: Final = _id_option("--after", "Print only the entries after this id.")
+_LIMIT: Final = count_option("--limit", "Exit after N entries.")
+_MAXLEN: Final = count_option("--maxlen", "Remove the entries beyond the newest N.")
+_MAX_AGE: Final = click.Option(
+    ["--max-age", "max_age_s"],
+    type=click.FloatRange(min=0.001),
+    metavar="SECONDS",
+    help="From now on, remove entries at this age.  [default: keep the stream's setting]",
+)
+_READ: Final = Row(
+    "read",
+    "Print the ids and values of the entries, oldest first.",
+    _read,
+    (
+        _AFTER,
+        _id_option("--before", "Print only the entries before this id."),
+        flag("reverse", "Newest first."),
+        _LIMIT,
+    ),
+)
+COMMAND: Final = command_group(
+    "stream",
+    "Add, read and follow the entries of a stream.",
+    Row(
+        "add",
+        "Add an entry for each VALUE, and print its id.",
+        _add,
+        (
+            several("value"),
+            parameter(type_option()),
+            _id_option("--id", "Use this id, such as 5-0 or '5-*', which must exceed the last."),
+            _MAXLEN,
+            _MAX_AGE,
+        ),
+    ),
+    Row(
+        "follow",
+        "Print new entries as they are added, until Ctrl-C.\n\nEach entry is printed once and in order, even if "
+        "servers fail. A line on stderr reports where the command starts, and after a signal, where it has stopped.",
+        _follow,
+        (_AFTER, flag("from_start", "Start with the oldest entry."), _LIMIT),
+    ),
+    _READ,
+    _READ._replace(name="list", summary="The same as read."),
+    Row(
+        "trim",
+        "Remove the oldest entries.",
+        _trim,
+        (_MAXLEN, _id_option("--before", "Remove the entries before this id.")),
+    ),
+    Row("length", "Print the number of entries.", lambda stream, call: call.number(length=len(stream))),
+    epilog="""\
+  zkv-client stream add chat hello --max-age 3600     1700000000000-0
+  zkv-client stream follow chat --after 1700000000000-0
+  zkv-client stream follow chat --from-start --json | jq .value
+  zkv-client stream read chat --reverse --limit 10
+  zkv-client stream trim chat --maxlen 1000
+""",
+    statuses=_STATUSES,
+)
