@@ -62,14 +62,14 @@ def _part_to_json(part: CollectionPart) -> dict[str, Any]:
 
 
 def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
-    is_stream = fields.get("collection") == KIND_NAMES[STREAM]
-    known = COLLECTION_FIELDS + STREAM_FIELDS * is_stream
-    if unknown := [name for name in fields if name not in known]:
-        raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {', '.join(known)}: remove it")
     name, items = fields.get("collection"), fields.get("items")
-    number, has_more = fields.get("part", 1), fields.get("more", False)
     if not isinstance(name, str) or name not in _KINDS:
         raise UsageError(f"the collection {short(name)} is unknown: use one of {', '.join(_KINDS)}, or a newer zkv")
+    is_stream = _KINDS[name] == STREAM
+    known = COLLECTION_FIELDS + STREAM_FIELDS * is_stream
+    if unknown := [field for field in fields if field not in known]:
+        raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {', '.join(known)}: remove it")
+    number, has_more = fields.get("part", 1), fields.get("more", False)
     if not isinstance(items, list) or not (items or is_stream):
         raise UsageError(f"items is {short(items)}: give an array with at least one item, or remove the line")
     if type(number) is not int or number < 1 or type(has_more) is not bool:

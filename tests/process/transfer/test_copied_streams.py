@@ -193,3 +193,8 @@ def test_large_redis_stream_that_changes_is_copied_without_a_gap(kept, first, kv
     summary = run("client", "import", url_of(source)).stdout
     numbers = [int(entry.value["n"]) for entry in kv.stream("s")]
     assert (numbers, "changed" in summary) == (list(range(first, max(600, numbers[-1]) + 1)), first > 1)
+
+
+def test_unknown_collection_is_named_before_its_fields(run):
+    line = json.dumps({"key": "s", "collection": "Stream", "last_id": "1-0", "items": []})
+    assert "'Stream' is unknown" in run("client", "import", "-", stdin=line, status=2).stderr
