@@ -288,6 +288,18 @@ def test_follower_that_paused_for_less_than_the_maximum_age_continues(kv, max_ag
     assert (kv.poll(follower, 1) == "next") == is_certain
 
 
+def test_follower_that_paused_learns_that_a_young_stream_was_deleted_and_forgotten(kv):
+    log = kv.stream(max_age_s=60)
+    log.add("read")
+    follower = kv.follow()
+    log.add("missed")
+    kv.bench.delete("P", C)
+    kv.bench.advance(1100)
+    kv.crowd()
+    log.add("next")
+    assert isinstance(kv.poll(follower, 1), EntriesLost)
+
+
 def test_stored_formats_do_not_change(kv):
     call(kv.bench, "stream.add", [(pack_id(1, 2), "a"), (pack_id(1, 3), "b")], 1, 0)
     store, now = kv.bench.node("P").state.storage.store, kv.bench.node("P").state.cluster_ms.to_bytes(8, "little")

@@ -238,6 +238,7 @@ class FollowerOperations:
             if page.is_exact:
                 raise self._lost(page, "they were trimmed or deleted before it read them")
             is_from_zero = position == ZERO_ID and self._seen is None  # it does not ask for streams that are forgotten
+            is_continuous = is_continuous and not self._has_vanished_early(page)
             if not (is_continuous or is_from_zero or self._was_caught_up_after(page.trimmed)):
                 raise self._lost(page, "the stream may have vanished since then, with entries that it has not read")
             self._position = page.trimmed
@@ -252,6 +253,12 @@ class FollowerOperations:
         before = self._seen.page
         passed = min(position, before.last)
         return page.last < passed or (page.origin not in (ZERO_ID, before.origin) and page.origin <= passed)
+
+    def _has_vanished_early(self, page: StreamPage) -> bool:
+        """Return whether a stream that has vanished since the last page was too young to expire."""
+        if self._seen is None or (before := self._seen.page).origin == ZERO_ID:
+            return False
+        return page.now_ms < unpack_id(before.last)[0] + before.max_age_ms
 
     def _was_caught_up_after(self, entry_id: bytes) -> bool:
         """Return whether the follower had all entries at a moment that was later than the time in an id."""
