@@ -324,8 +324,8 @@ def test_follower_notices_ids_that_go_back(kv):
 def test_copy_takes_the_state_of_its_original(kv):
     ids = [bytes(15) + bytes([number]) for number in range(10)]
     call(kv.bench, "stream.add", [(ids[5], "kept")], None, 0)
-    assert not any(call(kv.bench, "stream.restore", ids[last], ids[cut], 0) for last, cut in ((4, 3), (7, 5)))
-    assert call(kv.bench, "stream.restore", ids[7], ids[3], 0)
+    assert not any(call(kv.bench, "stream.restore", ids[last], ids[cut], True, 0) for last, cut in ((4, 3), (7, 5)))
+    assert call(kv.bench, "stream.restore", ids[7], ids[3], True, 0)
     assert (kv.stream().last_id(), kv.poll(kv.follow("0-2")).resume_after) == ("0-7", "0-3")
 
 
