@@ -32,6 +32,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "compare": [("speed/compare.py", 300)],
     "deployed": [("speed/deployed.py", 600)],
     "transactions": [("speed/transactions.py", 300)],
+    "waiting": [("speed/waiting.py", 600)],
     "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],
     "throughput": [("speed/throughput.py", 450)],

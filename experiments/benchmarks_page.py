@@ -27,6 +27,7 @@ USED: Final = (
     "deployed",
     "transactions",
     "collections",
+    "waiting",
     "celery",
     "throughput",
     "durability",
@@ -214,6 +215,34 @@ def collections() -> str:
     return "\n\n".join(parts)
 
 
+def waiting() -> str:
+    silent = [
+        [
+            line["case"],
+            *(number(line["percent"][name]) for name in ("client", "nodes")),
+            number(line["put_us"]["waiting"] / line["put_us"]["plain"]),
+        ]
+        for line in lines_of("waiting", part="silent")
+    ]
+    delivery = [
+        [
+            f"{side}, {line['case']:,}",
+            number(figures["delivery_ms"]),
+            number(figures["delivery_ms"] / figures["put_ms"]),
+            number(figures["requests"]) if figures["requests"] else "",
+            number(figures["per_s"]),
+        ]
+        for line in lines_of("waiting", part="delivery")
+        for side, figures in line["medians"].items()
+    ]
+    return "\n\n".join(
+        (
+            table(["silent, in one process", "client, % of a core", "three nodes, %", "time of a put, factor"], silent),
+            table(["store, followers", "add to delivery, ms", "in puts", "requests", "entries per second"], delivery),
+        )
+    )
+
+
 def celery() -> str:
     (speed,), (faults,) = (lines_of("celery", part=part) for part in ("speed", "faults"))
     rows = [
@@ -399,6 +428,7 @@ def page() -> str:
         deployed,
         transactions,
         collections,
+        waiting,
         celery,
         throughput,
         latency,
