@@ -1,6 +1,7 @@
 """All waits of a process share one long poll to each node, and `wait_any` and `wait_for_change` use it."""
 
 import asyncio
+import gc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -211,3 +212,10 @@ def test_client_in_a_new_event_loop_closes_its_old_connection_for_waits(cluster)
         connections.append(client._waiting[1])
     assert [connection._closed for connection in connections] == [True, False]
     asyncio.run(client.close())
+
+
+def test_watch_that_is_dropped_without_close_gives_up_its_waits(kv):
+    assert kv.watch("dropped").poll(0.01) is None
+    gc.collect()
+    assert not kv.wait_for_change("k", timeout_s=0.01)
+    assert waiting(kv)[0] == 0

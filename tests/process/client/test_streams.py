@@ -214,3 +214,24 @@ def test_async_followers_get_every_entry_although_their_waits_are_cancelled(clus
             return await asyncio.wait_for(asyncio.gather(*readers), WAIT_S)
 
     assert asyncio.run(main()) == [list(range(40))] * 10
+
+
+def test_follower_of_a_missing_stream_learns_of_one_that_came_and_went_between_its_calls(kv):
+    follower = kv.stream("s").follow()
+    kv.stream("s").add("lost")
+    kv.delete("s")
+    with pytest.raises(EntriesLost):
+        follower.poll(0.2)
+
+
+def test_close_ends_the_wait_of_another_task(cluster, kv):
+    async def main():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace) as client:
+            follower = await client.stream("s").follow()
+            waiting = asyncio.ensure_future(anext(follower, "ended"))
+            while not follower._pending:
+                await asyncio.sleep(0.01)
+            await follower.close()
+            return await asyncio.wait_for(waiting, 60)
+
+    assert asyncio.run(main()) == "ended"

@@ -8,8 +8,9 @@ silent. A shard in doubt goes into *backoff*, and gets an ordinary WATCH, as do 
 
 from __future__ import annotations
 
+import sys
 from collections import deque
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
@@ -98,6 +99,12 @@ class WatchPolls:
         self._quiet: set[int] = set()
         """The primaries whose last reply had no events."""
         self._closed = False
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Give up the shared waits of a watch that was not closed, which would count against the limit for long."""
+        for poll in () if is_finalizing() else vars(self).get("_polls", {}).values():
+            if poll.is_shared:
+                poll.pending.connection.give_up_soon(poll.pending)
 
     def _close_steps(self) -> Generator[Step, Any, None]:
         self._delivered_up_to = self._reached()

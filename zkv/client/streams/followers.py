@@ -24,6 +24,7 @@ from zkv.client.plans import (
     Blocking,
     Cancel,
     FetchMap,
+    Invoke,
     Pause,
     Procedure,
     Step,
@@ -183,10 +184,12 @@ class FollowerOperations:
     def _fill_steps(self, until_s: float) -> Procedure[None]:
         """Fetch pages until there is an entry, through any outage. Try once even if `until_s` has passed."""
         backoff_s = BACKOFF_S
+        # A missing stream has the version 0 even if it has existed since the last call, so only a read can tell.
+        must_read = self._seen is not None and not self._seen.version
         while not (self._ready or self._closed):
             try:
-                yield from self._fetch_steps(until_s - now_s())
-                backoff_s = BACKOFF_S
+                yield from self._fetch_steps(until_s - now_s(), must_read=must_read)
+                backoff_s, must_read = BACKOFF_S, False
             except (Unavailable, TimedOut):
                 self._is_in_doubt = True
                 yield Pause(max(0.0, min(backoff_s, until_s - now_s())))
@@ -194,15 +197,16 @@ class FollowerOperations:
             if now_s() >= until_s:
                 return
 
-    def _fetch_steps(self, left_s: float) -> Procedure[None]:
+    def _fetch_steps(self, left_s: float, *, must_read: bool) -> Procedure[None]:
         """Wait for the next page, or read it if waiting cannot tell."""
         seen, call = self._seen, ("stream.read", self._position, None, BRIEF_ITEMS, False)
         is_continuous = False
         if seen is not None:
             self._max_age_ms = seen.page.max_age_ms or self._max_age_ms
             is_continuous = not seen.page.has_more and now_s() - seen.confirmed_s < max(GAP_S, self._max_age_ms / 1000)
-        # A missing stream has the version 0 even if it has existed meanwhile, so after a gap only a read can tell.
-        if seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
+        if must_read:
+            is_continuous &= not self._is_in_doubt
+        elif seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
             change = yield from self._wait_steps(version, call, min(left_s, WAIT_S))
             if self._closed:
@@ -217,7 +221,7 @@ class FollowerOperations:
         plan = versioned_call_plan(self._key, call)
         plan.timeout_s = None if seen is None and left_s == inf else READ_S
         result, version = yield plan
-        self._accept(StreamPage(*result), version, now_s(), is_continuous=False)
+        self._accept(StreamPage(*result), version, now_s(), is_continuous and must_read)
 
     def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
         return self._owner._await_change(self._key, version, call, wait_s)
@@ -275,7 +279,28 @@ class FollowerOperations:
         return error
 
 
-class Follower(FollowerOperations, Blocking):
+class _ClosableFollower(FollowerOperations):
+    """A follower whose wait `close` can end from another thread or task."""
+
+    def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
+        shard_map = yield FetchMap(None)
+        plan = change_plan(cast("ClientIdentity", self._owner), self._key, len(shard_map.shards), version, call, wait_s)
+        pending = yield Begin(plan)
+        try:
+            self._pending = [pending]
+            while not (pending.done or self._closed):
+                yield self._step_that_awaits(pending)
+        finally:
+            self._pending = []
+            if not pending.done:
+                pending.connection.give_up((pending,))
+        return None if self._closed else plan.finish(pending.call, shard_map)
+
+    def _step_that_awaits(self, pending: Any) -> Step:
+        return WaitAny([pending], WAIT_S)
+
+
+class Follower(_ClosableFollower, Blocking):
     """The entries of a stream as they are added. It is a blocking iterator and a context manager.
 
     It runs in the thread that asks for entries, and only one thread may do so at a time. Any thread may close it.
@@ -285,21 +310,6 @@ class Follower(FollowerOperations, Blocking):
     ...     next(follower).value
     'hello'
     """
-
-    def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
-        """Wait in a way that `close` can end, because a thread cannot be cancelled."""
-        shard_map = yield FetchMap(None)
-        plan = change_plan(cast("ClientIdentity", self._owner), self._key, len(shard_map.shards), version, call, wait_s)
-        pending = yield Begin(plan)
-        try:
-            self._pending = [pending]
-            while not (pending.done or self._closed):
-                yield WaitAny([pending], WAIT_S)
-        finally:
-            self._pending = []
-            if not pending.done:
-                pending.connection.give_up((pending,))
-        return None if self._closed else plan.finish(pending.call, shard_map)
 
     def __iter__(self) -> Self:
         return self
@@ -316,11 +326,14 @@ class Follower(FollowerOperations, Blocking):
         self.close()
 
 
-class AsyncFollower(FollowerOperations, Awaiting):
+class AsyncFollower(_ClosableFollower, Awaiting):
     """A `Follower` for `async for`. It starts when it is entered or awaited, or else when it is asked for an entry.
 
-    To end a wait for an entry, cancel its task. That loses no entry.
+    Cancelling a task that waits for an entry loses none.
     """
+
+    def _step_that_awaits(self, pending: Any) -> Step:
+        return Invoke(lambda: pending.call.waiter)  # faster than `WaitAny`, whose timer the call does not need
 
     def __aiter__(self) -> Self:
         return self
@@ -338,7 +351,7 @@ class AsyncFollower(FollowerOperations, Awaiting):
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        self._closed = True
+        await self.close()
 
 
 bind_operations(Follower, lambda follower, plan: follower._owner._run(plan))

@@ -185,8 +185,14 @@ class AsyncConnection(BaseConnection):
         """Abandon these calls, and wake every coroutine that waits for them."""
         for pending_call in pending:
             self._abandon(pending_call.call)
-            if not pending_call.call.waiter.get_loop().is_closed():
-                pending_call.call.waiter.cancel()
+            waiter = pending_call.call.waiter
+            if not (waiter.done() or waiter.get_loop().is_closed()):
+                waiter.set_result(None)
+
+    def give_up_soon(self, pending_call: AsyncPendingCall) -> None:
+        """Like `give_up`, but safe in a finalizer."""
+        if not (pending_call.done or self.notice_fork() or self._loop.is_closed()):
+            self._loop.call_soon_threadsafe(self.give_up, (pending_call,))
 
     async def release_results(self, user: ConnectionUser) -> None:
         """If `user` is the last user, release the results of finished writes and wait briefly for the confirmations."""

@@ -328,6 +328,11 @@ class Connection(BaseConnection):
         if self._polling:
             self._wake_leader()
 
+    def give_up_soon(self, pending_call: PendingCall) -> None:
+        """Like `give_up`, but safe in a finalizer. The next step removes the call."""
+        pending_call.abandoned = True
+        self._inbox.append(pending_call)
+
     def _check_admission(self) -> None:
         """Raise UsageError if too many calls are in flight."""
         assert not self.is_reentered(), "a reentrant call must use another connection"
