@@ -7,6 +7,7 @@
 - `crews`: runs clients that are killed, paused and interrupted during their transactions.
 - `bank`, `teller`, `bank_check`: the crew that runs transactions on plain keys, and its checks.
 - `datatypes`: the crew that uses ranges, collections and a work queue, and its checks.
+- `streams`: the worker that writes and follows streams, and its check.
 - `recorder`: writes every operation to files.
 - `check`: finds violations in those files.
 - `outages`: measures how long each kind of fault made clients wait.

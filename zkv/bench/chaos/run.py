@@ -12,6 +12,7 @@ Every operation is recorded with its start and end times, and the history is che
 - Single keys are linearizable, acknowledged writes are never lost, and each write takes effect once.
 - Scans and dumps include every key that exists throughout.
 - Watches deliver every event once and in order, also when they are resumed.
+- Followers get every entry of a stream once and in order, including those that transactions add.
 - Entries expire on time, and no two clients hold a lock at once.
 - Transactions are strictly serializable, keep the total of the accounts, and leave no key locked.
 - Ranges and collections behave like a sequential model, and each job is completed exactly once.
@@ -42,6 +43,7 @@ from zkv.bench.chaos.outages import Fault, outages
 from zkv.bench.chaos.processes import TIMEOUT_S, WorkerJob, WorkerPool, WorkerReport
 from zkv.bench.chaos.recorder import Recorder, RecordingClient
 from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
+from zkv.bench.chaos.streams.worker import ADDED, DELIVERED, StreamWorker
 from zkv.bench.chaos.watch import WatchWorker
 from zkv.checkers.violations import Violation
 from zkv.core.settings import SECRET_ENV
@@ -205,6 +207,7 @@ class ChaosTest:
             (Dumper, job("dumper", "main")),
             (Loader, job("cache", "cache", 0.1)),
             (BulkLoader, job("bulk", "main")),
+            (StreamWorker, job("streams", "main", 0.05)),
         ]
         watching = [(WatchWorker, job("watcher", "main")), (WatchWorker, job("cache-watcher", "cache"))]
         for kind, plan in [*watching, *busy]:
@@ -301,6 +304,7 @@ class ChaosTest:
             "checked": checked,
             "bank": bank,
             "warehouse": warehouse,
+            "streams": {"added": self.counts[ADDED], "delivered": self.counts[DELIVERED]},
             "calls": _counts(self.counts, "call: "),
             "events": _counts(self.counts, "event: "),
             "counts": _counts(self.counts),

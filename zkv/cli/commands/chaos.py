@@ -150,6 +150,8 @@ def format_report(figures: Mapping[str, Any]) -> str:
         "",
         *_warehouse_lines(figures["warehouse"]),
         "",
+        "{added:,} entries added to streams, {delivered:,} deliveries to followers".format(**figures["streams"]),
+        "",
         _outage_table(figures["outages"]),
         "",
         "Client wait per fault: the longest small call during the fault or the following second. Only faults that",
