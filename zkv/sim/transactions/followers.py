@@ -12,9 +12,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from itertools import count
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from zkv.checkers.violations import Violation
+from zkv.client.collections.base import CollectionOwner
 from zkv.client.plans import Pause, Procedure
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.streams.ids import StreamEntry, id_text, packed_id
@@ -36,6 +37,8 @@ READER_PAUSES_S: Final = (0.002, 0.05, 0.4)
 MAXLENS: Final = (3, 6, 20)
 """None is less than a call adds, because an entry that its own call trims is never written."""
 PREFIX: Final = "entry"
+_OWNER: Final = cast("CollectionOwner", CLIENT)
+"""It lacks `_run`, because the simulator runs the plans."""
 
 
 class _Entry(NamedTuple):
@@ -177,7 +180,7 @@ class StreamFollowers:
 
     def _read(self, reader: _Reader) -> Procedure[None]:
         rng, key = self._rng, reader.stream.key
-        follower = FollowerOperations(CLIENT, key, None, from_start=rng.random() < 0.5)
+        follower = FollowerOperations(_OWNER, key, None, from_start=rng.random() < 0.5)
         poll_s, slowness = rng.choice(POLLS_S), rng.choice((0.0, 0.0, 0.3))
         while reader.position is None:
             try:
@@ -190,7 +193,7 @@ class StreamFollowers:
                 entry = yield from follower._next_steps(reader.client.now_ms() / 1000 + poll_s)
             except EntriesLost as error:
                 self._check_loss(reader, error)
-                follower = FollowerOperations(CLIENT, key, reader.position, from_start=False)
+                follower = FollowerOperations(_OWNER, key, reader.position, from_start=False)
                 continue
             except ZkvError as error:
                 raise Violation("unexpected-error", f"a follower of {key!r} raised {error!r}") from error
@@ -200,7 +203,7 @@ class StreamFollowers:
                 yield Pause(rng.choice(READER_PAUSES_S))
             if rng.random() < 0.05:
                 self._sim.counters["followers resumed"] += 1
-                follower = FollowerOperations(CLIENT, key, packed_id(follower.position), from_start=False)
+                follower = FollowerOperations(_OWNER, key, packed_id(follower.position), from_start=False)
 
     def _unread(self, reader: _Reader) -> list[_Entry]:
         return self._committed(reader.stream, reader.position or b"")
