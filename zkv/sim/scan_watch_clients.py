@@ -162,6 +162,9 @@ def start_watchers(sim: SimCluster, client: ClientProcess) -> list[Watcher]:
 class Watcher:
     """Watches a prefix in all shards until the run finishes."""
 
+    may_idle = True
+    """Whether it uses idle long polls in some runs. The production watch never does so after a doubt."""
+
     def __init__(self, sim: SimCluster, client: ClientProcess, prefix: str = "") -> None:
         self.sim = sim
         self.client = client
@@ -194,7 +197,7 @@ class Watcher:
         call: Call = self.client.submit(
             operations.WATCH, prefixes, None, POLL_MS, ([], on_events), operands=tokens, shards=shards
         )
-        if self.sim.seed % 7 > 4:
+        if self.may_idle and self.sim.seed % 7 > 4:
             call.ack = wire.WATCH_IDLE_POLL
 
     def _continue(self, shards: list[int], last: Call) -> None:
@@ -236,6 +239,8 @@ class Watcher:
 
 class SharingWatcher(Watcher):
     """Uses shared waits, and like the production watch an ordinary request after any doubt (SAFETY 55)."""
+
+    may_idle = False
 
     def __init__(self, sim: SimCluster, client: ClientProcess, prefix: str) -> None:
         self._waits: dict[Call, None] = {}
