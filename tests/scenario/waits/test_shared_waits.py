@@ -23,6 +23,7 @@ from zkv.core.client.waits.waits import DOUBT_MS, POLL_TIMEOUT_MS
 from zkv.core.node.serving.watch import WAIT_MS
 from zkv.core.node.waits import subscriptions
 from zkv.core.protocol import wire
+from zkv.core.protocol.streams import ZERO_ID, StreamPage
 
 PUSH = "deque.push", [1], False, None
 MARKS_MS = 3 * WAIT_MS
@@ -48,6 +49,19 @@ def test_rule_55_write_after_the_read_ends_every_kind_of_wait(is_early):
     bench.heal()
     assert list(map(outcome, waits)) == [version_of(bench), ["new"], True]
     assert interests(bench) == 0
+
+
+def test_rule_55_stream_that_comes_and_goes_before_the_registration_ends_the_wait():
+    bench = waiting_cluster()
+    held = bench.hold("a", "P", "REQUEST")
+    behind = await_change(bench, C, call=["stream.read", ZERO_ID, None, 1, False])
+    (last,) = call(bench, "stream.add", [(b"", 1)], None, 0)
+    call(bench, "stream.clear")
+    bench.heal(held)
+    assert StreamPage(*wire.unpack(behind.columns()[1][0].packed)).trimmed == last
+    caught_up = await_change(bench, C, version=0, call=["stream.read", last, None, 1, False])
+    bench.advance(100)
+    assert outcome(caught_up) == WAITING
 
 
 def test_rule_55_results_and_events_wait_for_the_commit():

@@ -184,12 +184,10 @@ class FollowerOperations:
     def _fill_steps(self, until_s: float) -> Procedure[None]:
         """Fetch pages until there is an entry, through any outage. Try once even if `until_s` has passed."""
         backoff_s = BACKOFF_S
-        # A missing stream has the version 0 even if it has existed since the last call, so only a read can tell.
-        must_read = self._seen is not None and not self._seen.version
         while not (self._ready or self._closed):
             try:
-                yield from self._fetch_steps(until_s - now_s(), must_read=must_read)
-                backoff_s, must_read = BACKOFF_S, False
+                yield from self._fetch_steps(until_s - now_s())
+                backoff_s = BACKOFF_S
             except (Unavailable, TimedOut):
                 self._is_in_doubt = True
                 yield Pause(max(0.0, min(backoff_s, until_s - now_s())))
@@ -197,16 +195,15 @@ class FollowerOperations:
             if now_s() >= until_s:
                 return
 
-    def _fetch_steps(self, left_s: float, *, must_read: bool) -> Procedure[None]:
+    def _fetch_steps(self, left_s: float) -> Procedure[None]:
         """Wait for the next page, or read it if waiting cannot tell."""
         seen, call = self._seen, ("stream.read", self._position, None, BRIEF_ITEMS, False)
         is_continuous = False
         if seen is not None:
             self._max_age_ms = seen.page.max_age_ms or self._max_age_ms
             is_continuous = not seen.page.has_more and now_s() - seen.confirmed_s < max(GAP_S, self._max_age_ms / 1000)
-        if must_read:
-            is_continuous &= not self._is_in_doubt
-        elif seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
+        was_missing = seen is not None and not seen.version and not self._is_in_doubt
+        if seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
             change = yield from self._wait_steps(version, call, min(left_s, WAIT_S))
             if self._closed:
@@ -217,11 +214,12 @@ class FollowerOperations:
             if change is not None and change.is_known:
                 self._accept(StreamPage(*change.result), change.version, change.observed_s, is_continuous)
                 return
+            was_missing &= change is None
         self._is_in_doubt = True
         plan = versioned_call_plan(self._key, call)
         plan.timeout_s = None if seen is None and left_s == inf else READ_S
         result, version = yield plan
-        self._accept(StreamPage(*result), version, now_s(), is_continuous and must_read)
+        self._accept(StreamPage(*result), version, now_s(), is_continuous and was_missing)
 
     def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
         return self._owner._await_change(self._key, version, call, wait_s)

@@ -147,8 +147,9 @@ class StreamOperations(CollectionOperations):
         """Return the first result of a read that has an entry, or the last one before `until_s`."""
         result, version = yield versioned_call_plan(self._key, call)
         while not StreamPage(*result).ids and (left_s := until_s - now_s()) > 0:
-            change = yield from self._owner._await_change(self._key, version, call, min(left_s, _WAIT_S))
-            if change is not None and change.is_known:
+            evaluated = call if version else None  # for a missing stream, the call would report vanished entries
+            change = yield from self._owner._await_change(self._key, version, evaluated, min(left_s, _WAIT_S))
+            if change is not None and change.is_known and evaluated:
                 result, version = change.result, change.version
             elif change is not None:
                 result, version = yield versioned_call_plan(self._key, call)

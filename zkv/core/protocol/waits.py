@@ -19,7 +19,10 @@ from zkv.core.settings import MAX_KEY_BYTES
 ITEM: Final = 0
 """`[id, ITEM, key]` fires with True when it is the client's turn to pop from the collection."""
 KEY: Final = 1
-"""`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`."""
+"""`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`.
+
+A read of a missing stream also fires if a stream has ended after the id from which it reads.
+"""
 PREFIX: Final = 2
 """`[id, PREFIX, prefix, shards, tokens]` fires with `[[shard, token, events or None], …]`, as a WATCH would reply."""
 FULL: Final = False
@@ -72,7 +75,8 @@ def read_poll(packed: Any, shards: int) -> Poll:
 
 
 def _read_interest(row: Any, shards: int) -> list[Any]:
-    name, kind, key, *details = row if type(row) is list else [None] * 3
+    fields: list[Any] = row if type(row) is list else []
+    name, kind, key, *details = fields
     if type(name) is not int or type(key) not in (str, bytes) or len(key) > MAX_KEY_BYTES or is_internal(key):
         raise Malformed("invalid interest: expected an id, a kind, and a key that is not internal")
     types = list(map(type, details))

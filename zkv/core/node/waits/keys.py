@@ -11,6 +11,7 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.node.serving.watch import Watches
 from zkv.core.node.storage.locks import Key
+from zkv.core.node.streams import ended
 from zkv.core.node.transactions.staging import Failed, Staging
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.node.waits.interests import UNCOMMITTED, Interest, Subscription
@@ -51,6 +52,16 @@ class KeyInterests:
             self.results[key, version, call] = self._evaluate(shard, key, call)
         return None if (packed := self.results[key, version, call]) is None else (version, packed)
 
+    def has_changed(self, shard: int, key: Key, version: int, call: bytes | None) -> bool:
+        """Return whether a key has changed. A stream that came and went has the version 0 again, but a later end."""
+        store = self.state.storage.store
+        if version != store.version(shard, key):
+            return True
+        if version or call is None:
+            return False
+        verb, *arguments = read_call(call)
+        return bool(verb == "stream.read" and ended.end_of(store, shard, key)[0] > arguments[0])
+
     def _evaluate(self, shard: int, key: Key, call: bytes) -> bytes | None:
         steps = self._steps
         cluster_ms = self.state.cluster_ms
@@ -81,7 +92,7 @@ class KeyInterest(Interest):
         self.changed_ms = index.state.now_ms
         # A version from a later epoch shows that this node has been replaced, or restored from a backup.
         self.is_lost = wire.epoch_of(version) > index.state.map.shards[shard].epoch
-        if self.is_lost or version != index.state.storage.store.version(shard, key):
+        if self.is_lost or index.has_changed(shard, key, version, self._call):
             subscription.wake(self)
         else:
             index.by_key.setdefault(key, {})[self] = None
