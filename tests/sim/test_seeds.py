@@ -28,17 +28,17 @@ from zkv.sim.__main__ import (
 )
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 
-SEEDS = (*range(1, 18), 19, 21, 46, 55, 62)
+SEEDS = (*range(1, 18), 19, 46, 91, 98, 110)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (1002, 1008, 1033, 1039, 1042)
+DUMP_SEEDS = (4, 9, 11, 16, 19)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
-DISK_SEEDS = (1001, 1002, 1003, 1004, 1009)
+DISK_SEEDS = (1, 2, 3, 4, 6)
 """Seeds that cover `DISK_COUNTERS`."""
 DISK_RULES = (34, 35, 36, 37, 41)
 """The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
-TRANSACTION_SEEDS = (300, 302, 303, 306, 307, 1000)
+TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 55))
 DUMP_RULES = (49,)
