@@ -106,7 +106,7 @@ def in_threads(cluster: LocalCluster, other: LocalCluster) -> Iterator[tuple[Cal
 
 
 def silent(rounds: int) -> None:
-    cases = {
+    cases: dict[str, Callable[..., Any]] = {
         f"{STREAMS:,} followers of streams": partial(in_tasks, "streams"),
         f"{WATCHES:,} watches in tasks": partial(in_tasks, "watches"),
         f"{WATCHES:,} watches in threads": in_threads,
