@@ -166,7 +166,7 @@ def updated(page: str) -> str:
     def table(found: re.Match[str]) -> str:
         described = {row[1].rstrip("*"): row[-1] for row in cells(found["rows"])}
         rows = [(*row, described.get(str(row[1]).rstrip("*"), "")) for row in tables[found["name"]]]
-        return found[1] + "".join(f"| {' | '.join(map(str, row))} |\n" for row in rows)
+        return found[1] + "".join(f"|{'|'.join(map(str, row))}|\n" for row in rows)
 
     return TABLE.sub(table, page)
 

@@ -10,7 +10,7 @@ import ast
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from zkv import (
@@ -115,6 +115,10 @@ OPTIONS: Final = """\
 [`ZkvError`](#errors).
 """
 
+ONE_KEY: Final = "Each of these methods also takes the keyword argument `timeout_s`, and each that writes takes `ack`."
+
+MANY_KEYS: Final = "Each of these methods also takes the keyword argument `timeout_s`."
+
 OPTIONS_NOT_IN_GUIDE: Final = ("subscribe", "secret", "on_call")
 
 CODECS: Final = """\
@@ -146,9 +150,14 @@ def to_markdown() -> str:
     others = [name for name in _public(Client) if name not in {*single_key, *multi_key, "locate"}]
     client = [
         *_class(Client, _prose(_introduction(Client))[:1], _options(ClientBase)),
-        *_methods(Client, single_key, "One key"),
-        *_methods(Client, [name for name in multi_key if name != "locate"], "Many keys"),
-        *_methods(Client, [*others, "locate"], "More"),
+        "### One key",
+        ONE_KEY,
+        *_methods(Client, single_key, shared=("timeout_s", "ack")),
+        "### Many keys",
+        MANY_KEYS,
+        *_methods(Client, [name for name in multi_key if name != "locate"], shared=("timeout_s",)),
+        "### More",
+        *_methods(Client, [*others, "locate"]),
     ]
     sections = {
         "Client": client,
@@ -255,25 +264,28 @@ def _public(cls: type) -> list[str]:
     return [name for _, _, name in sorted(found)]
 
 
-def _methods(cls: type, names: list[str], title: str = "") -> Section:
-    """Format methods and properties as a list, with the first paragraph of each docstring."""
+def _methods(cls: type, names: list[str], shared: Collection[str] = ()) -> Section:
+    """Format methods and properties as a list, with the first paragraph of each docstring.
+
+    The signatures omit the `shared` parameters, which the text above the list names.
+    """
     items = []
     for name in names:
         thing = getattr(cls, name)
         if isinstance(thing, property):
             signature = f"{name}: {thing.fget.__annotations__['return']}"
         else:
-            signature = f"{_signature(name, inspect.signature(thing))} -> {_result_type(cls, name)}"
+            signature = f"{_signature(name, inspect.signature(thing), shared)} -> {_result_type(cls, name)}"
         items.append(f"- `{signature}`\\\n  {' '.join(_doc(thing)[0].split())}")
-    return [f"### {title}" if title else "", "\n".join(items)]
+    return ["\n".join(items)]
 
 
-def _signature(name: str, signature: inspect.Signature) -> str:
+def _signature(name: str, signature: inspect.Signature, omitted: Collection[str] = ()) -> str:
     """Format a call without `self` and annotations. A default that is a bare object() means "not given"."""
     parameters = [
         parameter.replace(annotation=parameter.empty)
         for parameter in signature.parameters.values()
-        if parameter.name != "self"
+        if parameter.name not in ("self", *omitted)
     ]
     return name + re.sub(r"<object object at \w+>", "...", str(inspect.Signature(parameters)))
 

@@ -41,7 +41,8 @@ A flag takes precedence over its environment variable. Sizes are in bytes, or ha
 
 ## The cluster
 
-Flags of `zkv manager`, which stores these settings and sends them to each node.
+Flags of `zkv manager`, which stores these settings and sends them to each node. Each has a variable of the same name,
+such as `ZKV_DEAD_MS` for `--dead-ms`, unless the table shows another.
 
 {cluster}
 
@@ -51,7 +52,8 @@ Flags of `zkv manager`, which stores these settings and sends them to each node.
 
 ## A node
 
-`zkv node` also takes `--secret` and `--insecure`.
+`zkv node` also takes `--secret` and `--insecure`. Each flag has a variable such as `ZKV_NODE_DATA_DIR` for
+`--data-dir`, unless the table shows another.
 
 {node}
 
@@ -83,9 +85,9 @@ def to_markdown() -> str:
     """Return the text of docs/reference/settings.md."""
     page = PAGE.format(
         start=_table("flag|description", _start_rows()),
-        cluster=_settings_table(ClusterSettings),
+        cluster=_settings_table(ClusterSettings, prefix="ZKV_"),
         manager=_settings_table(ManagerConfig),
-        node=_settings_table(NodeConfig, skip=("secret", "insecure")),
+        node=_settings_table(NodeConfig, prefix="ZKV_NODE_", skip=("secret", "insecure")),
         constraints="\n".join(f"- `{constraint.text}`" for constraint in CONSTRAINTS),
         statuses=_table("status|meaning", re.findall(r"(?m)^ +(\d+) +(.*)", options.__doc__ or "")),
         limits=_table(
@@ -111,9 +113,15 @@ def _start_rows() -> Iterator[tuple[str, str]]:
             yield _names(" / ".join([option.opts[0], *option.secondary_opts]), option.envvar), str(option.help)
 
 
-def _settings_table(cls: type, skip: Collection[str] = ()) -> str:
-    shown = [setting for setting in settings_of(cls) if setting.name not in (*skip, *FOR_THE_LAUNCHER)]
-    rows = ((_names(setting.flag, setting.env), _default(setting), _range(setting), setting.help) for setting in shown)
+def _settings_table(cls: type, prefix: str | None = None, skip: Collection[str] = ()) -> str:
+    """Format the settings of a class. With `prefix`, omit the variables that consist of it and the flag's name."""
+    rows = []
+    for setting in settings_of(cls):
+        if setting.name not in (*skip, *FOR_THE_LAUNCHER):
+            assert setting.env or prefix is None, f"the page says that {setting.flag} has a variable"
+            is_regular = prefix and setting.env == prefix + setting.flag.removeprefix("--").replace("-", "_").upper()
+            names = _names(setting.flag, None if is_regular else setting.env)
+            rows.append((names, _default(setting), _range(setting), setting.help))
     return _table("flag|default|range|description", rows)
 
 

@@ -85,8 +85,8 @@ def with_range(values: Sequence[float]) -> str:
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Return a Markdown table in which all columns but the first are aligned to the right."""
-    lines = ["| " + " | ".join(map(str, row)) + " |" for row in (head, *rows)]
-    return "\n".join([lines[0], "|---|" + "--:|" * (len(head) - 1), *lines[1:]])
+    lines = [f"|{'|'.join(map(str, row))}|" for row in (head, *rows)]
+    return "\n".join([lines[0], "|-|" + "-:|" * (len(head) - 1), *lines[1:]])
 
 
 def lines_of(experiment: str, **where: object) -> list[Line]:
@@ -270,13 +270,15 @@ def throughput() -> str:
     lines = recorded("throughput")
     counts = sorted({line["replicas"] for line in lines})
     clients = {"batched": "`mput` and `mget`", "pipelined": "pipelines", "asyncio": "256 coroutines"}
-    rows, verdicts = [], []
+    rows = []
+    verdicts: dict[str, list[str]] = {}
     for client, name in clients.items():
         rates = {line["replicas"]: line["ops_per_s"]["zkv"] for line in lines if line["client"] == client}
         rows.append([name, *(with_range(rates[count]) for count in counts)])
-        verdicts.append(f"- With {name}, {verdict(rates)}.")
+        verdicts.setdefault(verdict(rates), []).append(f"with {name}")
     head = ["operations/s", *(f"{count} replica{'s' * (count > 1)}" for count in counts)]
-    return f"{table(head, rows)}\n\nAfter {lines[-1]['runs']} rounds:\n\n" + "\n".join(verdicts)
+    found = "; ".join(f"{text} ({', '.join(names)})" for text, names in verdicts.items())
+    return f"{table(head, rows)}\n\n" + fill(f"After {lines[-1]['runs']} rounds, {found}.", 120)
 
 
 def latency() -> str:

@@ -169,7 +169,7 @@ def test_every_row_has_a_description() -> None:
 
 
 def test_update_corrects_a_constant_and_keeps_its_description() -> None:
-    stale = TEXT.replace(f"| protocol | 1 | {wire.PROTOCOL} |", "| protocol | 1 | 0 |")
+    stale = TEXT.replace(f"|protocol|1|{wire.PROTOCOL}|", "|protocol|1|0|")
     assert stale != TEXT
     assert updated(stale) == TEXT
 

@@ -1,5 +1,6 @@
 """The pages in docs/reference/ are current, short, and lack nothing that zkv exports."""
 
+import inspect
 import re
 from pathlib import Path
 
@@ -53,7 +54,8 @@ def test_every_link_within_the_page_has_a_target():
 
 def test_signatures_show_what_calls_return():
     page = reference.to_markdown()
-    assert "`exists(key, *, timeout_s=None) -> bool`" in page
+    assert "`locate(key, *, timeout_s=None) -> str`" in page
+    assert "`exists(key) -> bool`" in page
     assert re.search(r"`put\(.*\) -> PutResult \| None`", page)
     assert not re.search(r"(One|Many|Generator|Coroutine)\[", page)
 
@@ -67,3 +69,10 @@ def test_settings_page_has_all_flags_of_start_and_all_exit_statuses():
     ] == []
     statuses = {value for name, value in vars(options).items() if name.startswith("EXIT_")}
     assert statuses <= set(map(int, re.findall(r"(?m)^\|(\d+)\|", page)))
+
+
+def test_methods_take_the_arguments_that_their_section_names_once():
+    one_key, many_keys = (re.findall(r"(?m)^- `(\w+)", part) for part in section_of("Client").split("\n### ")[1:3])
+    parameters = {name: inspect.signature(getattr(zkv.Client, name)).parameters for name in one_key + many_keys}
+    assert all("timeout_s" in names for names in parameters.values())
+    assert [name for name in one_key if "ack" not in parameters[name]] == ["get", "entry", "exists", "kind", "ttl"]

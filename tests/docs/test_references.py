@@ -106,7 +106,8 @@ def test_every_rule_has_counterexample_code_and_test() -> None:
 
 
 def test_every_directed_schedule_is_indexed() -> None:
-    assert re.findall(r"^(\d+)\. \*Rules? ", SAFETY, re.MULTILINE) == [*INDEX["schedule"]]
+    described = prose(ROOT / "tests/scenario/schedules/test_schedules.py")
+    assert re.findall(r"^(\d+)\. Rules? ", described, re.MULTILINE) == [*INDEX["schedule"]]
 
 
 def test_every_rule_that_is_cited_is_there() -> None:

@@ -36,7 +36,7 @@ def test_short_run_reads_correct_data_and_yields_a_section(tmp_path, monkeypatch
     for name, side in sides.items():
         assert side["errors"] == []
         assert 0 < side["hit_rate"] < 1
-        assert f"| {name} | {side['hit_rate']:.1%} |" in section
+        assert f"|{name}|{side['hit_rate']:.1%}|" in section
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ class CollectionInfo(NamedTuple):
     """
 
     kind: str
-    """One of "hash", "deque", "set", "sorted set" and "queue"."""
+    """One of "hash", "deque", "set", "sorted set", "stream" and "queue"."""
     length: int
 
 

@@ -1,4 +1,27 @@
-"""Scripted tests of the schedules that random exploration missed, as listed at the end of docs/internals/safety.md."""
+"""Script eight schedules that random faults rarely produce. docs/internals/safety.md cites them by number.
+
+The letters are those of its counterexamples.
+
+1. Rule 6: B knows a newer epoch and refuses the entry of s in batch 1, but that acknowledgement is lost. Batch 2
+   concerns only t, and its cumulative acknowledgement covers batch 1. Unless it repeats the refusal, P treats the entry
+   as committed, and B takes over without it.
+2. Rule 15 (b): The learner L last granted P a lease long ago. P gives B a read lease, and then reports L as
+   backfilled. The set becomes {P, B, L}, and then {L} when P dies and B is cut off. Counting from its last grant
+   alone, L would serve while B still answers reads.
+3. Rule 1: The set shrinks from {P, B} to {P}, and no activation is reported. L is backfilled afterwards, so it has
+   never seen a map that lists B. P dies and L takes over. Only the wait list tells L that B may still hold a lease.
+4. Rule 15 (a): B was removed from s but is the primary of t, so N keeps granting it leases. If N counted its wait from
+   those grants, it would never serve s.
+5. Rule 22: P is not yet active, because B holds a read lease. If P backfilled and reported L now and then died, L would
+   take over without knowing of B's lease.
+6. Rule 22: If a backfill were complete only when every batch sent is acknowledged, it would never complete under
+   steady load.
+7. Rule 19: The first attempt of x is delayed. The second succeeds at N, and the session is later forgotten. P becomes
+   primary again, the first attempt arrives, and P would execute the write a second time.
+8. Rules 16 and 17: A key is written, and its primary dies before all replicas have it. The next primary adopts the
+   entry, the key is deleted, and its tombstone is dropped. A replica that still counted the first primary's batch as a
+   tail would bring the key back at the next takeover.
+"""
 
 from __future__ import annotations
 

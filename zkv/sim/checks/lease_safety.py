@@ -38,7 +38,7 @@ class Activation:
         """The group's members at the last check. `group.members` grows when a learner joins."""
         self.earlier_lease_ms = NEVER
         """When the lease ends that the primary could have held before a learner joined its group. The primary may have
-        granted read leases until then (schedule 2 in docs/internals/safety.md).
+        granted read leases until then (schedule 2 in tests/scenario/schedules/test_schedules.py).
         """
 
 
