@@ -44,9 +44,10 @@ _BODIES: Final = {
 
 _INTERNAL_KINDS: Final = (
     "JOIN HEARTBEAT ACTIVE ACTIVE_ACK DEAD DEAD_ACK FILLED FILLED_ACK RENEW RELAY BATCH ACK LEASE GRANT TAIL_PULL "
-    "TAILS FENCE FENCED READ_LEASE READ_GRANT READ_RECALL READ_RETURN OFFER RESOLVE"
+    "TAILS FENCE FENCED READ_LEASE READ_GRANT READ_RECALL READ_RETURN OFFER RESOLVE "
+    "STATUS_PULL STATUS ADMIN ADMIN_REPLY VERSION_PULL VERSION"
 )
-"""The messages that only nodes, managers and launchers exchange. The page leaves them to `messages`."""
+"""The messages of nodes, managers, launchers and operators' tools. The page leaves them to `messages`."""
 
 _VERBS_OF_EVERY_KIND: Final = ("length", "clear")
 """The page describes these once, above the table of verbs."""

@@ -54,9 +54,8 @@ HEAD: Final = """\
 
 <!-- Made by `python docs/reference.py > docs/reference/api.md` (`make reference`); do not edit. -->
 
-This page summarizes the public names of `zkv` and `zkv.codecs`. Python's `help()`, as in `help(zkv.Client.put)`, shows
-the full description of each, with the types of the arguments, the errors and examples. For an introduction, see
-[the client guide](../guide/client.md).
+This page summarizes the public names of `zkv`; [the client guide](../guide/client.md) introduces them. `help()`, as in
+`help(zkv.Client.put)`, shows the full description of each, with the types of the arguments, the errors and examples.
 
 A key is a `str`, `bytes` or a [tuple](../guide/ordered-keys.md). Names that end in `_s` are in seconds; such arguments
 accept a number or a `timedelta`.
@@ -68,13 +67,11 @@ to the loop in which it is first used. Its methods return coroutines, except for
 
 - `pipeline()`: use the `AsyncPipeline` with `async with`, or call `await p.execute()`.
 - `scan()`: iterate with `async for`.
-- `lock()`, `watch()` and `queue()` return an `AsyncLock`, `AsyncWatch` and `AsyncWorkQueue`. Await their methods, and
-  use `async with` and `async for`. A watch starts when its block is entered or the first event is requested.
-- `hash()`, `deque()`, `set()` and `sorted_set()` return an `AsyncHash`, `AsyncDeque`, `AsyncSet` and `AsyncSortedSet`,
-  whose [methods are coroutines](../guide/collections.md#asyncio) too.
-- `stream()` returns an `AsyncStream`, and its `follow()` an `AsyncFollower`.
+- `lock()`, `watch()`, `queue()` and the collections return an `AsyncLock`, `AsyncWatch`, `AsyncWorkQueue`, `AsyncHash`,
+  `AsyncDeque`, `AsyncSet`, `AsyncSortedSet` or `AsyncStream`. Await their methods, and use `async with` and
+  `async for`. A watch starts when its block is entered or the first event is requested. A stream's `follow()` returns
+  an `AsyncFollower`, and `queue()` in a transaction an `AsyncTransactionQueue`.
 - `ephemeral()` and `mirror()`: use the result, such as an `AsyncMirror`, with `async with`.
-- In a transaction, `queue()` returns an `AsyncTransactionQueue`.
 - `stats()`.
 
 The function of `transact` receives an `AsyncTransaction`, which has the methods of `Transaction` as coroutines. `Map`
@@ -104,7 +101,7 @@ Their changes take effect when the transaction commits. `done` returns None.
 LOCAL_CLUSTER: Final = """\
 The arguments work like the [flags of `zkv start`](settings.md), but the default `port` is any free one, and the data is
 in memory only unless `data_dir` is given. `settings` are cluster settings by name, such as `shards=64` or
-`eviction="lru"`. `help(zkv.LocalCluster)` describes each argument.
+`eviction="lru"`.
 
 The attribute `manager` is the manager's endpoint, which stays the same after a restart. For the pytest fixtures, see
 [the testing guide](../guide/testing.md).
@@ -120,10 +117,6 @@ ONE_KEY: Final = "Each of these methods also takes the keyword argument `timeout
 MANY_KEYS: Final = "Each of these methods also takes the keyword argument `timeout_s`."
 
 OPTIONS_NOT_IN_GUIDE: Final = ("subscribe", "secret", "on_call")
-
-CODECS: Final = """\
-See [Codecs](../guide/client.md#codecs). **Use `PickleCodec` only if you trust every client that can write.**
-"""
 
 GUIDES: Final[dict[type, tuple[int, str]]] = {
     Follower: (1, "[Streams](../guide/streams.md#following)"),
@@ -186,7 +179,6 @@ def to_markdown() -> str:
         ],
         "Map": _class(Map, _doc(Map)),
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
-        "Codecs": ["## Codecs", CODECS],
         "Errors": _errors(),
         "LocalCluster": [
             *_class(LocalCluster, _doc(LocalCluster), [LOCAL_CLUSTER]),

@@ -52,8 +52,8 @@ such as `ZKV_DEAD_MS` for `--dead-ms`, unless the table shows another.
 
 ## A node
 
-`zkv node` also takes `--secret` and `--insecure`. Each flag has a variable such as `ZKV_NODE_DATA_DIR` for
-`--data-dir`, unless the table shows another.
+`zkv node` also takes `--secret`, `--insecure` and `--no-direct`. Each flag of the table has a variable such as
+`ZKV_NODE_DATA_DIR` for `--data-dir`, unless another is shown.
 
 {node}
 
@@ -87,7 +87,7 @@ def to_markdown() -> str:
         start=_table("flag|description", _start_rows()),
         cluster=_settings_table(ClusterSettings, prefix="ZKV_"),
         manager=_settings_table(ManagerConfig),
-        node=_settings_table(NodeConfig, prefix="ZKV_NODE_", skip=("secret", "insecure")),
+        node=_settings_table(NodeConfig, prefix="ZKV_NODE_", skip=("secret", "insecure", "no_direct")),
         constraints="\n".join(f"- `{constraint.text}`" for constraint in CONSTRAINTS),
         statuses=_table("status|meaning", re.findall(r"(?m)^ +(\d+) +(.*)", options.__doc__ or "")),
         limits=_table(

@@ -8,7 +8,8 @@ served.
 No version number is used twice. A manager that starts from an old copy of its state, or without its last change, would
 repeat the numbers of its predecessor. Each manager therefore starts a new *timeline*: a range of versions far above the
 newest one that it found. A map lists the timelines that led to it, so that a process can tell whether a new map
-descends from its own.
+descends from its own. The gap between two timelines is at least 2**20, and a node rejects a map whose timelines do not
+include its own version.
 """
 
 from __future__ import annotations

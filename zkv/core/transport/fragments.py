@@ -42,7 +42,7 @@ ALWAYS_WHOLE_BYTES: Final = 2 * SMALL_FRAGMENT_BYTES
 FAST_WHOLE_FRAGMENTS: Final = 5
 """Enough to send a client's batch (1 MiB of values) whole."""
 STALLED_MS: Final = 1000.0
-"""Time without an acknowledgement after which a transfer is abandoned."""
+"""Time without an acknowledgement after which a transfer is abandoned. A node uses `dead_ms` if that is longer."""
 CLIENT_STALLED_MS: Final = 5000.0
 """The stall timeout for requests and replies.
 

@@ -33,8 +33,7 @@ STEP_UNITS: Final = 100_000
 UNITS_PER_BYTE: Final = 4
 """The further work that a step may do for each byte of the requests and batches that it executes."""
 WHOLE_COPIES: Final = frozenset(("ShardScan.__init__", "DumpBarrier.before_prepare", "Backfills._next_shard"))
-"""The functions that may copy a table or its keys in one call. These and `Store.clear` are not charged, and
-docs/internals/storage.md lists them as exceptions."""
+"""The functions that may copy a table or its keys in one call. These and `Store.clear` are not charged."""
 
 
 class Meter:
