@@ -140,6 +140,32 @@ def test_manager_without_state_learns_map_from_non_member() -> None:
     assert managed.get(client, list(KEYS)) == KEYS
 
 
+@pytest.mark.parametrize("has_old_state", [False, True], ids=["no state", "old state"])
+def test_manager_repeats_its_request_for_a_newer_map_that_only_a_new_member_has(has_old_state: bool) -> None:
+    """The node sends one JOIN, because it is a member in its own map. The request in reply to that is lost."""
+    managed, client = _town()
+    old, members = managed.durable, list(managed.nodes.values())
+    for member in members:
+        managed.network.partition((MANAGER_PID, member.pid), hold=False)
+    newcomer = managed.start_node("server4")
+    for member in members:
+        managed.network.partition((newcomer.pid, member.pid), hold=False)
+    assert managed.until(lambda: newcomer.boot in newcomer.core.map.members)
+    managed.cluster += 1
+    managed.restore_manager(old if has_old_state else None, down_ms=20.0)
+    for member in members:
+        managed.network.partition((newcomer.pid, member.pid), hold=False)
+        managed.network.partition((member.pid, newcomer.pid), hold=False)
+    managed.interceptor = lambda kind, _, receiver, __: kind == wire.MAP_PULL and receiver is newcomer
+    managed.advance(1500)
+    assert managed.manager.core.map.version == old.map.version < newcomer.core.map.version
+    managed.interceptor = None
+    assert managed.until(lambda: newcomer.boot in managed.manager.core.map.members, 1500.0)
+    managed.network.heal()
+    _survives_a_death(managed, client, "server2")
+    assert "server4" in managed.alive()
+
+
 def test_nodes_keep_serving_while_foreign_manager_has_the_port() -> None:
     managed, client = _town()
     own = managed.durable

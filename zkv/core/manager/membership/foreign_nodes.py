@@ -49,6 +49,8 @@ class ForeignNodes:
         """By node of another cluster, when it was last heard and its entry in STATUS; least recently heard first."""
         self._diverged_ms: dict[int, float] = {}
         """By member, when it first showed a map that has diverged from the manager's."""
+        self._nodes: set[int] = set()
+        """The processes that have shown an unknown map in a frame that no client sends."""
         self._requested_ms = float("-inf")
         self._requests: list[Send] = []
 
@@ -72,6 +74,16 @@ class ForeignNodes:
             f"this manager has no state, and nodes of {len(self.claims)} clusters are contacting it: {names}. Stop the "
             "nodes of all but one cluster and restart the manager, or create a new cluster with zkv-manager --founding"
         )
+
+    def record_node(self, boot: int) -> None:
+        """Record that a process with an unknown map is a node. Each of its heartbeats records that again."""
+        if len(self._nodes) >= TRACKED_LIMIT:
+            self._nodes.clear()
+        self._nodes.add(boot)
+
+    def is_node(self, boot: int) -> bool:
+        """Return whether a process with an unknown map is known to be a node, whose map may be adopted."""
+        return boot in self._nodes
 
     def request_map(self, route: bytes, header: Header, now_ms: float) -> None:
         """Queue a request for the sender's map, at most once per `MAP_REQUEST_MS`."""

@@ -10,6 +10,9 @@ The header of each frame shows the sender's cluster and map version. There are f
   cluster. Any other manager refuses the sender.
 
 The map of a client is never adopted. After a restore it describes nodes and data that no longer exist.
+
+A node that is a member only in its own, newer map sends a single JOIN. Its heartbeats have no route for a reply, so the
+manager also requests the map in reply to its other frames, which a client could have sent too.
 """
 
 from __future__ import annotations
@@ -62,8 +65,10 @@ class MapAdoption:
                 state.recovery.record_known_map(boot)
             return True
         is_member = boot in state.roster.members
-        if not is_member and header.kind in CLIENT_TO_MANAGER:
-            return True  # a node that is not a member also sends JOIN
+        if header.kind not in CLIENT_TO_MANAGER:
+            self._foreign.record_node(boot)
+        elif not is_member and not self._foreign.is_node(boot):
+            return True  # a client, or a node whose JOIN or heartbeat will follow
         if version > map.version or _is_abandoned(state):
             if map.version < version <= MAX_ADOPTED_VERSION:
                 state.recovery.record_newer_map(boot, state.roster.awake_ms)
