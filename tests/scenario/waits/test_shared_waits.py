@@ -180,6 +180,24 @@ def test_rule_55_lost_reply_leaves_its_waits_in_doubt():
     assert list(map(outcome, waits)) == [DOUBT] * 3
 
 
+@pytest.mark.parametrize("limit_ms", [4000, 60_000], ids=["refused poll", "accepted poll"])
+@pytest.mark.parametrize("link", [("a", "P", "REQUEST"), ("P", "a", "REPLY")], ids=["poll", "reply"])
+@pytest.mark.parametrize("is_broken", [False, True], ids=["silently", "with its connection"])
+def test_loss_of_a_first_poll_is_noticed_by_its_timeout_or_at_once_if_the_connection_breaks(limit_ms, link, is_broken):
+    bench = waiting_cluster(timeout_limit_ms=limit_ms)
+    lost = bench.drop(*link)
+    change = await_change(bench)
+    bench.put("P", S, "new", timeout_ms=100)
+    bench.heal(lost)
+    bench.advance(1000)
+    assert outcome(change) == WAITING
+    if is_broken:
+        bench.processes["a"].core.disconnected(bench.boot("P"))
+        bench.resume("a")
+    bench.advance(200 if is_broken else POLL_TIMEOUT_MS - 1000)
+    assert outcome(change) in (DOUBT, version_of(bench))
+
+
 def test_rule_55_marks_after_a_lost_reply_do_not_pass_its_events():
     bench = waiting_cluster()
     events, token = watch(bench), position(bench)

@@ -20,6 +20,7 @@ from zkv.client.plans import Pause, Procedure
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.streams.ids import StreamEntry, id_text, packed_id
 from zkv.client.streams.stream import StreamOperations
+from zkv.core import operations
 from zkv.core.keys import is_member
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.streams import STREAM_ID_BYTES
@@ -30,7 +31,12 @@ from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, GaveUp, Rec
 from zkv.sim.transactions.model_calls import CLIENT
 
 CATCH_UP_MS: Final = 6000.0
-"""Time limit after healing for a follower to get all entries. It exceeds the timeout of a poll whose reply was lost."""
+"""Time limit after healing for a follower to get all entries, unless it has a longer poll in flight."""
+AFTER_POLL_MS: Final = 3000.0
+"""Time limit for that after the timeout of a poll, which is when a client notices that the poll or its reply is lost.
+
+The timeout is `POLL_TIMEOUT_MS` until a client has learned that the simulated cluster allows only shorter ones.
+"""
 POLLS_S: Final = (inf, inf, inf, 0.03, 0.4)
 """How long a follower waits for an entry. One that waits indefinitely never recovers from a lost wake-up."""
 READER_PAUSES_S: Final = (0.002, 0.05, 0.4)
@@ -246,11 +252,21 @@ class StreamFollowers:
                 yield from self._add(stream, 1)
                 added.append(stream)
 
-        is_caught_up = wait(lambda: not lagging(), CATCH_UP_MS)
+        is_caught_up = wait(lambda: not lagging(), self._catch_up_ms())
         self._start(client, add_to_each())
         wait(lambda: added == self._streams, CATCH_UP_MS)
-        if not (is_caught_up and wait(lambda: not lagging(), CATCH_UP_MS)):
+        if not (is_caught_up and wait(lambda: not lagging(), self._catch_up_ms())):
             raise Violation("no-convergence", f"followers do not catch up after healing: {lagging()}")
+
+    def _catch_up_ms(self) -> float:
+        """Return how long the followers may need from now on, if the polls in flight have been lost."""
+        left_ms = [
+            call.deadline_ms - reader.client.now_ms()
+            for reader in self._readers
+            for call in reader.client.core.calls
+            if call.op == operations.POLL
+        ]
+        return max(CATCH_UP_MS, max(left_ms, default=0.0) + AFTER_POLL_MS)
 
     def check(self, *, is_complete: bool) -> None:
         """Check the committed entries against what the producers were told. `is_complete`: no shard was lost."""
