@@ -19,6 +19,7 @@ from zkv.core.node.storage.sizes import size_of
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.sim.bandwidth import ThrottledNetwork
+from zkv.sim.checks.room import room_ms
 from zkv.sim.checks.tombstones import check_tombstones_dropped
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
@@ -45,6 +46,8 @@ The time that the data needs at the run's bandwidth is added (`SimRun._transfer_
 """
 RECOVERY_MS: Final = 6000.0
 """Time limit after the last fault for the cluster to serve again."""
+WRITE_MS: Final = 3900.0
+"""The timeout of a write after healing."""
 STABLE_MS: Final = 2000.0
 """How long the map is observed to decide whether it has stabilised."""
 WATCH_PROGRESS_MS: Final = 3 * POLL_MS
@@ -499,7 +502,16 @@ class SimRun:
         return self._wait(lambda: bool(ended), 4500.0) and all(operation.outcome == OK for operation in recorded)
 
     def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
-        """Write all `keys`, which must succeed once every shard has all its replicas."""
+        """Write all `keys`, which must succeed once every shard has all its replicas.
+
+        With a memory limit, each call has only as many keys as a full node makes room for within its timeout.
+        """
+        wait_ms = room_ms(self.sim)
+        count = max(1, int(WRITE_MS / wait_ms) if wait_ms else len(keys))
+        for start in range(0, len(keys), count):
+            self._write_at_once(client, keys[start : start + count])
+
+    def _write_at_once(self, client: ClientProcess, keys: list[str]) -> None:
         now_ms = self.sim.clock.now_ms
         values = [self._value(operations.PUT) for _ in keys]
         recorded = [
@@ -507,7 +519,7 @@ class SimRun:
             for key, value in zip(keys, values, strict=True)
         ]
         ended: list[bool] = []
-        call = client.submit(operations.PUT, keys, values, 3900.0, (recorded, lambda: ended.append(True)))
+        call = client.submit(operations.PUT, keys, values, WRITE_MS, (recorded, lambda: ended.append(True)))
         if not self._wait(lambda: bool(ended), 4500.0) or call.failures:
             raise Violation(
                 "unavailable",
@@ -621,7 +633,8 @@ class SimRun:
 
     def _describe_cluster(self) -> str:
         sim = self.sim
-        parts = [f"map {sim.map.version}, manager {'alive' if sim.manager.alive else 'dead'}"]
+        manager = f"alive map {sim.manager.core.map.version}" if sim.manager.alive else "dead"
+        parts = [f"newest map {sim.map.version}, manager {manager}"]
         for process in sim.nodes.values():
             local = process.core.state
             parts.append(

@@ -29,11 +29,13 @@ from zkv.client.transactions.commit import Conflict
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
 from zkv.core import operations
 from zkv.core.node.invariants import check_node
+from zkv.core.node.storage.memory_limit import RESERVE
 from zkv.core.node.storage.overflow import SPILL_THRESHOLD
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.shardmap import UP, shard_of
 from zkv.errors import OutOfMemory, ZkvError
+from zkv.sim.checks.room import room_ms
 from zkv.sim.processes import NodeProcess
 
 LIMIT_BYTES = 1_000_000
@@ -352,6 +354,21 @@ def test_backups_do_not_displace_the_keys_of_the_fullest_node():
     counts = [len(core.state.storage.store.tables[shard]) for core in cores for shard in core.primary.active]
     assert min(counts) > max(counts) / 3
     assert cluster.take_extremes()[1] <= LIMIT_BYTES
+
+
+@pytest.mark.parametrize(("limit_bytes", "value_bytes"), [(2000, 10), (100_000, 1000)])
+def test_call_that_exceeds_the_limit_gets_room_at_a_steady_rate_over_slow_links(limit_bytes, value_bytes):
+    """Each round makes room for one entry, or for as many as fit into the reserve."""
+    cluster = ManagedCluster(nodes=2, shards=2, memory_limit_bytes=limit_bytes, eviction="lru")
+    cluster.form()
+    cluster.network.latency_ms = (60.0, 62.0)
+    entry_bytes = value_bytes + 170
+    keys = [f"key{number}" for number in range(3 * limit_bytes // entry_bytes)]
+    rounds = len(keys) / max(1, RESERVE * limit_bytes // entry_bytes)
+    call = cluster.ask(
+        cluster.client(), operations.PUT, keys, [b"v" * value_bytes] * len(keys), rounds * room_ms(cluster)
+    )
+    assert (call.failures, set(call.columns()[2])) == ({}, {wire.OK})
 
 
 def test_write_that_exceeds_the_share_of_a_primary_is_refused_without_evicting():

@@ -7,6 +7,7 @@
 - `replies`: replies and client errors agree with the leases, and with what was applied and committed.
 - `connection_order`: no frame overtakes another by taking a direct connection, or by leaving one.
 - `tombstones`: no replica keeps a tombstone for good.
+- `room`: how long a write may wait at a full node.
 - `step_work`: the work of a node's step is bounded.
 - `write_ledger`: dumps are consistent snapshots.
 - `rule_coverage`: which safety rules a run has exercised.

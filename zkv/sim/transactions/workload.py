@@ -15,12 +15,14 @@ from zkv.core.client.client import RESULT_LOST
 from zkv.core.keys import split_internal
 from zkv.core.node.serving import sessions
 from zkv.core.node.storage.entries import ABSENT, expires_ms_of
+from zkv.core.node.transactions.resolver import ABANDONED_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED
-from zkv.errors import OutOfMemory, ZkvError
+from zkv.errors import OutOfMemory, TimedOut, ZkvError
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.in_step import CheckedNode
+from zkv.sim.checks.room import room_ms
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.collection_actions import CollectionActions
@@ -215,11 +217,14 @@ class TransactionWorkload:
 
         def last_transaction() -> Procedure[None]:
             function = partial(self.actions.touch_everything, shards=shards)
-            errors.append((yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)))
+            error = yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)
+            if isinstance(error, TimedOut) and self._may_be_aborted_while_waiting():
+                error = yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)
+            errors.append(error)
 
         if len(shards) == sim.settings.shards:
             self._run(client, last_transaction())
-            if not wait(lambda: bool(errors), SETTLE_MS) or not _is_within_limits(errors[0]):
+            if not wait(lambda: bool(errors), 2 * SETTLE_MS) or not _is_within_limits(errors[0]):
                 raise Violation("unavailable", f"a transaction fails after all faults were healed: {errors}")
             if self._following_clients:
                 self.streams.check_healed(client, wait)
@@ -236,6 +241,14 @@ class TransactionWorkload:
         for client_process in self._clients:
             sim.counters.update(client_process.core.counts)
             client_process.kill()
+
+    def _may_be_aborted_while_waiting(self) -> bool:
+        """Return whether a transaction can wait for room at its nodes for so long that they take it for abandoned.
+
+        Its next attempt finds the room, but over such slow links it does not fit into the cluster's longest timeout.
+        """
+        settings = self.sim.settings
+        return min(settings.nodes, settings.shards) * room_ms(self.sim) > ABANDONED_MS
 
     def _writable_shards(self) -> set[int]:
         """Return the shards that are not lost, and have the replicas that a write needs."""
