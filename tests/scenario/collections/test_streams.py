@@ -1,7 +1,8 @@
 """The ids of streams, their trimming by age, and what followers conclude when a stream vanishes (SAFETY 54)."""
 
 import random
-from itertools import count
+from functools import partial
+from itertools import count, islice
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,7 @@ import xxhash
 from tests.scenario.collection_calls import C, all_members, call, members, op, results_of_series, send_series
 from tests.scenario.harness import T
 from tests.scenario.transaction_calls import Runner, Steps, cluster, live_nodes, put
-from zkv import EntriesLost, Stream, UsageError
+from zkv import EntriesLost, OutOfMemory, Stream, UsageError
 from zkv.client.collections.calls import CollectionCalls
 from zkv.client.plans import Many, One
 from zkv.client.streams import followers, stream
@@ -298,6 +299,46 @@ def test_follower_that_paused_learns_that_a_young_stream_was_deleted_and_forgott
     kv.crowd()
     log.add("next")
     assert isinstance(kv.poll(follower, 1), EntriesLost)
+
+
+@pytest.mark.parametrize("eviction", ["none", "ttl"])
+def test_stream_on_a_full_node_refuses_entries_and_loses_none(monkeypatch, eviction):
+    kv = Reader(cluster(memory_limit_bytes=30_000, eviction=eviction))
+    for module in (followers, stream):
+        monkeypatch.setattr(module, "now_s", lambda: kv.clock_ms() / 1000)
+    log, follower, added = kv.stream(), kv.follow(), []
+
+    def fill():
+        for _ in range(100):
+            log.add(value := f"{len(added):500}")
+            added.append(value)
+
+    for _ in range(2):
+        first = len(added)
+        with pytest.raises(OutOfMemory):
+            fill()
+        assert len(added) - first > 20
+        with pytest.raises(OutOfMemory):
+            kv.transact(lambda tx: tx.stream(C).add("x" * 1000))
+        assert list(iter(partial(kv.poll, follower), None)) == values(log) == added[first:]
+        kv.stream(maxlen=len(log)).add(value := f"{len(added):500}")  # this one replaces the oldest
+        added.append(value)
+        assert (kv.poll(follower), log.trim(0)) == (value, len(added) - first - 1)
+    check_nodes(kv.bench)
+
+
+def test_full_node_that_has_evicted_all_streams_refuses_writes_and_keeps_their_note():
+    bench = cluster(memory_limit_bytes=10_000, eviction="lru")
+    for name in names_in_s(3):
+        call(bench, "stream.add", [(b"", 1)], None, 0, key=name)
+    locks = (name for at in count() if shard_of(name := f"zkv:lock:{at}", 2) == 0)
+    statuses = []
+    for name in islice(locks, 100):
+        statuses.append(bench.put("P", name, "x" * 100).status)
+        bench.advance(50)
+    assert statuses[-10:] == ["NO_ROOM"] * 10
+    assert [bench.held_by("P", name) for name in names_in_s(3)] == [None] * 3
+    assert all(ended.end_of(bench.node("P").state.storage.store, 0, name)[1] for name in names_in_s(3))
 
 
 def test_stored_formats_do_not_change(kv):

@@ -2,12 +2,14 @@
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from functools import partial
 
 import pytest
 
 from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually, succeed
-from zkv import Client, LocalCluster, LockLost, WatchLost
+from zkv import Client, EntriesLost, LocalCluster, LockLost, Unavailable, WatchLost
 
 pytestmark = pytest.mark.process
 GOOD = {"config:price": 10, "config:shipping": "on"}
@@ -146,3 +148,28 @@ def test_open_transaction_and_ephemeral_key_continue_in_the_restored_cluster(sta
         finally:
             for cluster in clusters:
                 cluster.close()
+
+
+def test_waiting_followers_outlast_a_restore_and_a_blocking_pop_loses_no_item(start, connect, tmp_path):
+    def pop():
+        with suppress(Unavailable):  # only a follower waits through a stop of the whole cluster
+            return kv.deque("work").popleft(timeout_s=WAIT_S)
+
+    with ThreadPoolExecutor(3) as pool, connect() as kv:
+        with start():
+            kv.stream("quiet").add("kept")
+            kv.stream("busy").add("kept")
+            kv.deque("work").append("restored")
+            shutil.copytree(tmp_path / "data", tmp_path / "backup")
+            quiet, busy = kv.stream("quiet").follow(), kv.stream("busy").follow()
+            kv.stream("busy").add("undone")
+            assert (busy.poll(WAIT_S).value, pop()) == ("undone", "restored")
+            waits = [pool.submit(quiet.poll, WAIT_S), pool.submit(busy.poll, WAIT_S), pool.submit(pop)]
+            assert not wait(waits, timeout=0.2).done
+        with with_option(tmp_path, start):
+            assert (waits[2].result(WAIT_S) or pop(), len(kv.deque("work"))) == ("restored", 0)
+            with pytest.raises(EntriesLost) as lost:
+                waits[1].result(WAIT_S)
+            kv.stream("quiet").add("new")
+            assert waits[0].result(WAIT_S).value == "new"
+            assert kv.stream("busy").follow(lost.value.resume_after).poll(WAIT_S).value == "kept"
