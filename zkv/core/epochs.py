@@ -3,7 +3,7 @@
 A client can outlive a cluster and continue with a new one at the same address. Versions that it kept from the old
 cluster must not match in the new one: a `cas` with an old version must fail, and a lock's fencing token must be greater
 than all earlier ones. The first epoch is therefore the wall-clock minute in which the cluster forms, and a node's
-counter starts at the milliseconds within the minute. Versions increase from one cluster to the next unless a shard's
+counter starts at the time relative to that minute. Versions increase from one cluster to the next unless a shard's
 epoch was raised more than once a minute on average, or the clock was set back.
 
 A cluster that resumes from its disks may have been restored from a backup, and does not know which epochs it has used
@@ -35,6 +35,10 @@ MAP_VERSION_LIMIT: Final = 2**52
 """Highest map version that the clock gives, reached in 2043. Readers of JSON represent it exactly."""
 RESTORE_STEP: Final = 2000
 """The number of epochs that a cluster is assumed to have used, at most, since a backup or a dump was made."""
+RECENT_EPOCHS: Final = 60
+"""By how much failovers and restarts may have put the epoch of a backup ahead of the clock. This and `RESTORE_STEP` are
+even, because `first_counter` recognises the minute of an epoch by its parity.
+"""
 COUNTER_BASE: Final = 2**39
 """The lowest counter. Earlier releases start at 0, so a watch token shows which kind of release has issued it."""
 COUNTER_LIMIT: Final = COUNTER_MASK - 2**32
@@ -49,8 +53,11 @@ def first_epoch(wall_ms: int) -> int:
 
 
 def epoch_after_backup(epoch: int, wall_ms: int) -> int:
-    """Return an epoch above those that a cluster has used since it was backed up in `epoch`."""
-    return max(epoch, first_epoch(wall_ms)) + RESTORE_STEP
+    """Return an epoch above those that a cluster has used since it was backed up in `epoch`.
+
+    The clock determines it if possible, so that a second restore of the same backup gets higher versions too.
+    """
+    return max(epoch, first_epoch(wall_ms) + RECENT_EPOCHS) + RESTORE_STEP
 
 
 def first_map_version(wall_ms: int) -> int:
@@ -61,14 +68,18 @@ def first_map_version(wall_ms: int) -> int:
     return min(max(0, wall_ms - ORIGIN_MS) << MAPS_PER_MS_BITS, MAP_VERSION_LIMIT)
 
 
-def first_counter(cluster_ms: int, map_version: int) -> int:
-    """Return the initial counter of a node that becomes a primary at `cluster_ms`.
+def first_counter(cluster_ms: int, map_version: int, epoch: int) -> int:
+    """Return the initial counter of a node that becomes a primary in `epoch` at `cluster_ms`.
 
     A cluster that has just resumed does not know its time yet. The map version then gives it (`first_map_version`).
+
+    The manager has read its clock for the epoch a little earlier or later. The counter therefore rises from half a
+    minute before the epoch's minute until half a minute after it.
     """
-    if not cluster_ms:
-        return COUNTER_BASE + (map_version % (MINUTE_MS << MAPS_PER_MS_BITS) << WRITES_PER_MS_BITS - MAPS_PER_MS_BITS)
-    return COUNTER_BASE + (max(0, cluster_ms - ORIGIN_MS) % MINUTE_MS << WRITES_PER_MS_BITS)
+    ticks = max(0, cluster_ms - ORIGIN_MS) << MAPS_PER_MS_BITS if cluster_ms else map_version
+    start = (epoch - 1) * MINUTE_MS - MINUTE_MS // 2 << MAPS_PER_MS_BITS
+    elapsed = (ticks - start) % (2 * MINUTE_MS << MAPS_PER_MS_BITS)
+    return COUNTER_BASE + (elapsed << WRITES_PER_MS_BITS - MAPS_PER_MS_BITS)
 
 
 __all__ = [

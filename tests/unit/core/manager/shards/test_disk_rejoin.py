@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
-from zkv.core.epochs import MINUTE_MS, ORIGIN_MS, RESTORE_STEP, first_map_version
+from zkv.core.epochs import MINUTE_MS, ORIGIN_MS, RECENT_EPOCHS, RESTORE_STEP, first_map_version
 from zkv.core.manager.shards import disk_rejoin
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, TIMELINE_GAP, UP
@@ -225,5 +225,5 @@ def test_resumed_cluster_catches_up_with_the_clock(restored: bool) -> None:
     for name in "ABC":
         rejoin(harness, f"{name}'", [name], restored=restored)
     harness.run(200)
-    assert {shard.epoch for shard in harness.manager.map.shards} == {101 + RESTORE_STEP * restored}
+    assert {shard.epoch for shard in harness.manager.map.shards} == {101 + (RECENT_EPOCHS + RESTORE_STEP) * restored}
     assert harness.manager.map.version >= first_map_version(ORIGIN_MS + 100 * MINUTE_MS) > 100 * TIMELINE_GAP
