@@ -151,13 +151,14 @@ class ClientBase:
         self.namespace = self.namespace or namespace
 
     def _connection_options(self) -> dict[str, Any]:
-        role = READER if self._secret and read_secrets(self._secret)[0].role == READER else CLIENT
+        secret = read_secrets(self._secret)[0] if self._secret else None
         return {
             "subscribe": self._subscribe,
             "hedging": self._hedge,
             "sticky": self._sticky,
             "secret": self._secret,
-            "role": role,
+            "role": READER if secret and secret.role == READER else CLIENT,
+            "scope": self.namespace if secret and secret.user else None,
         }
 
     def _is_usable(self, connection: BaseConnection) -> bool:

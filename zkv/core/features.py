@@ -46,6 +46,8 @@ SHARED_WAITS: Final = "shared-waits"
 """Nodes execute the operation POLL."""
 STREAMS: Final = "streams"
 """Nodes store streams, and execute their verbs."""
+USERS: Final = "users"
+"""Nodes keep the table of users, and enforce it."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -64,6 +66,7 @@ SUPPORTED: Final = frozenset(
         SHARED_WAITS,
         STREAMS,
         TRANSACTIONS,
+        USERS,
         WAL_3,
     )
 )

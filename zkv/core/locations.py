@@ -10,7 +10,11 @@ from typing import Final, NamedTuple
 
 from zkv.errors import SettingError
 
-_NAMESPACE: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+"""The name of a namespace or a user."""
+NAME_RULE: Final = (
+    "use 1 to 64 ASCII letters, digits, underscores, dots and dashes, and do not begin with a dot or a dash"
+)
 _ADDRESS: Final = re.compile(r"(\[[^\[\]/\s]+\]|[^\[\]/@\s]+):(?P<port>[0-9]{1,5})")
 _SCHEMES: Final = re.compile(r"(^|,)\s*(zkv|tcp)://", re.IGNORECASE)
 
@@ -49,11 +53,8 @@ def parse_location(text: str, name: str = "manager") -> Location:
 
 def checked_namespace(namespace: str) -> str:
     """Return the namespace. Raises SettingError if it is not a valid name."""
-    if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
-        raise SettingError(
-            f"namespace is {namespace!r}: use 1 to 64 ASCII letters, digits, underscores, dots and dashes, and do not "
-            "begin with a dot or a dash"
-        )
+    if not isinstance(namespace, str) or not NAME.fullmatch(namespace):
+        raise SettingError(f"namespace is {namespace!r}: {NAME_RULE}")
     return namespace
 
 

@@ -54,6 +54,41 @@ def split(stored: Key) -> tuple[str | None, Key]:
     return (None, stored) if end < 0 else (text[len(MARKER) : end], stored[end + 1 :])
 
 
+def owner_of(stored: Key) -> str | None:
+    """Return the namespace of a stored key, "" if it has none, or None if no application can have written it.
+
+    If the result is not None for the `keys.partition_prefix` of a tuple key, all keys with that prefix have the same.
+    """
+    if not is_reserved(stored):
+        return ""
+    if isinstance(stored, bytes) and keys.is_tuple(stored) and not stored.startswith(_NAMESPACED_TUPLES):
+        return None if any(start.startswith(stored) for start in _NAMESPACED_TUPLES) else ""
+    return split(stored)[0] or None
+
+
+def owner_of_prefix(prefix: Key) -> str | None:
+    """Return the `owner_of` all keys that a scan or watch of `prefix` selects, or None if they may have several."""
+    return "" if prefix in keys.PARTITION_TYPES or prefix == prefix_of("") else owner_of(prefix)
+
+
+class ConfinedPrefix(bytes):
+    """A prefix that spans namespaces, of whose keys a node must show only those in some (SAFETY 56)."""
+
+    namespaces: frozenset[str]
+
+    @classmethod
+    def of(cls, prefix: bytes, namespaces: frozenset[str]) -> ConfinedPrefix:
+        """Return `prefix`, confined to `namespaces`."""
+        confined = cls(prefix)
+        confined.namespaces = namespaces
+        return confined
+
+
+def is_shown(prefix: Key, stored: Key) -> bool:
+    """Return False if `prefix` is confined to other namespaces than that of the key."""
+    return not isinstance(prefix, ConfinedPrefix) or owner_of(stored) in prefix.namespaces
+
+
 def hidden_from(prefix: Key) -> tuple[Any, ...]:
     """Return the argument for `startswith` that matches the keys which begin with `prefix` but must be left out."""
     if isinstance(prefix, str):

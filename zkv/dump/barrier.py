@@ -3,7 +3,7 @@
 `zkv.core.node.transactions.dump_barrier` is the nodes' part. This module does no I/O: its methods are procedures
 (`zkv.client.plans`).
 
-A dump's operations (docs/internals/protocol.md) name their shards, have the empty prefix as their key, and are
+A dump's operations (docs/internals/protocol.md) name their shards, have the dump's prefix as their key, and are
 reads. A shard's *mark* is the version of its internal key with the id `mark`, or 0.
 
 1. Send BARRIER to all shards, once for each round. The reply's version is the mark, and its value is
@@ -63,9 +63,10 @@ class Barrier:
     """Sends the requests of one dump."""
 
     def __init__(
-        self, manager: str, shard_map: ShardMap, timeout_s: Duration | None, clock: Callable[[], float]
+        self, manager: str, shard_map: ShardMap, timeout_s: Duration | None, clock: Callable[[], float], prefix: str
     ) -> None:
-        """`timeout_s` applies to each request, and `clock` returns the time in milliseconds."""
+        """`timeout_s` applies to each request, `clock` returns milliseconds, and `prefix` names what is dumped."""
+        self._prefix = prefix
         self._manager = manager
         self._map = shard_map
         self._timeout_s = timeout_s
@@ -128,13 +129,13 @@ class Barrier:
         self._released_ms = self._clock()
 
     def plan(
-        self, op: int, shards: Sequence[int], values: Sequence[int] | None, operands: Sequence[int], prefix: str = ""
+        self, op: int, shards: Sequence[int], values: Sequence[int] | None, operands: Sequence[int]
     ) -> Many[tuple[list[int], Sequence[Any]]]:
-        """Return a plan that sends an operation on `prefix` to each of `shards`, and returns versions and results."""
+        """Return a plan that sends an operation to each of `shards`, and returns versions and results."""
         timeout_s = RELEASE_TIMEOUT_S if op == operations.RELEASE else self._timeout_s
         return Many(
             op,
-            [prefix] * len(shards),
+            [self._prefix] * len(shards),
             self._columns,
             values=values,
             operands=operands,

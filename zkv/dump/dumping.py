@@ -61,8 +61,7 @@ def dump_procedure(
     """Do what `dump` does, as a procedure (`zkv.client.plans`) that the simulator can run too."""
     shard_map: ShardMap = yield FetchMap(timeout_s)
     head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}")
-    barrier = Barrier(manager, shard_map, timeout_s, clock)
-    prefix = "" if namespace is None else prefix_of(namespace)
+    barrier = Barrier(manager, shard_map, timeout_s, clock, "" if namespace is None else prefix_of(namespace))
     try:
         cut = yield from barrier.find_cut(ATTEMPTS)
         snapshots = SnapshotWriter(sink, head, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency)
@@ -71,7 +70,7 @@ def dump_procedure(
             if snapshots.has_lost_cut:
                 snapshots.restart_all((yield from barrier.find_cut(ATTEMPTS)))
             yield from barrier.renew(snapshots.first_needed)
-            snapshots.write_pages(*(yield barrier.plan(operations.SCAN, *snapshots.next_request(), prefix)))
+            snapshots.write_pages(*(yield barrier.plan(operations.SCAN, *snapshots.next_request())))
             show(snapshots.state)
     except Exception:
         yield from barrier.release(head.shards)

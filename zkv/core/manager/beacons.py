@@ -33,7 +33,7 @@ class Beacons:
     def end_step(self, *, changed: bool) -> Beacon | Rest | None:
         """Update idle mode and the timers, and return the beacon to publish if one is due.
 
-        `changed` says whether the map or the placement file has changed in this step.
+        `changed` says whether the map, the placement file or the table of users has changed in this step.
         """
         state, is_tick = self._state, self.is_tick_due
         idle, roster, now_ms = state.idle_mode, state.roster, state.now_ms
@@ -54,4 +54,6 @@ class Beacons:
         idle.set_reply_time(roster.reply_time_ms)
         self.due_ms = now_ms + idle.beacon_interval_ms
         roster.on_beacon(idle.beacon_interval_ms, now_ms, idle=idle.is_idle)
-        return Rest(self._boot, idle.idle_period_ms) if idle.is_idle else Beacon(self._boot)
+        if idle.is_idle:
+            return Rest(self._boot, idle.idle_period_ms)
+        return Beacon(self._boot, state.users.table.digest or None)

@@ -15,6 +15,7 @@ from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import LivenessVerdict, Roster
+from zkv.core.manager.membership.user_sync import UserSync
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.lost_shards import LostShards
 from zkv.core.manager.shards.memory_pressure import MemoryPressure
@@ -70,6 +71,7 @@ class ClusterState:
         self.scheduler.layout = self.placement.layout
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
+        self.users = UserSync(stored.users, log, is_new=is_new)
         self.starting = StartingShards()
         self.lost_shards = LostShards(settings, log, self.starting)
         self.disk_rejoin = DiskRejoin()
@@ -194,8 +196,11 @@ class ClusterState:
         return self._health
 
     def is_busy(self) -> bool:
-        """Return whether shards are moving, being repaired or waiting for activation, or settings are changing."""
-        if self.scheduler.is_planning or self.memory.lacks_settings(self.settings, self.roster.members):
+        """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change."""
+        members = self.roster.members
+        if self.scheduler.is_planning or self.memory.lacks_settings(self.settings, members):
+            return True
+        if self.users.is_spreading(members):
             return True
         report = self.health()
         return report.health in ("forming", "healing") or report.moving > 0 or report.inactive > report.lost

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.users import UserTable
 
 
 class OperatorEvent(NamedTuple):
@@ -51,6 +52,7 @@ class StoredState:
     """The enabled features; see `membership.feature_negotiation`."""
     anchor: Anchor | None = None
     """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
+    users: UserTable = field(default_factory=UserTable)
 
 
 class Persist(NamedTuple):
@@ -71,6 +73,7 @@ class Persist(NamedTuple):
     features: frozenset[str] | None = None
     anchor: Anchor | None = None
     settings: ClusterSettings | None = None
+    users: UserTable | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -91,6 +94,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, anchor=persist.anchor)
     if persist.settings is not None:
         stored = replace(stored, settings=persist.settings)
+    if persist.users is not None:
+        stored = replace(stored, users=persist.users)
     if persist.delta is not None:
         before = stored.map
         resets = count_resets(before, persist.delta)

@@ -42,6 +42,7 @@ KINDS: Final = frozenset(
         "shunned",  # a member is excluded from being primary because clients cannot reach it
         "features",
         "settings",  # an operator has changed them
+        "users",
         "protocol",  # a peer with another protocol version was refused
         "disk",
     )

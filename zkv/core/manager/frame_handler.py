@@ -43,12 +43,14 @@ from zkv.core.protocol.messages import (
     Load,
     Renew,
     Status,
+    Users,
     Welcome,
     read,
 )
 from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.shardmap import Member, is_large
 from zkv.core.transport.fragments import Fragments
+from zkv.core.users import UserTable
 
 _FIRST_CONTACT: Final = frozenset(
     (wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN, wire.LEADER_PULL)
@@ -134,7 +136,7 @@ class FrameHandler:
                 self._on_join(state, route, header, read(Join, frame))
             case wire.HELLO:
                 if boot in roster.members:
-                    self._record_announcement(state, roster.members[boot], frame)
+                    self._record_announcement(state, route, roster.members[boot], frame)
                 if header.map_version or not state.map.version or outbox.allow_repeat((route, boot), state.now_ms):
                     self._welcome(state, route, header, header.map_version)
             case wire.LEADER_PULL:
@@ -166,6 +168,9 @@ class FrameHandler:
             case wire.RENEW:
                 if read(Renew, frame).counter >= COUNTER_RENEW_AT and boot in state.map.members:
                     state.reports.exhausted.add(boot)
+            case wire.USERS:
+                if boot in roster.members:
+                    state.users.merge(roster.members[boot], UserTable.unpacked(read(Users, frame).table))
             case wire.REST:
                 pass  # the node has clients; `record_activity` above ends idle mode
             case wire.ADMIN:
@@ -190,17 +195,20 @@ class FrameHandler:
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header)
 
-    def _record_announcement(self, state: ClusterState, member: Member, frame: bytes) -> None:
-        """Record the release and the state of disk and memory in a member's HELLO. zkv 0.1 sends only a number."""
+    def _record_announcement(self, state: ClusterState, route: bytes, member: Member, frame: bytes) -> None:
+        """Record the release, disk, memory and users in a member's HELLO. zkv 0.1 sends only a number."""
         if type(wire.decode_body(frame)) is not list:
             self._features.record(member.boot, Release.announced(None, None))
             state.memory.settings[member.boot] = None
+            state.users.record(member.boot, None)
             return
-        version, supported, disk_trouble, enabled, memory, settings = read(Announcement, frame)
+        version, supported, disk_trouble, enabled, memory, settings, users = read(Announcement, frame)
         self._features.record(member.boot, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
         state.memory.record(member.boot, memory)
         state.memory.settings[member.boot] = settings
+        if state.users.record(member.boot, users):
+            self._outbox.reply_deferred(route, member.boot, Users)
 
     def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:
         """Queue a WELCOME, and also the map unless the peer has that version or gets its maps from a relay."""

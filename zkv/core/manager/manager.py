@@ -11,7 +11,7 @@ No reply therefore shows a state that a crash could undo.
 
 Only what a restarted manager needs is durable (`StoredState`): the cluster's id and settings, the map with its members,
 the learners reported as backfilled (one may hold the last copy of a shard), the placement file, the weight factors, the
-enabled features, the anchor of cluster time, and the events.
+enabled features, the users, the anchor of cluster time, and the events.
 
 The stored state may be stale, damaged or missing, so the manager changes nothing until it has heard from the members
 (`MapRecovery`). If one of them has a newer map, the manager adopts it (`MapAdoption`). A manager without a map may even
@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zkv.core import features
+from zkv.core import features, users
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.status import NodeReports, status
@@ -39,6 +39,7 @@ from zkv.core.manager.membership.disk_reports import DiskReports
 from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation
 from zkv.core.manager.membership.foreign_nodes import CLAIM_MS, ForeignNodes
 from zkv.core.manager.membership.roster import Roster
+from zkv.core.manager.membership.user_sync import UserSync
 from zkv.core.manager.outbox import Message, Outbox
 from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.scheduler import Scheduler
@@ -46,7 +47,7 @@ from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections
-from zkv.core.protocol.messages import Status, Welcome
+from zkv.core.protocol.messages import Status, Users, Welcome
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 
@@ -212,6 +213,9 @@ class Manager:
         # Only a map that is known to be the newest lists every member.
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
         enabled = self._features.advance(state.roster.members) if knows_members else None
+        state.users.is_enabled = features.USERS in self._features.enabled
+        if state.map.version and state.recovery.is_done:
+            state.users.decide(state.roster.members)
         anchor = state.clock.renew_anchor(state.now_ms, wall_ms)
         return Persist(
             delta,
@@ -221,6 +225,7 @@ class Manager:
             features=enabled,
             anchor=anchor,
             settings=state.take_changed_settings(),
+            users=state.users.take_changed(),
         )
 
     def _next_delta(self) -> Delta | None:
@@ -243,7 +248,10 @@ class Manager:
                 effects.append(broadcast)
             else:
                 self._beacons.send_now()  # its header shows the new version
-        if beacon := self._beacons.end_step(changed=delta is not None or persist.layout is not None):
+        if persist.users is not None:
+            self._beacons.send_now()  # it shows the new digest
+        has_changed = delta is not None or persist.layout is not None or persist.users is not None
+        if beacon := self._beacons.end_step(changed=has_changed):
             effects.append(Publish(outbox.encode(beacon, state.map)))
         effects += self._frames.take_acks(state.now_ms)
         effects += self._foreign.take_requests()
@@ -251,12 +259,16 @@ class Manager:
         return effects
 
     def _build_reply(self, kind: type[Message]) -> Message:
-        """Build a STATUS or a WELCOME from the state at the end of the step."""
+        """Build a STATUS, a USERS or a WELCOME from the state at the end of the step."""
         if kind is Status:
             return Status(self.status())
+        if kind is Users:
+            return Users(self.state.users.table.packed)
         settings = self.settings.to_wire() | features.as_setting(self._features.enabled)
         if self.state.map.version and self._features.is_undecided(self.state.roster.members):
             settings[features.UNDECIDED] = True
+        if digest := self.state.users.published_digest:
+            settings[users.SETTING] = digest
         return Welcome(settings, *self._endpoints, self.boot, self.clock.at(self.state.now_ms))
 
     # --- queries ------------------------------------------------------------------------------------------------------
@@ -287,6 +299,7 @@ class Manager:
                 {"name": member.name, "boot": f"{member.boot:016x}", "endpoint": member.endpoint} for member in awaited
             ],
             "secrets": self.secrets,
+            "users": {"count": len(state.users.table.users), "shared_secrets": state.users.table.shared_secrets},
             "rejected": dict(self.rejections.counts),
             "visitors": self._foreign.waiting_nodes(state.now_ms),
             **{name: text for name, text in optional.items() if text},
@@ -319,6 +332,11 @@ class Manager:
     def map(self) -> ShardMap:
         """The current shard map."""
         return self.state.map
+
+    @property
+    def users(self) -> UserSync:
+        """The table of users."""
+        return self.state.users
 
     @property
     def roster(self) -> Roster:

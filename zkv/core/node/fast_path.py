@@ -37,7 +37,7 @@ from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.transactions.staging import FUNCTIONS, MAX_WORK_BYTES
 from zkv.core.operations import COLLECTION, EVALUATE, GET, PUT, STEPS, WRITES, Arguments
 from zkv.core.protocol import messages, wire
-from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
+from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.collections import READS, VERBS, Header, is_header, read_call
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import Op
@@ -75,6 +75,7 @@ class FastPath:
         self.memory = admission.memory
         self.collections = dispatcher.collections
         self.steps = dispatcher.steps
+        self.guard = dispatcher.guard
         self._validate_step = dispatcher.handlers["step"].validate
         self.fragments = fragments
         self.backup = backup
@@ -140,6 +141,7 @@ class FastPath:
             or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES) and op not in STEPS)
             or client == SYSTEM
             or client in state.map.members
+            or (isinstance(source, ClientRoute) and not (client := self.guard.admit_single(source, client, op, key)))
             or shard_of(key, state.settings.shards) != shards[0]
             or not self.admission.admits_all(
                 shards, state.map.version, op in WRITES, ttls is not None, op in NEVER_WAITING
@@ -178,7 +180,7 @@ class FastPath:
         if (body := single_get_body(request, entry, state.now_ms)) is None:
             return False
         state.outbox.send_packed(source, wire.REPLY, body)
-        state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None))
+        state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None, source))
         return True
 
     def try_read(self, source: Address, request: int, shard: int, key: Any, values: Any, deadline_ms: float) -> bool:
@@ -225,7 +227,7 @@ class FastPath:
             state.outbox.send_packed(
                 source, wire.REPLY, wire.pack((request, 1, int(state.now_ms), None, version, (result,)))
             )
-            state.stats.latency.replied.append((EVALUATE, 1, key, state.now_ms, state.now_ms, None))
+            state.stats.latency.replied.append((EVALUATE, 1, key, state.now_ms, state.now_ms, None, source))
         return True
 
     def try_write(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
@@ -248,7 +250,6 @@ class FastPath:
             or (type(value) is ExtType and is_header(value))
             or (value is None and op in operations.TAKES_VALUE)
             or ttl_ms > TTL_LIMIT_MS
-            or isinstance(source, ReaderRoute)
             or session is None
             or (client, batch) in storage.sessions.refused_attempts
             or batch in session.records
@@ -287,7 +288,7 @@ class FastPath:
         else:  # a sole replica has committed the write, and it was admitted at this very time
             fields = request, 1, int(state.now_ms), None, ONE_U64.pack(versions[0]), results
             state.outbox.send_packed(source, wire.REPLY, wire.pack(fields))
-            state.stats.latency.replied.append((op, 1, keys[0], state.now_ms, state.now_ms, None))
+            state.stats.latency.replied.append((op, 1, keys[0], state.now_ms, state.now_ms, None, source))
         return True
 
     def try_call(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
@@ -321,6 +322,7 @@ class FastPath:
         columns = None, shards, shards, keys, values, operands and ONE_U64.unpack(operands)
         try:
             request = self._validate_step(new_tuple(ClientRequest, (*identity, op, ack, *columns, *_PLAIN[1:])))
+            request = self.guard.confine(source, request)
         except wire.UNPARSABLE:
             return False
         if (

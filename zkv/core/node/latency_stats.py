@@ -16,6 +16,7 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.key_names import abbreviated, name_of, shortened
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address, UserRoute
 
 BOUNDS_MS: Final = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
 """Upper bounds of the buckets. A histogram has one count for each, then an overflow count, then the sum of all
@@ -26,6 +27,8 @@ MINUTES: Final = 5
 """The `SLOWEST` slowest requests are kept for each of the last `MINUTES` minutes."""
 KEY_CHARS: Final = 100
 """A slow request is reported with at most this many characters of its first key."""
+USER_WINDOW_S: Final = 10
+REPORTED_USERS: Final = 100
 UNCOUNTED_STEPS: Final = 64
 """The replies of this many steps are counted together, which is several times faster than one step at a time."""
 MAX_ARRIVALS: Final = 10_000
@@ -37,8 +40,8 @@ REFUSALS: Final = {
     getattr(wire, name): name.lower()
     for name in ("MOVED", "NOT_READY", "OLD_ROUTE", "BUSY", "LATE", "MAYBE", "THIN", "TOO_LARGE", "NO_ROOM", "FAR")
 }
-Replied = tuple[int | bytes, int, Any, float, float, bytearray | None]
-"""(operation, count, first key, arrival time, execution time, statuses) of one reply."""
+Replied = tuple[int | bytes, int, Any, float, float, bytearray | None, Address]
+"""(operation, count, first key, arrival time, execution time, statuses, route) of one reply."""
 
 
 def histogram() -> list[float]:
@@ -74,11 +77,13 @@ class LatencyStats:
         self._requests: defaultdict[int, list[float]] = defaultdict(histogram)
         self._waits, self._commits = histogram(), histogram()
         """Histograms of the time from arrival to execution and, for writes, from execution to the reply."""
-        self._slowest: dict[int, list[tuple[float, float, float, int, int, int, Any]]] = {}
+        self._slowest: dict[int, list[tuple[float, float, float, int, int, int, Any, str | None]]] = {}
         """Minute -> min-heap of its slowest requests: (duration, wait, reply time, operation, count, serial
-        number, first key). The number keeps keys of different types from being compared.
+        number, first key, user). The number keeps keys of different types from being compared.
         """
         self._serial = 0
+        self._by_user: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        """Second -> the operations of each user, for the last `USER_WINDOW_S`."""
 
     def record_arrival(self, frame: bytes, now_ms: float) -> None:
         if len(self.arrivals) >= MAX_ARRIVALS:
@@ -97,6 +102,18 @@ class LatencyStats:
         for sent_ms, replied in self._uncounted:
             self._count(sent_ms, replied)
         self._uncounted.clear()
+        while len(self._by_user) > USER_WINDOW_S + 1:
+            del self._by_user[next(iter(self._by_user))]
+
+    def rates_of_users(self, now_ms: float) -> dict[str, float]:
+        """Return the operations a second of the busiest users, over about the last `USER_WINDOW_S`."""
+        self._count_all()
+        seconds = [second for second in self._by_user if second >= now_ms // 1000 - USER_WINDOW_S]
+        total: Counter[str] = Counter()
+        for second in seconds:
+            total.update(self._by_user[second])
+        duration_s = max(1.0, now_ms / 1000 - min(seconds, default=0))
+        return {user: count / duration_s for user, count in total.most_common(REPORTED_USERS)}
 
     def _count(self, now_ms: float, replied: list[Replied]) -> None:
         minute = int(now_ms // 60_000)
@@ -105,7 +122,8 @@ class LatencyStats:
                 heap_minute: heap for heap_minute, heap in self._slowest.items() if heap_minute >= minute - MINUTES
             }
             slowest = self._slowest[minute] = []
-        for op, count, key, arrived_ms, executed_ms, statuses in replied:
+        for op, count, key, arrived_ms, executed_ms, statuses, route in replied:
+            user = route.name if isinstance(route, UserRoute) else None
             if isinstance(op, bytes):
                 kinds = {kind: op.count(kind) for kind in set(op)}
                 self._operations.update(kinds)
@@ -119,6 +137,8 @@ class LatencyStats:
                 self._refusals.update(
                     {REFUSALS[status]: statuses.count(status) for status in REFUSALS.keys() & statuses}
                 )
+            if user is not None:
+                self._by_user[int(now_ms // 1000)][user] += 1 if op in operations.SHARD_READS else count
             took_ms = now_ms - arrived_ms
             _add(self._requests[op], took_ms)
             _add(self._waits, executed_ms - arrived_ms)
@@ -126,7 +146,7 @@ class LatencyStats:
                 _add(self._commits, now_ms - executed_ms)
             if len(slowest) < SLOWEST or took_ms > slowest[0][0]:
                 self._serial += 1
-                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, self._serial, abbreviated(key)
+                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, self._serial, abbreviated(key), user
                 (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
 
     def report(self, now_ms: float) -> dict[str, Any]:
@@ -139,9 +159,10 @@ class LatencyStats:
             "waits": self._waits,
             "commits": self._commits,
             "refusals": dict(self._refusals),
+            "user_rates": self.rates_of_users(now_ms),
             "slow": [
                 {"took_ms": took, "waited_ms": waited, "ago_ms": now_ms - at, "op": operations.label_of(op)}
-                | {"keys": count, **_key_fields(key)}
-                for took, waited, at, op, count, _, key in sorted(recent, reverse=True)[:SLOWEST]
+                | {"keys": count, "user": user, **_key_fields(key)}
+                for took, waited, at, op, count, _, key, user in sorted(recent, reverse=True)[:SLOWEST]
             ],
         }

@@ -136,6 +136,8 @@ class ManagerLink:
             if silent:
                 state.outbox.send(MANAGER, Accuse(silent))
         is_due = state.clock.is_due(now_ms - self.idle_delay_ms(state.settings.dead_ms))
+        if state.users.table.digest or state.stats.process.secrets:  # without a secret, there are no users to wait for
+            is_due = is_due or state.users.needs_announcement(now_ms)
         if self._joined and (is_due or state.wal.disk.trouble != self._announced_trouble):
             self._announce(state)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
@@ -147,9 +149,8 @@ class ManagerLink:
         supported, enabled = self.join_template.features or (), sorted(self._ever_enabled)
         memory = self._survey.report(state.storage.store)
         settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
-        state.outbox.send(
-            MANAGER, Announcement(__version__, supported, state.wal.disk.trouble, enabled, memory, settings)
-        )
+        trouble, users = state.wal.disk.trouble, state.users.announce(state.now_ms)
+        state.outbox.send(MANAGER, Announcement(__version__, supported, trouble, enabled, memory, settings, users))
         state.clock.record_request(state.now_ms)
 
     def request_rejoin(self) -> None:

@@ -71,7 +71,8 @@ class Outbox:
         if reply.timing is not None:
             op, key, executed_ms, request_id = reply.timing
             arrived_ms = self._stats.latency.arrivals.pop(request_id, executed_ms)
-            self._stats.latency.replied.append((op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses))
+            replied = op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses, reply.route
+            self._stats.latency.replied.append(replied)
 
     def _refuse_direct(self, reply: PendingReply) -> None:
         self.send(reply.route, Refused(reply.request, wire.TOO_LONG, "repeat the request on the DEALER"))

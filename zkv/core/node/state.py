@@ -6,6 +6,7 @@ and so on) make the decisions, and reach the owners through `NodeState`.
 
 from __future__ import annotations
 
+from zkv.core.node.access.node_users import NodeUsers
 from zkv.core.node.cluster_clock import ClusterClock
 from zkv.core.node.context import NodeContext
 from zkv.core.node.outbox import Outbox
@@ -36,6 +37,7 @@ class NodeState(NodeContext):
         self._limit_bytes = limit_bytes
         self.timer = TickTimer()
         self.stats = NodeStats()
+        self.users = NodeUsers()
         self.wal = WalBuffer(exists=has_wal)
         self.storage = Storage(self, self.wal, self.timer, limit_bytes)
         self.outbox = Outbox(self, self.wal, self.stats)
@@ -47,6 +49,7 @@ class NodeState(NodeContext):
         if not keep_clock:
             self.clock = ClusterClock(settings.drift_margin)
         self.storage = Storage(self, self.wal, self.timer, self._limit_bytes)
+        self.users = NodeUsers()
         self.stats.reset()
         self.peers.reset()
         self.timer.request()

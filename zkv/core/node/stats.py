@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zkv.core.node.access.refusals import Refusals
 from zkv.core.node.context import NodeContext
 from zkv.core.node.latency_stats import LatencyStats
 from zkv.core.node.storage.storage import Storage
@@ -15,6 +16,7 @@ class NodeStats:
 
     def __init__(self) -> None:
         self.rejections = Rejections()
+        self.refusals = Refusals()
         self.process = Load()
         """The figures of the last `ProcessStats` event."""
         self.reset()

@@ -30,6 +30,7 @@ PEER_KINDS: Final = PEER_REQUESTS | PEER_REPLIES
 
 ONLY_DATA: Final = "a client secret only gives access to data: use the cluster's member secret"
 ONLY_READS: Final = "this secret is read-only: create one that can write with `zkv admin secret client FILE`"
+ONLY_USERS: Final = "the cluster no longer accepts the shared client secrets: use the secret of a user"
 NOISE: Final = "noise"
 """The kind under which data that is not a zkv frame is counted."""
 PROTOCOL_KIND: Final = "protocol "

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Self
 
 Address = int | bytes
 """A member's boot id, the route (bytes) of a connection to the runtime's ROUTER socket, `MANAGER` or `PUBLISH`."""
 MANAGER: Final = 0
 PUBLISH: Final = 1
 """The broadcast channel: nodes send heartbeats to it, and nodes and clients receive map changes from it."""
+SHARED: Final = 0
+"""The `user` of a connection that has one of the client secrets that belong to no user."""
+STRANGER: Final = 1
+"""The `user` of a connection whose key the process does not know yet. No user has this id."""
 
 
 class ClientRoute(bytes):
@@ -19,6 +23,20 @@ class ClientRoute(bytes):
     """
 
     __slots__ = ()
+    user: int = SHARED
+    """The id of the user."""
+    name: str = ""
+
+
+class UserRoute(ClientRoute):
+    """The route of a connection authenticated with a user's CURVE key."""
+
+    @classmethod
+    def of(cls, user: int, name: str, route: bytes) -> Self:
+        """Return `route` with the identity of a user."""
+        own = cls(route)
+        own.user, own.name = user, name
+        return own
 
 
 class ReaderRoute(ClientRoute):
@@ -51,6 +69,10 @@ class DirectReaderRoute(DirectRoute, ReaderRoute):
     __slots__ = ()
 
 
+class DirectUserRoute(DirectRoute, UserRoute):
+    """The route of a user's direct connection."""
+
+
 _DIRECT_ROUTES: Final[dict[type[bytes], type[DirectRoute]]] = {
     bytes: DirectRoute,
     ClientRoute: DirectClientRoute,
@@ -60,4 +82,6 @@ _DIRECT_ROUTES: Final[dict[type[bytes], type[DirectRoute]]] = {
 
 def direct_route(name: bytes, origin: bytes) -> DirectRoute:
     """Return the route `name` of a direct connection that has the identity of the ROUTER route `origin` (SAFETY 38)."""
+    if isinstance(origin, UserRoute):
+        return DirectUserRoute.of(origin.user, origin.name, name)
     return _DIRECT_ROUTES[type(origin)](name)

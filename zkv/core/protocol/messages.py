@@ -49,6 +49,7 @@ from zkv.core.protocol.codegen import (
     nested,
     number_up_to,
     open_ended,
+    with_optional_last,
 )
 from zkv.core.protocol.wire import Malformed
 
@@ -147,11 +148,13 @@ class FragmentAck(NamedTuple):
 # --- the map ----------------------------------------------------------------------------------------------------------
 
 
-@_body(wire.BEACON)
+@_body(wire.BEACON, with_optional_last)
 class Beacon(NamedTuple):
     """The manager's heartbeat."""
 
     manager_boot: Number
+    users: Number | None = None
+    """The digest of the table of users, once that has been changed."""
 
 
 @_body(wire.REST)
@@ -419,7 +422,7 @@ class SettingsReport(NamedTuple):
     """The memory limit with which the node was started, which replaces the cluster's."""
 
 
-@_body(wire.HELLO, partial(open_ended, appended=2))
+@_body(wire.HELLO, partial(open_ended, appended=3))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -434,6 +437,15 @@ class Announcement(NamedTuple):
     """The features that a manager of this cluster has told the node are enabled."""
     memory: Annotated[MemoryReport, nested(MemoryReport)] | None = None
     settings: Annotated[SettingsReport, nested(SettingsReport)] | None = None
+    users: Number | None = None
+    """The digest of the node's table of users."""
+
+
+@_body(wire.USERS, as_single_field)
+class Users(NamedTuple):
+    """The sender's table of users, which the receiver merges into its own (SAFETY 57)."""
+
+    table: Octets
 
 
 DURABILITIES: Final = ("none", "process", "disk")

@@ -113,6 +113,8 @@ VERSION: Final = 50
 DIRECT_PORT: Final = 51
 # Node -> node, continued
 RESOLVE: Final = 52
+# Node <-> manager, continued
+USERS: Final = 53
 
 KIND_NAMES: Final = {
     value: name
@@ -147,6 +149,7 @@ LONG: Final = frozenset(
         READ_GRANT,
         OFFER,
         LEADER,
+        USERS,
         FRAGMENT,
     )
 )

@@ -111,6 +111,11 @@ class AdminLink:
         """Number of requests sent, including resends."""
         self.connect()
 
+    @property
+    def has_secret(self) -> bool:
+        """Whether the connection is made with a secret."""
+        return self._keyring is not None
+
     def connect(self, managers: str = "") -> None:
         """Reconnect after `close`, to the given managers or by default to the same ones."""
         self._keys = self._keyring.candidates()[0] if self._keyring else None

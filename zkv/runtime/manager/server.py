@@ -23,6 +23,7 @@ from zkv.core.manager.effects import Effect, OperatorEvent, Probe, Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
+from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
@@ -44,6 +45,7 @@ WRITE_RETRY_MAX_S: Final = 8.0
 """Initial and maximum backoff of a manager that cannot write its state. The wait doubles with each attempt."""
 DRAIN_LIMIT: Final = 20_000
 """Maximum number of frames read from one socket per step. It should cover the backlog after a long pause."""
+_NO_USERS: Final = UserTable()
 
 
 def run(config: ManagerConfig) -> None:
@@ -163,7 +165,16 @@ class _ManagerServer:
             probes = self._probes.collect(now, ready)
             for effect in ownership.step(StepInput(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
                 self._apply_effect(effect, now)
+            self._admit_users(ownership.manager)
         logger.info("manager stopping")
+
+    def _admit_users(self, manager: Manager | None) -> None:
+        """Have the listeners admit the users that the manager knows. A standby knows none."""
+        if manager is None:
+            self._listeners.use_users(_NO_USERS, is_complete=False)
+        else:
+            is_complete = manager.users.is_decided and manager.map.version > 0
+            self._listeners.use_users(manager.users.table, is_complete=is_complete)
 
     def _wait(self, ownership: SoleOwnership | ElectedOwnership, signal_fd: int, timeout_ms: float) -> set[Any]:
         """Wait until a socket or descriptor is ready, and return those that are."""

@@ -12,13 +12,14 @@ from __future__ import annotations
 import logging
 import socket
 from collections import Counter
+from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from zkv.core.limits import DIRECT_CONNECTIONS, DIRECT_IDLE_MS, STEP_FRAMES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import NOISE, Rejections
-from zkv.core.protocol.addresses import Address, DirectRoute, direct_route
+from zkv.core.protocol.addresses import Address, ClientRoute, DirectRoute, direct_route
 from zkv.core.protocol.messages import DirectPort
 from zkv.core.transport.direct import DIRECT_HELLO, DIRECT_TLS_HELLO
 from zkv.runtime.transport.poller import Poller
@@ -191,6 +192,12 @@ class DirectListener:
         del self.by_fd[connection.fd], self._by_route[connection.route]
         self._poller.unregister(connection.fd)
         connection.socket.close()
+
+    def close_those(self, is_excluded: Callable[[ClientRoute], bool]) -> None:
+        """Close the connections of the clients whose routes `is_excluded` selects."""
+        for connection in list(self.by_fd.values()):
+            if isinstance(connection.route, ClientRoute) and is_excluded(connection.route):
+                self._close(connection)
 
     def close(self) -> None:
         """Close all connections, and invalidate all tokens. The listener keeps accepting new ones."""

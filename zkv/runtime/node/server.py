@@ -48,11 +48,12 @@ from zkv.runtime.node.load_meter import LoadMeter
 from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
+from zkv.runtime.node.users_file import UsersFile
 from zkv.runtime.parent_process import DRAINED, NOT_SAVED, SAVE_S, new_boot_id, parent_is_gone
 from zkv.runtime.signals import Terminated, Termination
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.addresses import stack_id
-from zkv.runtime.transport.auth import IDLE_CHECK_MS, Listeners
+from zkv.runtime.transport.auth import IDLE_CHECK_MS, LOG_INTERVAL_MS, Listeners
 from zkv.runtime.transport.links import Context, Links, Socket
 from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
@@ -135,6 +136,11 @@ class NodeServer:
                 raise
             except OSError as error:
                 raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
+        self._users_file = None if self.wal is None else UsersFile(self.wal.path)
+        if self._users_file is not None:
+            self.core.users.merge(self._users_file.load(self.core.map.cluster))
+        self._refusals_ms = float("-inf")
+        """When refusals may be logged again."""
         self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core.wal)
         self.links.poller.register(self.router)
         self._open_direct_listener(config, address, bound)
@@ -235,6 +241,7 @@ class NodeServer:
                 self.wal.upgrade_format()
                 if self.wal.format == FORMAT:
                     self.core.wal.allow_suffixes()
+        self._apply_users(woke_ms)
         self._update_sockets(woke_ms)
         self._send(out)
         if out:
@@ -244,6 +251,14 @@ class NodeServer:
             self._run_upkeep(woke_ms)
             return True
         return False
+
+    def _apply_users(self, time_ms: float) -> None:
+        """Store the table of users and close the connections that it excludes, before the node confirms it."""
+        users = self.core.users
+        if self._users_file is not None:
+            self._users_file.store(self.core.map.cluster, users.table, time_ms)
+        if self._listeners.use_users(users.table, is_complete=users.is_current):
+            self._direct.close_those(lambda route: not users.accepts(route))
 
     def _is_resting(self) -> bool:
         """Return whether the node is in idle mode, and its links need no attention before the next beacon."""
@@ -257,6 +272,10 @@ class NodeServer:
         self._direct.tick(self.core.rejections, woke_ms)
         if self._listeners.tick(self.core.rejections, woke_ms):
             self.links.poller.mark_used(self.router)
+        if woke_ms >= self._refusals_ms:
+            for line in self.core.refusals.take_log_lines():
+                self._refusals_ms = woke_ms + LOG_INTERVAL_MS
+                logger.warning("%s", line)
         if woke_ms >= self._link_monitor.due_ms:
             self._repair_links(woke_ms)
 
@@ -388,6 +407,8 @@ class NodeServer:
             raise ZkvError(f"a value stored in the data directory {wal.path} was lost: {self.core.wal.damage}")
 
     def _reply(self, route: bytes, frame: bytes) -> None:
+        if not self._listeners.may_reply(route):
+            return
         self.links.poller.mark_used(self.router)
         try:
             sockets.send_reply(self.router, route, frame)

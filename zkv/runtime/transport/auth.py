@@ -2,8 +2,8 @@
 
 Without a secret, a process listens on loopback only, unless it is started with --insecure. With a secret, every
 connection is encrypted with CURVE, and ZeroMQ asks this module through ZAP whether the peer's CURVE key is authorized.
-The reply names the peer's role, which ZeroMQ then attaches to each of its frames. The ZAP handler runs in the process's
-main loop, so it cannot die while the process keeps running.
+The reply names that key (`identities`), and ZeroMQ attaches it to each of the peer's frames. The ZAP handler runs in the
+process's main loop, so it cannot die while the process keeps running.
 
 When the first secret in the file changes, the sockets are rebound, which closes all connections that were authenticated
 with the old one. The ports stay open throughout, because a refused connection counts as proof that the process has
@@ -21,15 +21,18 @@ from typing import Final, NamedTuple
 import zmq
 
 from zkv.core.protocol.access import Rejections
+from zkv.core.protocol.addresses import ClientRoute
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
+from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.connection_limits import ConnectionLimits
 from zkv.runtime.transport.diagnose import FULL_STATUS
+from zkv.runtime.transport.identities import Identities
 from zkv.runtime.transport.links import Context, Socket
 from zkv.runtime.transport.poller import has_frames
 from zkv.runtime.transport.receive import Receiver
-from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, Keyring
+from zkv.runtime.transport.secret import MEMBER, Keyring
 
 logger = logging.getLogger("zkv.gate")
 
@@ -77,7 +80,8 @@ class Listeners:
         self._insecure = config.insecure
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
-        self.receiver = Receiver(self.connections, has_roles=self.keyring is not None)
+        self.identities = None if self._secret is None else Identities(self._secret)
+        self.receiver = Receiver(self.connections, self.identities)
         self._listeners: list[_Listener] = []
         self._check_ms = self._reload_ms = self._log_ms = float("-inf")
         self._logged: Counter[str] = Counter()
@@ -113,14 +117,29 @@ class Listeners:
 
     def authenticate(self) -> None:
         """Reply to the waiting ZAP requests, accepting or rejecting each CURVE key."""
+        identities = self.identities
+        if identities is None or (identities.lacks_keys and not identities.derive_keys()):
+            return  # the requests stay in the socket for the next step
         for _ in range(HANDSHAKES):
-            if self._secret is None or not has_frames(self.zap_socket):
+            if not has_frames(self.zap_socket):
                 return
             *envelope, domain, _, _, _, key = self.zap_socket.recv_multipart()
-            roles = (MEMBER, CLIENT, READER) if domain == _EVERYBODY else (MEMBER,)
-            role = next((role for role in roles if self._secret.connector_keys(role).own.public == key), "")
-            status = 400 if not role else FULL_STATUS if self.connections.is_full and role != MEMBER else 200
-            self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", self.receiver.user_id(role).encode(), b""])
+            user_id, is_member = identities.admit(key) or ("", False)
+            is_accepted = is_member or (user_id and domain == _EVERYBODY)
+            status = 400 if not is_accepted else FULL_STATUS if self.connections.is_full and not is_member else 200
+            self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", user_id.encode(), b""])
+
+    def use_users(self, table: UserTable, *, is_complete: bool) -> bool:
+        """Admit the users of a table, as `Identities.use_table` does. Call this after each step."""
+        if self.identities is None:
+            return False
+        if self.identities.lacks_keys:
+            self.identities.derive_keys()
+        return self.identities.use_table(table, is_complete=is_complete)
+
+    def may_reply(self, route: bytes) -> bool:
+        """Return whether a reply to this route of a ROUTER would reach the peer for which it is meant."""
+        return self.identities is None or not isinstance(route, ClientRoute) or self.identities.may_reply(route)
 
     def needs_tick(self, rejections: Rejections, now_ms: float) -> bool:
         """Return whether a process in idle mode must call `tick` in this step.
@@ -171,7 +190,8 @@ class Listeners:
         self.fingerprint = keyring.fingerprint()
         if (first := keyring.secrets[0]) != self._secret:
             self._secret = first
-            self.receiver.revoke()
+            assert self.identities is not None
+            self.identities.use_secret(first)
             self._on_rotation()
             for socket, domain, endpoint, descriptor, _ in self._listeners:
                 os.set_blocking(descriptor, False)

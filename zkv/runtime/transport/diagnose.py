@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import zmq
 
 from zkv.core.client.pending_peers import Denial
+from zkv.core.protocol.access import ONLY_USERS
 from zkv.core.settings import managers_in, split_endpoint
 from zkv.errors import NOT_LISTENING
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport import address_selection, resolver, sockets
 from zkv.runtime.transport.address_selection import CONNECT_S
 from zkv.runtime.transport.poller import Poller, has_frames
+from zkv.runtime.transport.secret import MEMBER
 
 if TYPE_CHECKING:
     from zkv.runtime.transport.secret import CurveKeys, Keyring
@@ -64,16 +66,19 @@ class Diagnosis(NamedTuple):
 
 
 def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
-    """Check whether a zkv process listens at `endpoint` and accepts this keyring. Of several managers, one suffices."""
+    """Check whether a zkv process listens at `endpoint` and accepts this keyring. Of several managers, one suffices.
+
+    A user must be accepted by all that reply, because only the leader knows the users.
+    """
     for manager in managers_in(endpoint):
         if (name := address_selection.name_in(manager)) is not None:
             resolver.refresh(name)  # start all lookups first, so that the waits for a slow DNS server overlap
     diagnoses = []
     for manager in managers_in(endpoint):
         diagnoses.append(_diagnose_with_refresh(manager, keyring))
-        if diagnoses[-1].why is None:
+        if diagnoses[-1].why is None and not (keyring and keyring.secrets[0].user):
             return diagnoses[-1]
-    return next((diagnosis for diagnosis in diagnoses if isinstance(diagnosis.why, Denial)), diagnoses[0])
+    return min(diagnoses, key=lambda diagnosis: (not isinstance(diagnosis.why, Denial), diagnosis.why is not None))
 
 
 def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
@@ -92,6 +97,7 @@ def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     if why is not None or keyring is None:
         return Diagnosis(why)
     trouble = keyring.refresh()
+    is_own_cluster = False
     for pause_s in (0, RETRY_S, RETRY_S):
         time.sleep(pause_s)
         for keys in keyring.candidates():
@@ -101,9 +107,13 @@ def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
                 return Diagnosis(keys=keys)
             if status == FULL_STATUS and event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 return Diagnosis(FULL)
+            is_own_cluster |= event == zmq.EVENT_HANDSHAKE_FAILED_AUTH  # only then is the listener's key the right one
             if event in (0, zmq.EVENT_CONNECT_RETRIED):
                 return Diagnosis(_check_port(endpoint, keyring))
     reason = trouble or "the secret belongs to another cluster, or has been rotated"
+    if is_own_cluster and keyring.secrets[0].role != MEMBER:
+        user = keyring.secrets[0].user
+        reason = f"the user {user} has been removed" if user else ONLY_USERS
     return Diagnosis(Denial(f"{endpoint} rejected the secret in {keyring.path}: {reason}"))
 
 

@@ -18,11 +18,11 @@ import zmq
 
 from zkv.core.limits import CLIENT_BACKLOG_FRAMES, CONNECTION_STEP_FRAMES, SHORT_BYTES, STEP_BYTES, STEP_FRAMES
 from zkv.core.protocol.access import NOISE
-from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
+from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.wire import FRAGMENT, FRAGMENT_ACK, KIND_SLICE, may_be_frame
 from zkv.runtime.transport.connection_limits import ConnectionLimits, close_connection
+from zkv.runtime.transport.identities import Identities
 from zkv.runtime.transport.poller import has_frames
-from zkv.runtime.transport.secret import CLIENT, MEMBER, READER
 from zkv.runtime.transport.sockets import NOW
 
 BANNED_LIMIT: Final = 4096
@@ -33,7 +33,6 @@ BEHIND_STEPS: Final = 8
 FLOOD_CHECK_FRAMES: Final = 16 * CLIENT_BACKLOG_FRAMES
 """Maximum number of frames that this check reads."""
 _FRAGMENT_KINDS: Final = (bytes((FRAGMENT,)), bytes((FRAGMENT_ACK,)))
-_ROUTES: Final[dict[str, type[bytes]]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
 _SUBSCRIBES: Final = b"\1"
 _UNSUBSCRIBES: Final = b"\0"
 _DESCRIPTOR: Final = int(zmq.SRCFD)
@@ -48,12 +47,12 @@ Routed = TypeVar("Routed", list[tuple[Address, bytes]], list[tuple[bytes, bytes]
 
 
 class Receiver:
-    """Reads the incoming frames of one process. `has_roles` says whether connections are authenticated."""
+    """Reads the incoming frames of one process. `identities` is None unless connections are authenticated."""
 
-    def __init__(self, connections: ConnectionLimits, *, has_roles: bool) -> None:
+    def __init__(self, connections: ConnectionLimits, identities: Identities | None = None) -> None:
         self._connections = connections
         self._accounts = connections.accounts
-        self._has_roles = has_roles
+        self._identities = identities
         self._banned: dict[bytes, bool] = {}
         """For each banned route, whether its connection was closed. It is closed only once, because its descriptor is
         soon reused.
@@ -61,22 +60,6 @@ class Receiver:
         self._behind = 0
         """Number of consecutive steps that have left frames unread."""
         self.dropped: Counter[str] = Counter()
-        self._rotations = 0
-        self._routes: dict[object, type[bytes]] = {self.user_id(role): kind for role, kind in _ROUTES.items()}
-        """The type of route for each current `user_id`."""
-
-    def user_id(self, role: str) -> str:
-        """Return what ZeroMQ must attach to the frames of a connection that is now admitted in this role."""
-        return f"{role} {self._rotations}"
-
-    def revoke(self) -> None:
-        """Drop all further frames of the connections that have been admitted so far (SAFETY 38).
-
-        ZeroMQ closes connections in the background. Until then, one of them could still obtain a token for a direct
-        connection.
-        """
-        self._rotations += 1
-        self._routes = {self.user_id(role): kind for role, kind in _ROUTES.items()}
 
     def ban(self, routes: Iterable[bytes], *, closed: bool = False) -> None:
         """Drop all further frames on these routes. Unless already `closed`, each connection is closed at its next
@@ -100,7 +83,7 @@ class Receiver:
         every other connection has had its fair share by then.
         """
         self._behind = 0 if self._connections.has_caught_up else self._behind + 1
-        if not self._has_roles or self._behind < BEHIND_STEPS:
+        if self._identities is None or self._behind < BEHIND_STEPS:
             self._read(socket, frames, limit, peer_limit)
             return
         # A client may be flooding. Read much more at once: a correct client stops sending while it gets no replies.
@@ -128,10 +111,11 @@ class Receiver:
                 if route in self._banned or frame.more or (size > SHORT_BYTES and not may_be_frame(frame.buffer, size)):
                     self._drop(socket, frame, route)
                     continue
-                if self._has_roles:
-                    if (kind := self._routes.get(frame.get("User-Id"))) is None:
+                if self._identities is not None:
+                    own = self._identities.route_of(route, frame.get("User-Id"), int(frame.get(_DESCRIPTOR)))
+                    if own is None:
                         continue
-                    route = kind(route)
+                    route = own
                 frames.append((route, frame.bytes))
                 if self._accounts:
                     self._account(route, frame)

@@ -4,6 +4,9 @@ A member's secret is 32 random bytes. HMAC-SHA256, with a different label for ea
 members listen, and one connecting key pair for each role. A client's file holds only the public listener key and the
 key pair of its own role, so a client can neither connect as a member nor impersonate a listening member.
 
+A user's key pair is derived in the same way, from its name and id. Its file is a client's file with the further line
+`# zkv user NAME`, which earlier releases skip.
+
 During a rotation the file has two secrets, one per line. Members listen with the first. A connecting process finds out
 which of its two secrets a peer accepts (`zkv.runtime.transport.diagnose`). Running processes reload the file.
 """
@@ -23,6 +26,7 @@ import zmq
 from zmq.utils import z85
 
 from zkv.core.text import decode_text
+from zkv.core.users import User, is_name
 from zkv.errors import SettingError
 from zkv.runtime.files.atomic import write_atomically
 
@@ -32,6 +36,7 @@ READER: Final = "reader"
 KEY_BYTES: Final = 32
 _SIZES: Final = {MEMBER: KEY_BYTES, CLIENT: 2 * KEY_BYTES, READER: 2 * KEY_BYTES}
 _MARK: Final = "zkv1"
+_USER_LINE: Final = "# zkv user"
 _FILE_BYTES: Final = 4096
 
 
@@ -60,6 +65,8 @@ class Secret(NamedTuple):
     number: int
     """Incremented by each rotation."""
     content: bytes
+    user: str = ""
+    """The name of the user, if this is the client secret of one. It serves only for messages."""
 
     @classmethod
     def new(cls, number: int = 1) -> Secret:
@@ -80,12 +87,24 @@ class Secret(NamedTuple):
         """Derive the secret of a less privileged role from a member secret."""
         return Secret(role, self.number, self._derived(role).private + self.listener_keys().own.public)
 
+    def for_user(self, user: User) -> Secret:
+        """Derive the secret of a user from a member secret."""
+        return self.for_role(_label_of(user))._replace(role=CLIENT, user=user.name)
+
+    def key_of(self, user: User) -> bytes:
+        """Return the public key with which a user connects to the members that listen with this secret."""
+        return self._derived(_label_of(user)).public
+
     def _derived(self, label: str) -> KeyPair:
         assert self.role == MEMBER
         return _pair(hmac.digest(self.content, f"{_MARK} {label}".encode(), "sha256"))
 
     def __repr__(self) -> str:
         return f"<the secret of a {self.role}>"  # never show the content: tracebacks are logged
+
+
+def _label_of(user: User) -> str:
+    return f"user {user.name} {user.id:016x}"
 
 
 @lru_cache(maxsize=64)
@@ -106,8 +125,9 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
         with open(path, "rb") as file:
             lines = [line.split() for line in decode_text(file.read(_FILE_BYTES)).splitlines() if line.strip()]
         _check_format(path, lines)
+        user = next((words[-1] for words in lines if words[:-1] == _USER_LINE.split() and is_name(words[-1])), "")
         found = tuple(
-            Secret(role, int(number), bytes.fromhex(text)) for mark, role, number, text in lines if mark == _MARK
+            Secret(role, int(number), bytes.fromhex(text), user) for mark, role, number, text in lines if mark == _MARK
         )
     except OSError as error:
         raise SettingError(f"cannot read the secret {path}: {error.strerror}") from None
@@ -149,6 +169,8 @@ def checked_secret(given: object, *, of_member: bool = False) -> str:
 def write_secrets(path: str, secrets: Sequence[Secret], *, replace: bool) -> None:
     """Atomically write a secret file that only its owner can read. Raises SettingError."""
     lines = "".join(f"{_MARK} {secret.role} {secret.number} {secret.content.hex()}\n" for secret in secrets)
+    if secrets[0].user:
+        lines = f"{_USER_LINE} {secrets[0].user}\n{lines}"
     try:
         write_atomically(Path(os.path.realpath(path)), lines, replace=replace, keep_access=replace)
     except FileExistsError:

@@ -14,8 +14,9 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ReaderRoute
 from zkv.runtime.transport import receive, sockets
 from zkv.runtime.transport.connection_limits import ConnectionLimits
+from zkv.runtime.transport.identities import Identities
 from zkv.runtime.transport.receive import Receiver
-from zkv.runtime.transport.secret import READER
+from zkv.runtime.transport.secret import READER, Secret
 
 WAIT_MS = 30_000
 
@@ -49,7 +50,7 @@ def ends(make: Make) -> tuple[Socket, Socket]:
 
 
 def new_receiver() -> Receiver:
-    return Receiver(ConnectionLimits(encrypted=False), has_roles=False)
+    return Receiver(ConnectionLimits(encrypted=False))
 
 
 def frame_of(size: int, kind: int = wire.REQUEST) -> bytes:
@@ -108,15 +109,17 @@ def test_peer_that_subscribes_to_topic_is_disconnected(make: Make) -> None:
 
 def test_rule_38_frames_of_a_connection_are_dropped_once_its_secret_is_revoked(monkeypatch) -> None:
     monkeypatch.setattr(receive, "has_frames", lambda socket: False)
-    receiver = Receiver(ConnectionLimits(encrypted=True), has_roles=True)
+    secret = Secret.new()
+    identities, key = Identities(secret), secret.connector_keys(READER).own.public
+    receiver = Receiver(ConnectionLimits(encrypted=True), identities)
 
     def routes_read(user_id: str) -> list[type]:
-        frame = MagicMock(more=False, get={"User-Id": user_id}.get)
+        frame = MagicMock(more=False, get={"User-Id": user_id, zmq.SRCFD: -1}.get)
         frames: list[tuple[bytes, bytes]] = []
         receiver.read_router(Mock(recv=Mock(side_effect=[b"route", frame, zmq.Again])), frames, 2)
         return [type(route) for route, _ in frames]
 
-    former = receiver.user_id(READER)
+    former, _ = identities.admit(key)
     assert routes_read(former) == [ReaderRoute]
-    receiver.revoke()
-    assert (routes_read(former), routes_read(receiver.user_id(READER))) == ([], [ReaderRoute])
+    identities.use_secret(secret)
+    assert (routes_read(former), routes_read(identities.admit(key)[0])) == ([], [ReaderRoute])

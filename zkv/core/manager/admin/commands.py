@@ -12,8 +12,10 @@ from typing import Any, Final
 from zkv.core.epochs import RAISED_EPOCH_LIMIT
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
+from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.manager.admin.status import count_copies
+from zkv.core.manager.admin.user_commands import USER_VERBS
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.manager.membership.roster import label
@@ -30,10 +32,6 @@ from zkv.errors import SettingError
 
 MOVES_SHOWN: Final = 1000
 """Maximum number of moves listed in a preview (its totals count all moves), and of events in one reply."""
-
-
-class CommandRefused(Exception):
-    """The command cannot be executed. The message says in one line why, and what to do instead."""
 
 
 def execute(state: ClusterState, command: Admin) -> AdminReply:
@@ -301,6 +299,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "set": _set,
     "raise-epochs": _raise_epochs,
     "events": _events,
+    **USER_VERBS,
 }
 
 

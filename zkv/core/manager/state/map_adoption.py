@@ -31,6 +31,7 @@ from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.messages import Join, Welcome, read
 from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
+from zkv.core.users import UserTable
 
 
 class MapAdoption:
@@ -125,6 +126,7 @@ class MapAdoption:
             factors=state.pressure.factors,
             features=self._features.enabled if is_same_cluster else frozenset(),
             anchor=state.clock.anchor if is_same_cluster else None,
+            users=state.users.table if is_same_cluster else UserTable(),
         )
         self._on_adopt(adopted)
         replaced = f"map {old.version}" if old.version else "the lost state"

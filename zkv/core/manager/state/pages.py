@@ -3,6 +3,7 @@
     head         [leader, serial, changed, managers, is_sure]; every compare-and-swap replaces it
     cluster      the format (8, or 7 until a feature is enabled), cluster id, settings, map version, placement, features
     members      the table of members
+    users        the table of users (`zkv.core.users`), if `cluster` says that there is one
     shards/N     the entries of 1,024 shards
     events/N     200 events of a ring buffer, in which the newest page replaces the oldest
 
@@ -26,6 +27,7 @@ from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.users import UserTable
 from zkv.errors import UsageError, ZkvError
 
 Pages = Mapping[str, bytes]
@@ -133,6 +135,10 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             "anchor": stored.anchor,
         }
     }
+    if stored.users.version:
+        pages["cluster"]["has_users"] = True
+        if persist.created or persist.users is not None:
+            pages["users"] = stored.users.packed
     if persist.created or delta.members or delta.removed:
         pages["members"] = ShardMap(0, 0, map.members, ()).to_wire()
     for page in {number // PAGE_SHARDS for number in (range(len(map.shards)) if persist.created else delta.shards)}:
@@ -173,4 +179,5 @@ def _read(pages: Pages) -> StoredState:
         about["factors"],
         enabled,
         anchor and Anchor(*anchor),
+        UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
     )

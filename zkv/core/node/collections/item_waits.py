@@ -24,6 +24,7 @@ from zkv.core.node.collections.registry import Key
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.collections import QUEUE, header_of
 
 MAX_POLLS: Final = 8192
@@ -65,21 +66,28 @@ class ItemWaits:
         self._timers: list[tuple[float, int, Key, Waiter | None]] = []
         """A heap of the times at which a line is checked or an AWAIT ends. None is more than `IDLE_POLL_MS` ahead."""
         self._numbers = count()
-        self._polls = 0
+        self._polls: dict[PendingReply, tuple[Key, Waiter]] = {}
+        """The AWAIT requests."""
         self._map_version = 0
 
     def add(self, reply: PendingReply, key: Key) -> None:
         """Hold an AWAIT until there is an item, for at most `wire.IDLE_POLL_MS`, and not beyond its deadline."""
-        self._polls += 1
-        if self._polls > MAX_POLLS:
+        if len(self._polls) >= MAX_POLLS:
             reply.busy_ms = FULL_RETRY_MS
             self._send(reply, wire.BUSY, False)
             return
         until_ms = min(self.state.now_ms + wire.IDLE_POLL_MS, reply.deadline_ms - wire.AWAIT_MARGIN_MS)
         reply.timing = None  # the wait is not a latency
         waiter = partial(self._send, reply)
+        self._polls[reply] = key, waiter
         self.join(reply.shards[0], key, waiter)
         heappush(self._timers, (until_ms, next(self._numbers), key, waiter))
+
+    def end_polls(self, is_ended: Callable[[Address], bool]) -> None:
+        """Reply that there is no item to each AWAIT whose route `is_ended` selects."""
+        for reply, (key, waiter) in list(self._polls.items()):
+            if is_ended(reply.route) and self.leave(key, waiter):
+                waiter(wire.OK, False)
 
     def join(self, shard: int, key: Key, waiter: Waiter) -> None:
         """Put a waiter at the end of a line."""
@@ -162,7 +170,7 @@ class ItemWaits:
         return queues.counts(queue)[0], state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
 
     def _send(self, reply: PendingReply, status: int, has_item: bool) -> None:
-        self._polls -= 1
+        self._polls.pop(reply, None)
         reply.versions = [int(has_item)]
         if status:
             reply.set_status(0, status)

@@ -1,15 +1,17 @@
 """Pass each client request that does not take the fast path to the handler of its kind.
 
 The dispatcher does what is the same for all kinds: it parses the frame, and refuses a request that is forbidden, late
-or beyond the node's capacity (SAFETY 25, 26, 38). It also creates the components that only the handlers use.
+or beyond the node's capacity (SAFETY 25, 26, 56). It also creates the components that only the handlers use.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from zkv.core import operations
 from zkv.core.limits import TTL_LIMIT_MS
+from zkv.core.node.access.guard import Guard
+from zkv.core.node.access.rights import Denied
 from zkv.core.node.collections.executor import CollectionExecutor
 from zkv.core.node.latency_stats import REQUEST_ID_BYTES
 from zkv.core.node.replication.primary import Primary
@@ -41,8 +43,7 @@ from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.protocol import messages, wire
-from zkv.core.protocol.access import ONLY_READS
-from zkv.core.protocol.addresses import ReaderRoute
+from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.wire import Malformed
 
 
@@ -61,6 +62,8 @@ class Dispatcher:
         """`on_activity` is called for each new request that needs the node to leave idle mode."""
         state = self.state = primary.state
         self._on_activity = on_activity
+        self._watches = watches
+        self.guard = Guard(state)
         deferred = DeferredRequests(state, primary, self._handle_deferred)
         lock_queue = LockQueue(state, primary, self._handle_after_lock)
         admission = self.admission = Admission(primary, memory, deferred, lock_queue)
@@ -100,24 +103,47 @@ class Dispatcher:
         identity = arrival, header.sender, header.map_version, attempt, batch, watermark
         fields = *identity, op, ack, indices, shards, frozenset(shards), keys, values, operands, expiries
         request = ClientRequest(*fields, expiries is not None, may_wait, may_wait_for_lock)
-        handler = self.handlers[kind_of(request)]
-        request = handler.validate(request)
+        reply = PendingReply(source, number, attempt, shards, deadline_ms, writes=request.writes)
+        try:
+            if isinstance(source, ClientRoute):
+                self.guard.check_connection(source)
+            handler = self.handlers[kind_of(request)]
+            request = self.guard.confine(source, handler.validate(request))
+        except Denied as denied:
+            self._deny(request, reply, denied)
+            return
         if may_wait and handler.ends_idle_mode(request):
             self._on_activity()
-        reply = PendingReply(source, number, attempt, shards, deadline_ms, writes=request.writes)
         if len(request.distinct_shards) < len(shards):
             reply.distinct_shards = request.distinct_shards
         reply.timing = op, keys[0], state.now_ms, frame[:REQUEST_ID_BYTES]
         if not self._is_refused(request, reply, busy_ms):
             handler.serve(request, reply)
 
+    def _deny(self, request: ClientRequest, reply: PendingReply, denied: Denied) -> None:
+        """Refuse a request that lacks a right. A copy of it may have been executed before the right was revoked."""
+        self.guard.record_refusal(reply.route, denied)
+        if reply.writes and self.admission.deduplicator.is_duplicate(request.client, request.batch, request.attempt):
+            self.admission.refuse(reply, wire.MAYBE)  # the client's retry is refused (SAFETY 25)
+        else:
+            self.state.outbox.send(reply.route, messages.Refused(reply.request, wire.FORBIDDEN, str(denied)))
+
+    def end_waits(self, users: Container[int]) -> None:
+        """End the long polls of these users. Their clients then send requests, which are checked anew (SAFETY 57)."""
+
+        def is_ended(route: Address) -> bool:
+            return isinstance(route, ClientRoute) and route.user in users
+
+        self.subscriptions.end_all(is_ended)
+        self.steps.item_waits.end_polls(is_ended)
+        for reply in self._watches.take_polls(is_ended):
+            reply.values = None
+            self.admission.refuse(reply, wire.NOT_READY)
+
     def _is_refused(self, request: ClientRequest, reply: PendingReply, busy_ms: int) -> bool:
         """Refuse a request if no handler may serve it. Return whether it was refused."""
         state, admission = self.state, self.admission
-        if reply.writes and isinstance(reply.route, ReaderRoute):
-            state.stats.rejections.counts["read-only"] += 1  # a usage error, so the connection stays open
-            state.outbox.send(reply.route, messages.Refused(reply.request, wire.FORBIDDEN, ONLY_READS))
-        elif state.now_ms > reply.deadline_ms:
+        if state.now_ms > reply.deadline_ms:
             state.counters["late requests"] += 1
             is_duplicate = admission.deduplicator.is_duplicate
             is_unknown = reply.writes and is_duplicate(request.client, request.batch, request.attempt)

@@ -20,6 +20,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
@@ -27,7 +28,7 @@ from typing import Any, Final
 import xxhash
 
 from zkv.core.keys import EPHEMERAL_LIST, is_internal
-from zkv.core.namespaces import hidden_from, split
+from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
@@ -209,6 +210,8 @@ def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | 
 
     The prefix of a dump is that of a namespace. The empty name stands for the keys outside namespaces.
     """
+    if isinstance(prefix, ConfinedPrefix):
+        return partial(is_shown, prefix)
     if prefix in ("", b"", EPHEMERAL_LIST):
         return None
     if is_dump:

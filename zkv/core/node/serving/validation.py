@@ -22,7 +22,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import FORGED_HEADER, is_header
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
-from zkv.core.shardmap import shard_of
+from zkv.core.shardmap import shard_of, shards_of
 
 OPS_LIMIT: Final = 16_384
 """Maximum number of operations in a request."""
@@ -51,6 +51,12 @@ def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
     count = settings.shards
     if max(request.distinct_shards) >= count or shard_of(request.keys[0], count) != request.shards[0]:
         raise Malformed(_INVALID_SHARD)
+
+
+def check_all_shards(settings: ClusterSettings, request: ClientRequest) -> None:
+    """Check that every key belongs to its shard, which `check_routing` assumes of a trusted client."""
+    if shards_of(request.keys, settings.shards) != list(request.shards):
+        raise Malformed("invalid shard: a key does not hash to it")
 
 
 def check_shard_read(settings: ClusterSettings, request: ClientRequest, needed_operands: str) -> None:

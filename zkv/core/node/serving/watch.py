@@ -18,17 +18,18 @@ committed events stay committed, and its reply does not claim that there are no 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core.epochs import COUNTER_BASE
-from zkv.core.namespaces import hidden_from
+from zkv.core.namespaces import hidden_from, is_shown
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.watch_history import Event, Track
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import WatchEvents
 from zkv.core.protocol.stand_ins import with_stand_ins
 
@@ -115,6 +116,13 @@ class Watches:
             return token
         self.primary.depend_on_shard(waits, shard)
         return max(self.state.storage.store.positions[shard], self.state.storage.history.floor(shard))
+
+    def take_polls(self, is_ended: Callable[[Address], bool]) -> list[PendingReply]:
+        """Remove the requests whose routes `is_ended` selects, and return their unsent replies."""
+        ended = [poll for poll in self._polls if is_ended(poll.reply.route)]
+        for poll in ended:
+            del self._polls[poll]
+        return [poll.reply for poll in ended]
 
     def on_map_changed(self) -> None:
         """Shorten the waits of idle long polls, which may be at the wrong node after a map change."""
@@ -205,14 +213,16 @@ class Watches:
         track = self.state.storage.history.tracks.get(shard)
         if track is None or not self._is_in_history(shard, track, token):
             return None
-        committed, kind, hidden = self.committed(shard), type(prefix), hidden_from(prefix)
+        committed, hidden = self.committed(shard), hidden_from(prefix)
+        kind: Any = str if isinstance(prefix, str) else bytes
         found: list[Event] = []
         size = 0
         for event in track.after(token):
             if event.version > committed:
                 break
             token = event.version
-            if type(event.key) is kind and event.key.startswith(prefix) and not event.key.startswith(hidden):  # type: ignore[arg-type]
+            key: Any = event.key
+            if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden) and is_shown(prefix, key):
                 found.append(event)
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:

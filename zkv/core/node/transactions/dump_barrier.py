@@ -22,11 +22,17 @@ from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.store import TableView
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import UserRoute
 
 MAX_BLOCK_MS: Final = 5000.0
 """Maximum duration of a block. If it is renewed beyond that, transactions are admitted for the same time."""
+USER_BLOCK_MS: Final = 500.0
+USER_PERIOD_MS: Final = 4000.0
+"""The dumps of all users together block transactions for at most `USER_BLOCK_MS` in this time (SAFETY 56)."""
 MAX_DUMPS: Final = 4
-"""Maximum number of dumps for which a node keeps copies. Another one displaces the least recently active."""
+"""Maximum number of dumps for which a node keeps copies. Another one displaces the least recently active, first
+among those of users.
+"""
 IDLE_MS: Final = 30_000.0
 """The copies of a dump are dropped when it has sent neither BARRIER nor RELEASE for this long."""
 
@@ -49,7 +55,8 @@ class Snapshot(NamedTuple):
 class _Dump:
     """What a node keeps for the dump of one client."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_of_user: bool) -> None:
+        self.is_of_user = is_of_user
         self.used_ms = self.blocks_until_ms = -inf
         self.pinned: dict[int, Snapshot | None] = {}
         """Shard -> its copy, or None while its mark has not changed."""
@@ -63,6 +70,8 @@ class DumpBarrier:
         self._dumps: dict[int, _Dump] = {}
         """Client -> its dump, least recently active first."""
         self._blocked_since_ms = 0.0
+        self._user_period_ms = -inf
+        """When the last period of `USER_PERIOD_MS` began."""
         self._unread: dict[int, int] = {}
         """Shard -> the epoch in which this node wrote its mark, if no dump has read that mark."""
 
@@ -72,9 +81,9 @@ class DumpBarrier:
         """Execute the BARRIER or RELEASE operations at the positions `chosen`."""
         store, now_ms, operands = self.state.storage.store, self.state.now_ms, request.operands or ()
         versions, values = reply.columns()
-        if not self._has_block():
+        if not self._has_block(of_users=False):
             self._blocked_since_ms = now_ms
-        dump = self._dumps.pop(request.client, None) or _Dump()
+        dump = self._dumps.pop(request.client, None) or _Dump(is_of_user=isinstance(reply.route, UserRoute))
         dump.used_ms = now_ms
         if request.op == operations.RELEASE:
             first_needed = min(operands)
@@ -82,6 +91,8 @@ class DumpBarrier:
             dump.pinned = {shard: copy for shard, copy in dump.pinned.items() if shard >= first_needed}
         else:
             dump.blocks_until_ms = now_ms + min(max(operands), MAX_BLOCK_MS)
+            if dump.is_of_user and now_ms >= self._user_period_ms + USER_PERIOD_MS:
+                self._user_period_ms = now_ms
             for at in chosen:
                 shard = reply.shards[at]
                 dump.pinned[shard] = None
@@ -91,7 +102,7 @@ class DumpBarrier:
         if dump.pinned:
             self._dumps[request.client] = dump
         if len(self._dumps) > MAX_DUMPS:
-            del self._dumps[next(iter(self._dumps))]
+            del self._dumps[max(self._dumps, key=lambda client: self._dumps[client].is_of_user)]
 
     def snapshot(self, client: int, shard: int) -> Snapshot:
         """Return the copy of a shard that is kept for the dump of `client`, or else the present shard."""
@@ -132,10 +143,14 @@ class DumpBarrier:
 
     def blocks_new_transactions(self) -> bool:
         """Return whether a step that would create a record must wait."""
-        return self._has_block() and (self.state.now_ms - self._blocked_since_ms) % (2 * MAX_BLOCK_MS) < MAX_BLOCK_MS
+        now_ms = self.state.now_ms
+        if self._has_block(of_users=False) and (now_ms - self._blocked_since_ms) % (2 * MAX_BLOCK_MS) < MAX_BLOCK_MS:
+            return True
+        return now_ms < self._user_period_ms + USER_BLOCK_MS and self._has_block(of_users=True)
 
-    def _has_block(self) -> bool:
-        return any(self.state.now_ms < dump.blocks_until_ms for dump in self._dumps.values())
+    def _has_block(self, *, of_users: bool) -> bool:
+        now_ms = self.state.now_ms
+        return any(now_ms < dump.blocks_until_ms and dump.is_of_user == of_users for dump in self._dumps.values())
 
     def before_prepare(self, shard: int) -> list[tuple[bytes, int, int]]:
         """Copy a shard for the dumps that have pinned it, and return the rows that the PREPARE must also write."""

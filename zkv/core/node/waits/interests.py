@@ -10,6 +10,7 @@ from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.node.tick_timer import TickTimer
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 
 INTEREST_BYTES: Final = 512
 """Memory of an interest, besides its key."""
@@ -22,8 +23,10 @@ UNCOMMITTED: Final = object()
 class Subscription:
     """The interests of one client, and its poll."""
 
-    def __init__(self, epoch: int, awake: dict[Subscription, None], timer: TickTimer) -> None:
+    def __init__(self, route: Address, epoch: int, awake: dict[Subscription, None], timer: TickTimer) -> None:
         """`awake` is the set of the node's subscriptions that are served at the end of each step."""
+        self.route = route
+        """The route of its first poll."""
         self.epoch = epoch
         self._awake, self._timer = awake, timer
         self.number = 0

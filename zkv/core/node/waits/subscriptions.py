@@ -9,7 +9,7 @@ them, and up to `REPLY_BYTES`. No reply needs a lease, so a poll does not end id
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 from typing import Any, Final
@@ -23,6 +23,7 @@ from zkv.core.node.waits.interests import SILENT, UNCOMMITTED, Interest, ItemInt
 from zkv.core.node.waits.keys import KeyInterest, KeyInterests
 from zkv.core.node.waits.prefixes import PrefixInterest, PrefixInterests
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.waits import FULL, ITEM, MAX_CHANGES, PREFIX, Fired, Poll
 from zkv.core.shardmap import shard_of
@@ -83,7 +84,7 @@ class Subscriptions:
             if known is not None:
                 self._end(client)
             if len(self._by_client) < WAITING_CLIENTS:
-                new = self._by_client[client] = Subscription(poll.epoch, self.awake, self.state.timer)
+                new = self._by_client[client] = Subscription(reply.route, poll.epoch, self.awake, self.state.timer)
                 new.marked_ms, new.marked_writes = self.state.now_ms, self._writes
                 return new
             reply.busy_ms = FULL_RETRY_MS
@@ -123,6 +124,15 @@ class Subscriptions:
         self._size += sign * interest.size
         interest.subscription.size += sign * interest.size
         self.primary.before_write = self._before_write if self.interests else None
+
+    def end_all(self, is_ended: Callable[[Address], bool]) -> None:
+        """End the subscriptions whose routes `is_ended` selects, and reply GONE to their polls."""
+        for client, subscription in list(self._by_client.items()):
+            if is_ended(subscription.route):
+                self._end(client)
+                if subscription.poll is not None:
+                    subscription.poll.set_status(0, wire.GONE)
+                    self.state.outbox.send_reply(subscription.poll)
 
     def _end(self, client: int) -> None:
         subscription = self._by_client.pop(client)

@@ -2,13 +2,15 @@
 
 QUEUES names a shard, an empty key, and a cursor as its operand, at first 0. It returns `[[[stored key, summary…], …],
 next cursor or nil]`, or nil without queues. Its version is the number of the shard's entries. It is for monitoring, so
-it needs no lease, may show uncommitted writes, and does not end idle mode.
+it needs no lease, may show uncommitted writes, and does not end idle mode. A user gets only the queues that it may
+read, and the version 0.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from zkv.core.namespaces import ConfinedPrefix, Key, is_shown
 from zkv.core.node.collections import queues
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.serving import validation
@@ -51,17 +53,17 @@ class QueueListHandler(RequestHandler):
                 is_primary = shard < len(state.map.shards) and state.map.shards[shard].primary == state.boot
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
                 continue
-            versions[at] = store.count_in(shard)
+            versions[at] = 0 if isinstance(request.keys[at], ConfinedPrefix) else store.count_in(shard)
             if not store.collections.has_queues(shard):
                 continue
             if state.cluster_ms:
-                values[at], room = self._page(shard, cursor, room)
+                values[at], room = self._page(shard, request.keys[at], cursor, room)
             else:
                 reply.set_status(at, wire.NOT_READY)
         reply.timing = None  # monitoring is not a part of the load that it shows
         state.outbox.send_reply(reply)
 
-    def _page(self, shard: int, cursor: int, room: int) -> tuple[tuple[list[Any], int | None], int]:
+    def _page(self, shard: int, prefix: Key, cursor: int, room: int) -> tuple[tuple[list[Any], int | None], int]:
         """Return (rows, the next cursor or None), and the room that is left."""
         state, store = self.state, self.state.storage.store
         rows: list[Any] = []
@@ -71,7 +73,7 @@ class QueueListHandler(RequestHandler):
             generation, key = found
             cursor, room = generation + 1, room - QUEUE_WORK_BYTES - len(key)
             header = header_of(store.value(shard, key))
-            if header is not None and is_live(store.entry(shard, key), state.cluster_ms):
+            if header is not None and is_shown(prefix, key) and is_live(store.entry(shard, key), state.cluster_ms):
                 queue = Collection(state, shard, header)
                 rows.append((key, *queues.summary(queue)))
                 room -= queue.work_bytes

@@ -1,0 +1,65 @@
+"""Keep a node's table of users, and tell when the node must compare it with the manager's (SAFETY 57).
+
+`zkv.core.manager.membership.user_sync` is the manager's part. A node goes on with its table while it has no manager.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from zkv.core.node.access.rights import Rights
+from zkv.core.protocol.addresses import SHARED, ClientRoute
+from zkv.core.users import UNDECIDED, UserTable
+
+RETRY_MS: Final = 50.0
+MAX_RETRY_MS: Final = 1000.0
+"""The bounds of the pause between announcements while the tables differ. Each makes the manager send its table."""
+
+
+class NodeUsers:
+    """The users that one node knows."""
+
+    def __init__(self) -> None:
+        self.table = UserTable()
+        self.rights: dict[int, Rights] = {}
+        """By the id of the user."""
+        self.is_current = False
+        """Whether this process has had the decided table of a manager. Until then, it serves no client."""
+        self._managers_digest = self._announced_digest = 0
+        self._retry_ms = -inf
+        self._pause_ms = RETRY_MS
+
+    def accepts(self, route: ClientRoute) -> bool:
+        """Return whether the secret of a connection is accepted."""
+        return self.table.shared_secrets if route.user == SHARED else route.user in self.rights
+
+    def merge(self, other: UserTable) -> set[int]:
+        """Add the changes in another table. Return the ids of the users that have lost a right, and maybe `SHARED`."""
+        old, before = self.table, self.rights
+        self.table = old.merged(other)
+        self.rights = {
+            user.id: before[user.id] if old.users.get(name) == user else Rights(user)
+            for name, user in self.table.users.items()
+        }
+        lost = {user for user, had in before.items() if user not in self.rights or not self.rights[user].includes(had)}
+        return lost | {SHARED} if old.shared_secrets and not self.table.shared_secrets else lost
+
+    def on_manager_digest(self, digest: int, *, is_welcome: bool) -> None:
+        """Record the digest in a frame of the manager. Only a WELCOME shows whether the table is decided."""
+        self._managers_digest = digest
+        if digest == self.table.digest:
+            self.is_current |= is_welcome
+            self._retry_ms, self._pause_ms = -inf if self.is_current else self._retry_ms, RETRY_MS
+
+    def needs_announcement(self, now_ms: float) -> bool:
+        """Return whether the node should announce its digest now, ahead of its regular announcement."""
+        differs = self._managers_digest != self.table.digest or not self.is_current
+        return self._announced_digest != self.table.digest or (differs and now_ms >= self._retry_ms)
+
+    def announce(self, now_ms: float) -> int:
+        """Return the digest for an announcement that is being sent."""
+        self._announced_digest, self._retry_ms = self.table.digest, now_ms + self._pause_ms
+        if self._managers_digest not in (UNDECIDED, self.table.digest):
+            self._pause_ms = min(2 * self._pause_ms, MAX_RETRY_MS)
+        return self.table.digest

@@ -1,0 +1,84 @@
+"""Say which keys a user may read and write."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from itertools import repeat
+from typing import Any, Final
+
+from zkv.core.namespaces import owner_of, prefix_of
+from zkv.core.protocol.access import Forbidden
+from zkv.core.users import UNNAMED, User, describe_namespace
+
+CACHED_CLIENTS: Final = 1024
+
+
+class Denied(Forbidden):
+    """A client lacks the right to make a request. Unlike other forbidden frames, this leaves its connection open."""
+
+
+class Rights:
+    """The rights of one user, in the form in which requests are compared with them."""
+
+    __slots__ = ("_client_ids", "_prefixes", "name", "readable", "tag", "writable")
+
+    def __init__(self, user: User) -> None:
+        self.name = user.name
+        self.tag = user.id.to_bytes(8)
+        """Differs from that of any other user, past or present."""
+        self.readable = frozenset(user.grants)
+        self.writable = frozenset(namespace for namespace, writes in user.grants.items() if writes)
+        self._prefixes = [tuple(map(prefix_of, names - {UNNAMED})) for names in (self.readable, self.writable)]
+        self._client_ids: dict[int, int] = {}
+
+    def includes(self, other: Rights) -> bool:
+        """Return whether these rights allow everything that `other` does."""
+        return self.readable >= other.readable and self.writable >= other.writable
+
+    def covers(self, key: str | bytes, writes: bool) -> bool:
+        """Return whether the user may read a stored key, or write it if `writes`."""
+        if type(key) is str and key.startswith(self._prefixes[writes]):
+            return True
+        return owner_of(key) in (self.writable if writes else self.readable)
+
+    def check_keys(self, keys: Sequence[Any], writes: bool) -> None:
+        """Raise `Denied` unless `covers` holds for all keys. For str keys in namespaces, this is one pass in C."""
+        try:
+            if all(map(str.startswith, keys, repeat(self._prefixes[writes]))):
+                return
+        except TypeError:
+            pass  # there is a bytes key
+        for key in keys:
+            if not self.covers(key, writes):
+                self.check_namespace(owner_of(key), writes)
+
+    def check_namespace(self, namespace: str | None, writes: bool) -> None:
+        """Raise `Denied` unless the user has the right to a namespace. None stands for keys of several."""
+        if namespace is None:
+            raise Denied(f"the user {self.name} may not use keys of all namespaces at once: name one namespace")
+        if namespace not in (self.writable if writes else self.readable):
+            raise Denied(
+                f"the user {self.name} may not {'write' if writes else 'read'} {describe_namespace(namespace)}"
+            )
+
+    def check_writer(self) -> None:
+        """Raise `Denied` if the user may write nothing."""
+        if not self.writable:
+            readable = min(self.readable, default=None)
+            where = "" if readable is None else f" in {describe_namespace(readable)}"
+            raise Denied(
+                f"the user {self.name} may not take the locks of a transaction{where}, because it cannot write"
+            )
+
+    def client_id(self, claimed: int) -> int:
+        """Return the id under which the node knows the client of this user that calls itself `claimed`.
+
+        The hash cannot be inverted, so no user can choose an id that leads to the session or the waits of another.
+        """
+        if (own := self._client_ids.get(claimed)) is None:
+            if len(self._client_ids) >= CACHED_CLIENTS:
+                self._client_ids.clear()
+            digest = blake2b(self.tag + claimed.to_bytes(8), digest_size=8).digest()
+            own = self._client_ids[claimed] = 2**32 + int.from_bytes(digest) % (2**63 - 2**32)
+        return own

@@ -1,0 +1,101 @@
+"""Read and change the users of a cluster, for commands and launchers.
+
+Each change returns once every node that is up has confirmed it. Its result lists the nodes that have not, and that may
+still be running: they get the change when they reach the manager again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from zkv.core.locations import NAME_RULE, checked_namespace
+from zkv.core.users import UNNAMED, User, UserTable, is_name
+from zkv.errors import AccessDenied, UsageError, ZkvError
+from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
+from zkv.runtime.clock import now_s
+from zkv.runtime.parent_process import random_id
+
+POLL_S: Final = 0.02
+CONFIRM_S: Final = 10.0
+
+
+def grants_of(read: Iterable[str], write: Iterable[str]) -> dict[str, bool]:
+    """Return the grants for these namespaces, where "" stands for the keys without one. Raises SettingError."""
+    return {
+        name if name == UNNAMED else checked_namespace(name): writes
+        for names, writes in ((read, False), (write, True))
+        for name in ([names] if isinstance(names, str) else names)
+    }
+
+
+class UserAdmin:
+    """The users of the cluster that `link` leads to. All methods raise the errors of `AdminLink.ask`.
+
+    `timeout_s` limits the wait for a manager that has just started, and that for the confirmations of the nodes.
+    """
+
+    def __init__(self, link: AdminLink, timeout_s: float = CONFIRM_S) -> None:
+        self._link = link
+        self._timeout_s = timeout_s
+
+    def table(self) -> UserTable:
+        """Return the table of users. Raises UsageError if the cluster has no secret, or is too old to have users."""
+        if not self._link.has_secret:
+            self._link.status()  # if the cluster does have a secret, this reports that it is missing here
+            raise UsageError("users need a cluster with a secret: start it with --secure or --secret FILE")
+        try:
+            progress = self._wait_until(lambda progress: progress["is_decided"])
+        except AdminRefused as refused:
+            raise AdminRefused("users need zkv 0.3 or later: upgrade the manager and the nodes") from refused
+        if not progress["is_decided"]:
+            raise AdminRefused("the manager is still waiting for nodes: repeat this when `zkv status` shows them up")
+        return UserTable.unpacked(with_retries(lambda: self._link.ask("users"))["table"])
+
+    def find(self, name: str) -> User:
+        """Return a user. Raises AdminRefused if there is none of this name."""
+        if (user := self.table().users.get(name)) is None:
+            raise AdminRefused(f"there is no user {name!r}: `zkv admin user list` shows the users")
+        return user
+
+    def add(self, name: str, grants: Mapping[str, bool]) -> tuple[User, list[str]]:
+        """Add a user. Return it, and the nodes that have not confirmed it."""
+        if not is_name(name):
+            raise UsageError(f"the name of the user is {name!r}: {NAME_RULE}")
+        self.table()
+        user = User(name, random_id(), 0, dict(grants))
+        return user, self._change("user-add", name=name, id=user.id, grants=user.grants)
+
+    def grant(self, name: str, grants: Mapping[str, bool]) -> list[str]:
+        """Give a user further rights."""
+        return self._change("user-grant", name=name, id=self.find(name).id, grants=dict(grants))
+
+    def revoke(self, name: str, grants: Mapping[str, bool]) -> list[str]:
+        """Take rights from a user. Revoking a write leaves the right to read, and revoking a read leaves none."""
+        return self._change("user-revoke", name=name, id=self.find(name).id, grants=dict(grants))
+
+    def remove(self, name: str) -> list[str]:
+        """Remove a user, which ends its connections and waits."""
+        return self._change("user-remove", name=name, id=self.find(name).id)
+
+    def set_shared_secrets(self, *, on: bool) -> list[str]:
+        """Accept or refuse the client secrets that belong to no user."""
+        self.table()
+        return self._change("shared-secrets", on=on)
+
+    def _change(self, verb: str, **arguments: Any) -> list[str]:
+        try:
+            with_retries(lambda: self._link.ask(verb, **arguments))
+            progress = self._wait_until(lambda progress: progress["is_decided"] and not progress["behind"])
+        except ZkvError as error:
+            error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
+            raise
+        return sorted(progress["behind"] + progress["silent"])
+
+    def _wait_until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Return the manager's report on the table, once it meets `condition` or the time is up."""
+        until_s = now_s() + self._timeout_s
+        while not condition(progress := with_retries(lambda: self._link.ask("users-progress"))) and now_s() < until_s:
+            time.sleep(POLL_S)
+        return progress

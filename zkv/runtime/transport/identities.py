@@ -1,0 +1,169 @@
+"""Tell whose CURVE key a connection has, and keep track of the connections of clients (SAFETY 38, 57).
+
+ZAP gives a connection a *user id*, which ZeroMQ attaches to its frames. It names the key, not the rights, and is looked
+up for each frame. A connection therefore loses its identity as soon as its secret is rotated or its user is removed.
+
+A process that does not know the table of users yet, such as a standby manager, admits an unknown key. That connection
+is a `STRANGER`, and gets no data, until the table shows whose it is.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from zkv.core.protocol.addresses import STRANGER, ClientRoute, ReaderRoute, UserRoute
+from zkv.core.users import User, UserTable
+from zkv.runtime.transport.connection_limits import close_connection
+from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, Secret
+
+DERIVED_AT_ONCE: Final = 128
+"""The number of users' keys that one step derives, which takes about 10 ms."""
+
+RouteFactory = Callable[[bytes], bytes]
+_ROLE_ROUTES: Final[dict[str, RouteFactory]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
+_STRANGER_ROUTE: Final = partial(UserRoute.of, STRANGER, "")
+
+
+class _Connection(NamedTuple):
+    """A connection on which a client has sent a frame."""
+
+    route: ClientRoute
+    user_id: object
+    factory: RouteFactory
+    descriptor: int
+    inode: int
+    """Identifies the socket. The number of a descriptor is soon reused."""
+
+
+def _inode_of(descriptor: int) -> int:
+    try:
+        return os.fstat(descriptor).st_ino
+    except OSError:
+        return -1
+
+
+class Identities:
+    """The keys that one process accepts, and the clients that are connected to its ROUTER socket."""
+
+    def __init__(self, secret: Secret) -> None:
+        self._table = UserTable()
+        self._is_complete = False
+        """Whether a key that the table lacks is known to be invalid."""
+        self._by_descriptor: dict[int, _Connection] = {}
+        self._by_route: dict[bytes, _Connection] = {}
+        self._rotations = 0
+        self.use_secret(secret)
+
+    def use_secret(self, secret: Secret) -> None:
+        """Accept only the keys of this secret, and drop all further frames of the connections admitted so far.
+
+        ZeroMQ closes connections in the background. Until then, one of them could still obtain a token for a direct
+        connection.
+        """
+        self._secret, self._rotations = secret, self._rotations + 1
+        self._role_ids = {role: self._user_id(secret.connector_keys(role).own.public) for role in _ROLE_ROUTES}
+        self._factories: dict[object, RouteFactory] = {}
+        """For each user id that is accepted, what makes its routes."""
+        self._ids_of_users: dict[int, str] = {}
+        self._apply_table()
+
+    def use_table(self, table: UserTable, *, is_complete: bool) -> bool:
+        """Accept the users of a table, and close the connections of all others. Return whether anything has changed."""
+        if table is self._table and is_complete == self._is_complete:
+            return False
+        self._table, self._is_complete = table, is_complete
+        self._apply_table()
+        return True
+
+    def _apply_table(self) -> None:
+        for role, user_id in self._role_ids.items():
+            self._factories.pop(user_id, None)
+            if role == MEMBER or self._table.shared_secrets:
+                self._factories[user_id] = _ROLE_ROUTES[role]
+        living = {user.id: user for user in self._table.users.values()}
+        for removed in self._ids_of_users.keys() - living.keys():
+            del self._factories[self._ids_of_users.pop(removed)]
+        self._underived: list[User] = [user for user in living.values() if user.id not in self._ids_of_users]
+        self.derive_keys()
+
+    def derive_keys(self) -> bool:
+        """Derive some of the keys that are still missing. Return whether all are known now."""
+        for user in islice(self._underived, DERIVED_AT_ONCE):
+            user_id = self._ids_of_users[user.id] = self._user_id(self._secret.key_of(user))
+            self._factories[user_id] = partial(UserRoute.of, user.id, user.name)
+        del self._underived[:DERIVED_AT_ONCE]
+        for connection in list(self._by_descriptor.values()):
+            if self._factory_of(connection.user_id) is None:
+                self._close(connection)
+        return not self._underived
+
+    @property
+    def lacks_keys(self) -> bool:
+        """Whether `derive_keys` has work to do."""
+        return bool(self._underived)
+
+    def _user_id(self, key: bytes) -> str:
+        return f"{self._rotations} {key.hex()}"
+
+    def _factory_of(self, user_id: object) -> RouteFactory | None:
+        if (factory := self._factories.get(user_id)) is not None:
+            return factory
+        may_be_user = not self._is_complete or self._underived
+        is_new = str(user_id).startswith(f"{self._rotations} ") and user_id not in self._role_ids.values()
+        return _STRANGER_ROUTE if may_be_user and is_new else None
+
+    def admit(self, key: bytes) -> tuple[str, bool] | None:
+        """Return the user id for a CURVE key and whether it is a member's, or None if the key is not accepted."""
+        user_id = self._user_id(key)
+        return None if self._factory_of(user_id) is None else (user_id, user_id == self._role_ids[MEMBER])
+
+    # --- connections --------------------------------------------------------------------------------------------------
+
+    def route_of(self, name: bytes, user_id: object, descriptor: int) -> bytes | None:
+        """Return the route of a received frame, with the identity of its sender, or None if it must be dropped."""
+        factory = self._factories.get(user_id) or self._factory_of(user_id)
+        if factory is bytes:
+            return name
+        if factory is None:
+            if str(user_id).startswith(f"{self._rotations} "):  # it has been silent since before its user was removed
+                close_connection(descriptor)
+            return None
+        known = self._by_descriptor.get(descriptor)
+        if known is not None and known.factory is factory and known.user_id == user_id and known.route == name:
+            return known.route
+        for replaced in (known, self._by_route.get(name)):
+            if replaced is not None:
+                self._forget(replaced)
+        route = factory(name)
+        assert isinstance(route, ClientRoute)
+        connection = _Connection(route, user_id, factory, descriptor, _inode_of(descriptor))
+        self._by_descriptor[descriptor] = self._by_route[name] = connection
+        return route
+
+    def may_reply(self, route: ClientRoute) -> bool:
+        """Return whether a route still leads to the connection that has sent the request.
+
+        A peer may choose the name of its route, and could take that of another user's client that has just left.
+        """
+        if not self._table.users:
+            return True
+        connection = self._by_route.get(route)
+        if connection is None or connection.route.user != route.user:
+            return False
+        if _inode_of(connection.descriptor) == connection.inode:
+            return True
+        self._forget(connection)
+        return False
+
+    def _close(self, connection: _Connection) -> None:
+        if _inode_of(connection.descriptor) == connection.inode:
+            close_connection(connection.descriptor)
+        self._forget(connection)
+
+    def _forget(self, connection: _Connection) -> None:
+        self._by_descriptor.pop(connection.descriptor, None)
+        self._by_route.pop(connection.route, None)
