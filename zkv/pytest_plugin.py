@@ -7,9 +7,9 @@
 
 Every test gets a new cluster, so that tests are independent. Deleting the keys would not be enough, because versions,
 replica placement and the manager's view of the nodes would remain. A small cluster starts in half a second. To save
-that time, `shared=True` reuses one cluster for all tests with the same options. A shared cluster is emptied before each
-test. It is replaced if a test has killed, paused, partitioned, added or drained nodes, or if it differs from its
-initial state for any other reason.
+that time, `shared=True` reuses one cluster for all tests with the same options. A shared cluster loses its keys and
+users before each test. It is replaced if a test has killed, paused, partitioned, added or drained nodes, or if it
+differs from its initial state for any other reason.
 
 Cluster options come from these sources, in order of increasing precedence: the ini option `zkv_cluster`, the fixture
 `zkv_cluster_options`, the marker `zkv`, and an indirect parameter of `zkv_cluster`. docs/guide/testing.md has examples.
@@ -205,12 +205,19 @@ def _fingerprint(cluster: LocalCluster) -> object:
 
 
 def _reset_if_unchanged(cluster: LocalCluster, fingerprint: object) -> bool:
-    """If a used cluster is unchanged since its start, delete all its keys and return True."""
+    """If a used cluster is unchanged since its start, delete all its users and keys and return True."""
     from zkv import ZkvError
 
     try:
         if cluster.disturbed or _fingerprint(cluster) != fingerprint:
             return False
+        if cluster.secret:
+            with cluster._users() as users:
+                table = users.table()
+                if not table.shared_secrets:
+                    return False
+                for name in table.users:
+                    users.remove(name)
         with cluster.client(timeout_s=30.0) as kv:
             kv._flush_all()
     except ZkvError:

@@ -10,7 +10,8 @@ import os
 import time
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -32,6 +33,7 @@ from zkv.text.notebook import progress_bar, status_table, table
 if TYPE_CHECKING:
     from zkv.client import Client
     from zkv.runtime.client.admin_link import AdminLink
+    from zkv.runtime.client.admin_users import UserAdmin
 
 __all__ = ["LocalCluster"]
 
@@ -211,6 +213,26 @@ class LocalCluster:
         client = Client(self.manager, **options)
         client._local_cluster = self
         return client
+
+    def add_user(self, name: str, *, read: str | Iterable[str] = (), write: str | Iterable[str] = ()) -> str:
+        """Add a user with access to these namespaces, and return the path of its secret file.
+
+        Pass that as `secret` to `client`. The namespace "" stands for the keys without one. Raises UsageError if the
+        cluster has no secret, or if a name is invalid or in use.
+        """
+        from zkv.runtime.client.admin_users import grants_of
+        from zkv.runtime.transport.secret import read_secrets, write_secrets
+
+        with self._users() as users:
+            user, _ = users.add(name, grants_of(read, write))
+        path = str(self.run_dir / f"user-{name}-{user.id:016x}.secret")  # a removed user's clients reload their file
+        write_secrets(path, [secret.for_user(user) for secret in read_secrets(self.secret)], replace=False)
+        return path
+
+    def remove_user(self, name: str) -> None:
+        """Remove a user, which ends its connections and waits. Raises UsageError if there is none of this name."""
+        with self._users() as users:
+            users.remove(name)
 
     def status(self) -> dict[str, Any]:
         """Return the state of the processes.
@@ -400,6 +422,15 @@ class LocalCluster:
         if not self._finalizer.alive:
             raise LaunchError("this cluster has been closed")
         return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # the manager may be restarting
+
+    @contextmanager
+    def _users(self) -> Iterator[UserAdmin]:
+        from zkv.runtime.client.admin_users import UserAdmin
+
+        if not self.secret:
+            raise UsageError("users need a cluster with a secret: start it with secure=True")
+        with self._admin() as link:
+            yield UserAdmin(link)
 
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
         from zkv.runtime.client.admin_waits import poll_until_settled

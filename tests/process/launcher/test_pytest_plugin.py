@@ -183,6 +183,38 @@ def test_alone(zkv_cluster):
     assert len(set(clusters(run))) == 2
 
 
+def test_users_are_created_and_do_not_outlive_their_test(run: pytest.Pytester) -> None:
+    text = """
+import zkv
+pytestmark = pytest.mark.zkv(nodes=1, secure=True, shared=True, **STEADY)
+
+@pytest.mark.parametrize("number", range(2))
+def test_user(zkv_cluster, number):
+    note(zkv_cluster)
+    secret = zkv_cluster.add_user("shop", write="shop", read=["catalog", ""])
+    with zkv_cluster.client(secret=secret, namespace="shop") as kv, zkv_cluster.client(secret=secret) as unnamed:
+        assert kv.get("key") is unnamed.get("key") is None
+        kv.put("key", 1)
+        with pytest.raises(zkv.AccessDenied):
+            unnamed.put("key", 1)
+        with pytest.raises(zkv.UsageError):
+            zkv_cluster.add_user("shop")
+        zkv_cluster.remove_user("shop")
+        zkv_cluster.add_user("shop", write="shop")
+        with pytest.raises(zkv.AccessDenied):
+            kv.get("key", timeout_s=30)
+    with pytest.raises(zkv.UsageError):
+        zkv_cluster.remove_user("nobody")
+
+@pytest.mark.zkv(secure=False)
+def test_without_secret(zkv_cluster):
+    with pytest.raises(zkv.UsageError, match="secure=True"):
+        zkv_cluster.add_user("shop")
+"""
+    passed(run, text, 3)
+    assert len(set(clusters(run))) == 1
+
+
 @pytest.mark.slow
 def test_disturbed_shared_cluster_is_replaced(run: pytest.Pytester) -> None:
     text = """
