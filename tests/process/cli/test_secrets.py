@@ -156,6 +156,19 @@ def test_secret_rotation_under_load_locks_out_only_old_secret(tmp_path: Path) ->
             kv.put("key", "value")
 
 
+def test_member_secret_opens_the_data_after_shared_secrets_are_turned_off(tmp_path: Path) -> None:
+    with LocalCluster(2, shards=4, secure=True, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as running:
+        shared = create_secret(tmp_path / "shared", "client", "--secret", cluster.secret)
+        running.mput({f"key{number}": number for number in range(20)})
+        with cluster._users() as users:
+            users.set_shared_secrets(on=False)
+        assert running.count() == 20
+        with cluster.client(timeout_s=WAIT_S, subscribe=False) as new:
+            assert dump(new, io.BytesIO()).keys == 20
+        with cluster.client(timeout_s=WAIT_S, secret=shared) as refused, pytest.raises(AccessDenied):
+            refused.count()
+
+
 def test_restarted_cluster_keeps_its_secret(tmp_path: Path) -> None:
     with LocalCluster(1, shards=4, data_dir=tmp_path, secure=True) as cluster:
         before = read_secrets(cluster.secret)

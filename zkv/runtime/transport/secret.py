@@ -202,10 +202,13 @@ class Keyring:
         return None
 
     def candidates(self) -> list[CurveKeys]:
-        """Return the CURVE keys to try when connecting, the last accepted ones first."""
-        return sorted(
-            (secret.connector_keys(self._role) for secret in self.secrets), key=lambda keys: keys != self.last_accepted
-        )
+        """Return the CURVE keys to try when connecting, the last accepted ones first.
+
+        A member's secret connects as a member if the lesser role is refused, because the shared secrets are off.
+        """
+        roles = dict.fromkeys((self._role, MEMBER) if self.secrets[0].role == MEMBER else (self._role,))
+        found = [secret.connector_keys(role) for role in roles for secret in self.secrets]
+        return sorted(found, key=lambda keys: keys != self.last_accepted)
 
     def fingerprint(self) -> int:
         """Return a positive number that identifies these secrets and their order without revealing them."""
