@@ -153,6 +153,20 @@ zkv queue cancel mail named --json
 zkv launch upgrade --json
 zkv status
 """
+COMMANDS_WITH_SECRET = """
+zkv admin user add shop --write shop --output shop.secret --json
+zkv admin user add shop --output other.secret --json
+zkv admin user grant shop --read catalog --json
+zkv admin user revoke shop --read catalog --json
+zkv admin user list --json
+zkv admin user show shop --json
+zkv admin user show absent --json
+zkv admin user export shop --output shop.secret --json
+zkv put cart lamp --namespace shop --secret shop.secret --json
+zkv put cart lamp --namespace catalog --secret shop.secret --json
+zkv admin secret shared off --json
+zkv admin user remove shop --json
+"""
 LONG_KEY = "k" * 100_000
 FAILING_CALLS = {
     "put of a key that is too long": lambda kv: kv.put(LONG_KEY, 1),
@@ -324,15 +338,23 @@ class Probe(ExitStack):
         separate_stderr()
         with socket.socket() as closed, self.writing("changing"), waiting_when_connected():
             closed.bind(("127.0.0.1", 0))  # reserves a port on which nothing listens
-            for line in COMMANDS.strip().splitlines():
-                endpoint = f"tcp://127.0.0.1:{closed.getsockname()[1]}"
-                name, *arguments = shlex.split(line.format(closed=endpoint, long=LONG_KEY))
-                if name not in self.commands:
-                    continue
-                result = CliRunner().invoke(self.commands[name], arguments, catch_exceptions=False)
-                if "no such" in result.stderr.lower() and "Usage:" in result.stderr and arguments != ["absent"]:
-                    continue  # this version does not have the command or flag
-                found[f"exit {line}"] = {"status": result.exit_code}
-                for document in parse_json(result.stdout) if "--json" in arguments else ():
-                    fields_of(document, f"json {line} ", found)
+            self._run_lines(COMMANDS, found, closed=f"tcp://127.0.0.1:{closed.getsockname()[1]}", long=LONG_KEY)
+        if hasattr(self.cluster, "add_user"):
+            with (
+                type(self.cluster)(1, shards=4, secure=True, suspect_ms=10_000, dead_ms=20_000) as secured,
+                patch.dict(os.environ, ZKV_MANAGER=secured.manager, ZKV_SECRET_FILE=secured.secret),
+            ):
+                self._run_lines(COMMANDS_WITH_SECRET, found)
         return found
+
+    def _run_lines(self, lines, found, **fields):
+        for line in lines.strip().splitlines():
+            name, *arguments = shlex.split(line.format(**fields))
+            if name not in self.commands:
+                continue
+            result = CliRunner().invoke(self.commands[name], arguments, catch_exceptions=False)
+            if "no such" in result.stderr.lower() and "Usage:" in result.stderr and arguments != ["absent"]:
+                continue  # this version does not have the command or flag
+            found[f"exit {line}"] = {"status": result.exit_code}
+            for document in parse_json(result.stdout) if "--json" in arguments else ():
+                fields_of(document, f"json {line} ", found)

@@ -9,6 +9,7 @@ from zkv.cli.commands import datadir, dump, load, nodes, shards, status
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
 from zkv.cli.commands.top import top
+from zkv.cli.commands.users import user
 from zkv.cli.common.options import CONTEXT, CommandGroup
 
 EPILOG = """\
@@ -26,6 +27,7 @@ Examples:
   zkv-admin declare-dead server3       declare an unresponsive node permanently dead
   zkv-admin dump backup.zkv            write all keys to a file that any cluster can load
   zkv-admin secret new cluster.secret  create a secret for authentication and encryption
+  zkv-admin user list                  show the users and their namespaces
   zkv-admin status --json              print the full status as JSON
   zkv-admin status --manager tcp://10.0.0.1:5550
 
@@ -50,6 +52,7 @@ for _command in (
     *dump.COMMANDS,
     *load.COMMANDS,
     secret,
+    user,
     set_settings,
     *datadir.COMMANDS,
 ):

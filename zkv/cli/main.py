@@ -35,7 +35,7 @@ _CLUSTER_COMMANDS: Final = {
 }
 _PROGRAMS: Final = {
     "launch": "Control the processes: add, kill, restart, upgrade, ...",
-    "admin": "Administer the cluster: dump, load, drain, events, secret, ...",
+    "admin": "Administer the cluster: dump, load, drain, events, user, ...",
     "client": "The commands for keys, with more examples.",
     "bench": "Measure throughput and latency, or run a chaos test.",
     "web": "Serve a live page of the cluster, and Prometheus metrics.",

@@ -4,7 +4,8 @@ observer       polls the manager and the nodes, and keeps a few minutes of histo
 rates          throughput and latency percentiles from two reports of a node
 summaries      a one-line summary of the cluster's state, and a timeline of its events
 transactions   the totals of transactions, and the largest partitions
-top            the hottest and largest keys, and the share of each namespace
+denials        the requests that were refused for the lack of a right, by user
+top            the hottest and largest keys, and the share of each namespace and user
 slow_requests  the keys in the slow requests of earlier releases
 queues         polls the work queues
 job_text       describes queues and jobs

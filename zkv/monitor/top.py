@@ -1,8 +1,8 @@
-"""Combine the nodes' reports of hot keys, large keys and namespaces (`zkv.core.node.usage`)."""
+"""Combine the nodes' reports of hot keys, large keys, namespaces and users (`zkv.core.node.usage`)."""
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -19,8 +19,15 @@ Row = dict[str, Any]
 
 
 def usage_reports(replies: Mapping[str, Report]) -> dict[str, Report | None]:
-    """Return the field `top` of the replies that have one, by boot id, and None for each node of an earlier release."""
-    return {boot: reply.get("top") for boot, reply in replies.items() if reply.get("top", True)}
+    """Return the field `top` of the replies that have one, by boot id, and None for each node of an earlier release.
+
+    The rates of users are added to it.
+    """
+    return {
+        boot: reply["top"] | {"user_rates": reply["user_rates"]} if "top" in reply else None
+        for boot, reply in replies.items()
+        if reply.get("top", True)
+    }
 
 
 def combine_usage(status: Report, reports: Mapping[str, Report | None], limit: int, namespace_limit: int) -> Row:
@@ -38,6 +45,7 @@ def combine_usage(status: Report, reports: Mapping[str, Report | None], limit: i
         "largest_keys": _largest(known, "values")[:limit],
         "largest_collections": _largest(known, "collections")[:limit],
         **_namespaces((report for _, report in known), namespace_limit),
+        "users": _users(report for _, report in known)[:namespace_limit],
         "is_exact": all(report["census"]["is_exact"] for report in counted),
         "age_s": round(max((report["census_age_ms"] for report in counted), default=0) / 1000, 1),
         "shards": status["shards"],
@@ -102,6 +110,13 @@ def _namespaces(reports: Iterable[Report], limit: int) -> Row:
         "other_namespaces": _figures(others if len(found) > len(shown) else [0.0] * len(_FIGURES)),
         "total": _figures(total),
     }
+
+
+def _users(reports: Iterable[Report]) -> list[Row]:
+    rates: Counter[str] = Counter()
+    for report in reports:
+        rates.update(report["user_rates"])
+    return [{"user": user, "operations_per_s": round(rate, 1)} for user, rate in rates.most_common()]
 
 
 def _add(totals: list[float], amounts: Iterable[float]) -> None:

@@ -213,15 +213,20 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
 
 
 def _access(status: Mapping[str, Any]) -> list[str]:
-    """Describe the state of encryption, and the frames that the running processes have rejected."""
+    """Describe encryption and users, and what the running processes have rejected."""
     lines = []
     if status["secrets"]:
         ours, living = status["secrets"], [node for node in status["nodes"] if node["state"] != "dead"]
         others = ", ".join(node["name"] for node in living if node["secrets"] != ours)
         lacking = f"secret {ours:08x} on the manager, NOT confirmed on {others}"
         lines.append(f"encryption: on ({lacking})" if others else f"encryption: on (secret {ours:08x} on all nodes)")
-    if rejected := _rejected(status):
-        lines.append("rejected: " + ", ".join(f"{as_text(kind)} {count}" for kind, count in rejected.most_common(8)))
+    if (users := status.get("users")) and (users["count"] or not users["shared_secrets"]):
+        lines.append(
+            f"users: {users['count']}; the shared client secrets are {'on' if users['shared_secrets'] else 'off'}"
+        )
+    for title, counts in (("rejected", _rejected(status)), ("denied, by user", Counter(status.get("denied", {})))):
+        if counts:
+            lines.append(f"{title}: " + ", ".join(f"{as_text(name)} {count}" for name, count in counts.most_common(8)))
     return lines
 
 

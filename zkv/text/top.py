@@ -28,7 +28,7 @@ class TopTable(NamedTuple):
 
 
 def top_tables(top: Row) -> list[TopTable]:
-    """Return the four lists. The column for values on disk appears only if there are any."""
+    """Return the lists. That of users, and the column for values on disk, appear only if there are any."""
     lists = (top["total"], *top["largest_keys"], *top["largest_collections"])
     size_head = ("size", "on disk") if any(row["disk_bytes"] for row in lists) else ("size",)
 
@@ -48,12 +48,14 @@ def top_tables(top: Row) -> list[TopTable]:
         (f"{row['keys']:,}", *sizes(row), _rate(row["operations_per_s"]), _namespace(row))
         for row in (*top["namespaces"], *others)
     ]
+    users = [(_rate(row["operations_per_s"]), row["user"]) for row in top["users"]]
     count, names = len(size_head), ("namespace", "key")
     return [
         TopTable("Hottest keys", ("ops/s", "reads/s", "writes/s", *names), 3, hot),
         TopTable("Largest keys", (*size_head, "node", *names), count, values),
         TopTable("Largest collections", (*size_head, "items", "kind", "node", *names), count + 1, collections),
         TopTable("Namespaces", ("keys", *size_head, "ops/s", "namespace"), count + 2, namespaces),
+        *[TopTable("Users", ("ops/s", "user"), 1, users)] * bool(users),
     ]
 
 

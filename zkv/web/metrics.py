@@ -103,7 +103,7 @@ class Metrics(Collector):
             )
 
         def each(field: str) -> list[tuple[str, str, Any]]:
-            return [(node, *item) for node, report in reports.items() for item in report[field].items()]
+            return [(node, *item) for node, report in reports.items() for item in report.get(field, {}).items()]
 
         yield _family(
             "operations_total", "Operations that the node has replied to.", ["node", "op"], each("operations")
@@ -113,6 +113,9 @@ class Metrics(Collector):
         ]
         yield _family(
             "refusals_total", "Operations that were refused. Clients retry most of them.", ["node", "reason"], refusals
+        )
+        yield _family(
+            "denied_requests_total", "Requests for which the user lacked the right.", ["node", "user"], each("denied")
         )
         yield _histograms(
             "request", "Time from the arrival of a request to its reply.", ["node", "op"], each("requests")

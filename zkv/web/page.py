@@ -16,6 +16,7 @@ from nicegui import ui
 from zkv.client import Client
 from zkv.core.manager.admin.health import shown_health
 from zkv.core.placement.initial import natural_order
+from zkv.monitor.denials import denial_status
 from zkv.monitor.observer import ALL, Observer, View
 from zkv.monitor.queues import QueueMonitor
 from zkv.text.cluster import remarks
@@ -100,7 +101,7 @@ class DashboardPage:
         if view.map is not previous.map:
             self._strips = charts.shard_strips(view.map)
         self._nodes.classes(replace="" if view.is_fresh else "old").content = charts.nodes(status, self._strips)
-        self._remarks.content = "<br>".join(map(escape, remarks(status)))
+        self._remarks.content = "<br>".join(map(escape, remarks(status | denial_status(view.reports.values()))))
         if view.timeline != previous.timeline:
             self._timeline.content = charts.timeline(view.timeline)
         if view.samples is not previous.samples:

@@ -10,7 +10,7 @@ from zkv.monitor.observer import View
 from zkv.text.top import TopTable, top_footnote, top_tables, top_warnings
 from zkv.web.widgets import html, section
 
-_NAMES: Final = ("key", "namespace")
+_NAMES: Final = ("key", "namespace", "user")
 
 
 class TopSection:

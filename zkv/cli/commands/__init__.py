@@ -10,6 +10,7 @@ zkv-admin:
     dump             dump
     load             load
     secret           secret new, client, add, switch, retire
+    users            user add, list, show, grant, revoke, export, remove; secret shared
     datadir          verify, recover
 
 zkv-client:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from zkv.cli.commands.users import shared
 from zkv.cli.common.options import SECRET_OPTION, CommandGroup, UserPath, resolve_manager
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
@@ -20,14 +21,17 @@ EPILOG: Final = """\
 Examples:
 
   zkv-admin secret new cluster.secret                             for nodes, managers and operators
-  zkv-admin secret client app.secret --secret cluster.secret      for applications: data access only
+  zkv-admin secret client app.secret --secret cluster.secret      for applications: all data, but no administration
   zkv-admin secret client view.secret --secret cluster.secret --read-only
+  zkv-admin secret shared off                                     accept only users and members
 
-Pass a secret file to a process or command with --secret FILE or ZKV_SECRET_FILE.
+Pass a secret file to a process or command with --secret FILE or ZKV_SECRET_FILE. `zkv-admin user` creates
+secrets that open only some namespaces.
 
 To rotate the secret without downtime, run add, switch and retire, in that order. After each step, copy the file
 to all machines; running processes reload it within a second.
 """
+_RENEW_CLIENTS: Final = "Create new files for the clients, and export those of the users."
 
 
 @click.group(cls=CommandGroup, epilog=EPILOG)
@@ -61,9 +65,11 @@ def client(file: str, read_only: bool) -> None:
     if not source:
         raise UsageError(f"no cluster secret found: run zkv admin secret client {file} --secret CLUSTER_SECRET")
     role = READER if read_only else CLIENT
-    if os.path.exists(file) and (existing := read_secrets(file)[0].role) != role:
-        advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing]
-        raise UsageError(f"{file} holds a {existing} secret: choose another file{advice}")
+    if os.path.exists(file) and ((existing := read_secrets(file)[0]).user or existing.role != role):
+        advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing.role]
+        if existing.user:
+            advice = f", or renew it with `zkv admin user export {existing.user} --output {file}`"
+        raise UsageError(f"{file} holds {existing.description}: choose another file{advice}")
     write_secrets(file, [secret.for_role(role) for secret in read_secrets(source, of_member=True)], replace=True)
     print_result(
         f"created {file}, which lets clients {'read' if read_only else 'read and write'}: set ZKV_SECRET_FILE={file}"
@@ -81,7 +87,7 @@ def add(file: str) -> None:
         step = "switch" if existing[0].number < existing[1].number else "retire"
         raise UsageError(f"{file} already has two secrets: continue with `zkv admin secret {step} {file}`")
     write_secrets(file, [*existing, Secret.new(existing[0].number + 1)], replace=True)
-    print_result(f"{file} now has a second secret. Copy it to all machines, and create new files for the clients.")
+    print_result(f"{file} now has a second secret. Copy it to all machines. {_RENEW_CLIENTS}")
     _print_next_step(file, "switch")
 
 
@@ -107,7 +113,10 @@ def retire(file: str) -> None:
     if used.number < other.number:
         raise UsageError(f"the old secret is still in use: run `zkv admin secret switch {file}` first")
     write_secrets(file, [used], replace=True)
-    print_result(f"{file} now has only the new secret. Copy it to all machines, and create new files for the clients.")
+    print_result(f"{file} now has only the new secret. Copy it to all machines. {_RENEW_CLIENTS}")
+
+
+secret.add_command(shared)
 
 
 def _read_two_secrets(file: str) -> tuple[Secret, ...]:

@@ -17,6 +17,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core import features
 from zkv.errors import ManagerUnreachable
+from zkv.monitor.denials import denial_status
 from zkv.monitor.slow_requests import with_namespace
 from zkv.monitor.transactions import transaction_status
 from zkv.text.render import as_json, table
@@ -91,10 +92,11 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
 
 
 def _full_status(link: AdminLink) -> dict[str, Any]:
-    """Return the manager's status, with what the nodes that reply in time report about transactions."""
+    """Return the manager's status, with what the nodes that reply in time report about transactions and users."""
     reply = link.status()
     if features.TRANSACTIONS in reply.get("features", {}).get("enabled", ()) and len(reply["nodes"]) <= NODES_ASKED:
-        reply |= transaction_status(link.timings(reply, NODES_WAIT_S).values())
+        reports = link.timings(reply, NODES_WAIT_S).values()
+        reply |= transaction_status(reports) | denial_status(reports)
     return reply
 
 
@@ -204,17 +206,19 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
     for boot in names.keys() - reports:
         echo(f"Warning: {names[boot]} did not reply", err=True)
     known = [
-        {"node": names[boot], **with_namespace(request)}
+        {"node": names[boot], "user": None, **with_namespace(request)}
         for boot, report in reports.items()
         for request in report["slow"]
     ]
     slowest = sorted(known, key=lambda request: -request["took_ms"])[:limit]
+    has_users = any(request["user"] for request in slowest)
     rows = [
         (
             round(request["took_ms"], 1),
             round(request["waited_ms"], 1),
             round(request["ago_ms"] / 1000),
             request["node"],
+            *[request["user"] or ""] * has_users,
             request["op"],
             request["keys"],
             request["namespace"] or (NO_NAMESPACE if request["label"] else ""),
@@ -222,7 +226,8 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
         )
         for request in slowest
     ]
-    text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "namespace", "first key"), rows)
+    head = "took ms", "waited ms", "s ago", "node", *["user"] * has_users, "op", "keys", "namespace", "first key"
+    text = table(head, rows)
     nothing = "no requests in the last five minutes" if reports else "no node replied"
     echo(as_json(slowest) if json_ else text if rows else nothing)
 
@@ -255,7 +260,7 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
     epilog="""\
 The event log survives restarts of the manager. Events are numbered, so a script can resume where it stopped.
 Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory,
-reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned, shunned.
+reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned, shunned, users.
 
 Examples:
 
@@ -282,8 +287,8 @@ Examples:
 def events(manager: str | None, timeout: float, json_: bool, after: int | None, limit: int, follow: bool) -> None:
     """Print the cluster's event log.
 
-    It records joins, node failures with their evidence, takeovers, backfills and resets. With --json, each event is one
-    object on a line.
+    It records joins, node failures with their evidence, takeovers, backfills, resets and changes of users. With --json,
+    each event is one object on a line.
     """
     with open_admin_link(manager, timeout) as link:
         try:

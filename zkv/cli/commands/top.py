@@ -60,7 +60,7 @@ Examples:
 )
 @admin_options
 def top(manager: str | None, timeout: float, json_: bool, limit: int, watch: bool, interval_s: float) -> None:
-    """Print the hottest and largest keys, and the namespaces."""
+    """Print the hottest and largest keys, namespaces and users."""
     with open_admin_link(manager, timeout) as link:
         if not watch:
             _show(read_top(link, limit, timeout), json_)

@@ -48,7 +48,7 @@ from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport import address_selection, sockets
 from zkv.runtime.transport.diagnose import FULL, diagnose
 from zkv.runtime.transport.links import Links
-from zkv.runtime.transport.secret import MEMBER, Keyring
+from zkv.runtime.transport.secret import MEMBER, Keyring, Secret
 
 T = TypeVar("T")
 M = TypeVar("M", bound=tuple[Any, ...])
@@ -112,9 +112,9 @@ class AdminLink:
         self.connect()
 
     @property
-    def has_secret(self) -> bool:
-        """Whether the connection is made with a secret."""
-        return self._keyring is not None
+    def secrets(self) -> Sequence[Secret]:
+        """The secrets with which the connection is made: none, one, or two during a rotation."""
+        return self._keyring.secrets if self._keyring else ()
 
     def connect(self, managers: str = "") -> None:
         """Reconnect after `close`, to the given managers or by default to the same ones."""

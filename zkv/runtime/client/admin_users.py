@@ -12,10 +12,11 @@ from typing import Any, Final
 
 from zkv.core.locations import NAME_RULE, checked_namespace
 from zkv.core.users import UNNAMED, User, UserTable, is_name
-from zkv.errors import AccessDenied, UsageError, ZkvError
+from zkv.errors import AccessDenied, Unavailable, UsageError, ZkvError
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
 from zkv.runtime.clock import now_s
 from zkv.runtime.parent_process import random_id
+from zkv.runtime.transport.secret import Secret
 
 POLL_S: Final = 0.02
 CONFIRM_S: Final = 10.0
@@ -30,6 +31,10 @@ def grants_of(read: Iterable[str], write: Iterable[str]) -> dict[str, bool]:
     }
 
 
+def _unconfirmed(progress: Mapping[str, Any]) -> list[str]:
+    return sorted(progress["behind"] + progress["silent"])
+
+
 class UserAdmin:
     """The users of the cluster that `link` leads to. All methods raise the errors of `AdminLink.ask`.
 
@@ -42,7 +47,7 @@ class UserAdmin:
 
     def table(self) -> UserTable:
         """Return the table of users. Raises UsageError if the cluster has no secret, or is too old to have users."""
-        if not self._link.has_secret:
+        if not self._link.secrets:
             self._link.status()  # if the cluster does have a secret, this reports that it is missing here
             raise UsageError("users need a cluster with a secret: start it with --secure or --secret FILE")
         try:
@@ -59,13 +64,30 @@ class UserAdmin:
             raise AdminRefused(f"there is no user {name!r}: `zkv admin user list` shows the users")
         return user
 
+    def unconfirmed(self) -> list[str]:
+        """Return the nodes that have not confirmed the last change."""
+        return _unconfirmed(self._link.ask("users-progress"))
+
+    def secrets_of(self, user: User) -> list[Secret]:
+        """Return the content of a user's file."""
+        return [secret.for_user(user) for secret in self._link.secrets]
+
     def add(self, name: str, grants: Mapping[str, bool]) -> tuple[User, list[str]]:
         """Add a user. Return it, and the nodes that have not confirmed it."""
+        user = self.new_user(name, grants)
+        return user, self.register(user)
+
+    def new_user(self, name: str, grants: Mapping[str, bool]) -> User:
+        """Return a user with a new id, whose secret becomes valid with `register`. This changes nothing."""
         if not is_name(name):
             raise UsageError(f"the name of the user is {name!r}: {NAME_RULE}")
-        self.table()
-        user = User(name, random_id(), 0, dict(grants))
-        return user, self._change("user-add", name=name, id=user.id, grants=user.grants)
+        if name in self.table().users:
+            raise AdminRefused(f"the user {name} already exists: export its file, or change its grants")
+        return User(name, random_id(), 0, dict(grants))
+
+    def register(self, user: User) -> list[str]:
+        """Add a user that `new_user` has returned."""
+        return self._change("user-add", name=user.name, id=user.id, grants=user.grants)
 
     def grant(self, name: str, grants: Mapping[str, bool]) -> list[str]:
         """Give a user further rights."""
@@ -86,12 +108,17 @@ class UserAdmin:
 
     def _change(self, verb: str, **arguments: Any) -> list[str]:
         try:
-            with_retries(lambda: self._link.ask(verb, **arguments))
+            try:
+                with_retries(lambda: self._link.ask(verb, **arguments))
+            except AdminRefused as refused:  # a manager that has restarted refuses even a change that it has stored
+                if not self._wait_until(lambda progress: progress["is_decided"])["is_decided"]:
+                    raise Unavailable("the manager has restarted, and is still waiting for nodes") from refused
+                with_retries(lambda: self._link.ask(verb, **arguments))
             progress = self._wait_until(lambda progress: progress["is_decided"] and not progress["behind"])
         except ZkvError as error:
             error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
             raise
-        return sorted(progress["behind"] + progress["silent"])
+        return _unconfirmed(progress)
 
     def _wait_until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Return the manager's report on the table, once it meets `condition` or the time is up."""

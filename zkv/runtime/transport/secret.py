@@ -73,6 +73,11 @@ class Secret(NamedTuple):
         """Generate a random member secret."""
         return cls(MEMBER, number, os.urandom(KEY_BYTES))
 
+    @property
+    def description(self) -> str:
+        """Whose secret this is, for use in a sentence."""
+        return f"the secret of the user {self.user}" if self.user else f"a {self.role} secret"
+
     def listener_keys(self) -> CurveKeys:
         """Return the CURVE keys with which members listen."""
         return CurveKeys(self._derived("listener"))
@@ -142,7 +147,7 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
         raise SettingError(f"other users can read or change the secret {path}: run chmod 600 {path}")
     if of_member and found[0].role != MEMBER:
-        raise SettingError(f"{path} holds a client secret: use the cluster's member secret instead")
+        raise SettingError(f"{path} holds {found[0].description}: use the cluster's member secret instead")
     return found
 
 

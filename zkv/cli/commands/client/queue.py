@@ -24,7 +24,7 @@ from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, CommandGroup, F
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core.protocol.collections import MAX_PRIORITY, STATES
-from zkv.errors import ZkvError
+from zkv.errors import AccessDenied, ZkvError
 from zkv.text.key_lines import key_text
 from zkv.text.render import as_json, counted, table
 
@@ -105,7 +105,11 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
     with context.client() as kv:
         namespace, found = context.location.namespace, listing.list_queues(kv)
         scans = found is None or found.is_cheap_to_scan or (must_scan and found.error is None)
-        scanned = listing.scan_for_queues(kv, namespace) if scans else listing.ScanResult()
+        # A user cannot look for old jobs in all namespaces, but the nodes have listed the queues that it may read.
+        optional = [AccessDenied] * (namespace is None and found is not None and not must_scan)
+        scanned, has_old_clock = listing.ScanResult(), False
+        with suppress(*optional):
+            scanned = listing.scan_for_queues(kv, namespace) if scans else scanned
         found = found or listing.Listing(listing.count_collections(kv, scanned.collections))
         queues = listing.merged(found.queues, scanned.old_jobs)
         shown = {name: summary for name, summary in queues.items() if namespace in (None, name.namespace)}
@@ -113,7 +117,9 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
         if found.error is not None:
             echo("the list is incomplete", err=True)
             raise found.error
-        if not scans and listing.has_old_clock(kv, namespace or ""):
+        with suppress(*optional):
+            has_old_clock = not scans and listing.has_old_clock(kv, namespace or "")
+        if has_old_clock:
             echo(as_typed("jobs that zkv 0.1 has put are not included: `zkv queue list --scan` finds them"), err=True)
         elif not shown:
             echo("no queue has jobs", err=True)

@@ -53,7 +53,7 @@ def _add(state: ClusterState, args: Arguments) -> dict[str, Any]:
     if len(table.users) >= MAX_USERS:
         raise CommandRefused(f"a cluster can have at most {MAX_USERS:,} users: remove one first")
     changed = table.with_user(User(name, salt, _next_version(state), grants))
-    return _install(state, changed, f"added the user {name}, who may {_describe(grants)}", user=name)
+    return _install(state, changed, f"added the user {name}, who may {describe_grants(grants)}", user=name)
 
 
 def _grant(state: ClusterState, args: Arguments) -> dict[str, Any]:
@@ -128,7 +128,7 @@ def _set_grants(state: ClusterState, user: User, grants: dict[str, bool]) -> dic
     if grants == user.grants:
         return _progress(state, {})
     changed = state.users.table.with_user(user._replace(version=_next_version(state), grants=grants))
-    text = f"changed the user {user.name}, who may now {_describe(grants)}"
+    text = f"changed the user {user.name}, who may now {describe_grants(grants)}"
     return _install(state, changed, text, user=user.name)
 
 
@@ -149,6 +149,7 @@ def _count_entries(table: UserTable) -> int:
     return sum(1 + len(user.grants) for user in table.users.values())
 
 
-def _describe(grants: Mapping[str, bool]) -> str:
+def describe_grants(grants: Mapping[str, bool]) -> str:
+    """Return what the grants allow, to follow "may" in a sentence."""
     rights = [f"{'write' if writes else 'read'} {name or '(no namespace)'}" for name, writes in sorted(grants.items())]
     return join_names(rights) or "do nothing"
