@@ -14,11 +14,14 @@ from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
+from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, Many, Step
+from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
+from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.ephemeral import list_ephemeral
@@ -172,10 +175,12 @@ def load(
 
     Raises ZkvError. `tally` then tells how many keys were written, and repeating the load writes the rest.
     """
-    if contents.has_tuples and not selection.is_partial:
-        kv.exists(("",), timeout_s=timeout_s)  # a cluster without tuple keys refuses this, and so gets no write
+    namespace = next(iter(contents.namespaces), "") or None  # a user may have no access to any other
+    if contents.has_tuples and not selection.is_partial:  # a cluster without tuple keys refuses this, and gets no write
+        probe = stored_key(namespace, pack_tuple(("",)))
+        raise_errors(kv._run(raw_plan(kv, operations.EXISTS, [probe], timeout_s=timeout_s, stored=True)))
     if contents.has_collections and not selection.is_partial:
-        require_collections(kv)
+        require_collections(kv, namespace)
     with temporary_database() as db:
         collections = SortedCollections(db, now_ms)
         batches = Batches(source, contents, selection, max_keys=BATCH_KEYS, collections=collections)

@@ -9,18 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.client.collections.calls import call_plan, result_of
 from zkv.client.collections.stored_items import Item, adding_call, replies_of
+from zkv.client.namespaces import stored_key
 from zkv.client.plans import Many
 from zkv.client.streams.copies import writing_calls
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
+from zkv.core.namespaces import split
 from zkv.core.protocol.collections import HASH, KIND_NAMES, MAX_ITEMS, NAME_BYTES, PAGE_BYTES, PREFIX_OF, SET, STREAM
 from zkv.core.shardmap import ShardMap
 from zkv.dump.load_batches import Loaded, stored_size
@@ -54,10 +55,13 @@ class _Begun(NamedTuple):
     calls: Iterator[tuple[bytes, int]]
 
 
-def require_collections(kv: Client, kind: int = HASH) -> None:
-    """Raise Unsupported if the cluster cannot store this kind of collection yet."""
+def require_collections(kv: Client, namespace: str | None, kind: int = HASH) -> None:
+    """Raise Unsupported if the cluster cannot store this kind of collection yet.
+
+    The test reads a key of `namespace`, or of the client's own, because a user may have no access to any other.
+    """
     with suppress(WrongType):
-        kv._run(call_plan("", (f"{PREFIX_OF[kind]}.length",)))
+        kv._run(call_plan(stored_key(None if kv.namespace else namespace, ""), (f"{PREFIX_OF[kind]}.length",)))
 
 
 class ItemLimits:
@@ -70,18 +74,20 @@ class ItemLimits:
     def __init__(self, key_limit_bytes: int, open_client: Callable[[], Client] | None) -> None:
         self._key_limit_bytes = key_limit_bytes
         self._open_client = open_client
+        """None once the cluster has been asked."""
+        self._has_sets = True
 
     def check(self, key: str | bytes, kind: int, name_bytes: int) -> None:
         """Raise Unsupported or TooLarge if the cluster would refuse an item whose packed name has this size."""
         upgrade = "upgrade all processes of the cluster (`zkv status` shows their versions)"
-        if kind in (SET, STREAM) and not self._is_current:
+        if kind in (SET, STREAM) and not self._is_current(key):
             what = f"the entry {name_of(key).describe()} is a {KIND_NAMES[kind]}"
             raise Unsupported(f"{what}, which needs zkv 0.3: {upgrade}")
         if kind == STREAM:  # its ids have a fixed size
             return
         if name_bytes > NAME_BYTES:
             limit, advice = NAME_BYTES, "shorten it"
-        elif name_bytes > self._key_limit_bytes and not self._is_current:
+        elif name_bytes > self._key_limit_bytes and not self._is_current(key):
             limit, advice = self._key_limit_bytes, upgrade
         else:
             return
@@ -90,15 +96,15 @@ class ItemLimits:
             f"{limit:,}: {advice}"
         )
 
-    @cached_property
-    def _is_current(self) -> bool:
-        try:
-            if self._open_client:
-                with self._open_client() as kv:
-                    require_collections(kv, SET)
-        except Unsupported:
-            return False
-        return True
+    def _is_current(self, key: str | bytes) -> bool:
+        if open_client := self._open_client:
+            self._open_client = None
+            try:
+                with open_client() as kv:
+                    require_collections(kv, split(key)[0], SET)
+            except Unsupported:
+                self._has_sets = False
+        return self._has_sets
 
 
 def _calls(copy: Copy) -> Iterator[tuple[bytes, int]]:
@@ -141,7 +147,7 @@ class Rebuilder:
                 yield Loaded(0, 1, 0, 0)
                 continue
             if copy.kind not in self._supported_kinds:
-                require_collections(self._kv, copy.kind)  # before its key is deleted
+                require_collections(self._kv, split(copy.key)[0], copy.kind)  # before its key is deleted
                 self._supported_kinds.add(copy.kind)
             calls, first, is_full = _calls(copy), [], False
             while not is_full and (call := next(calls, None)):  # so only the last of a group can be large
