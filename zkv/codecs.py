@@ -43,7 +43,7 @@ class Codec(Protocol):
 
 
 class PickleCodec:
-    """A codec for any picklable object. **Use it only if you trust every client that can write to the cluster.**
+    """A codec for any picklable object. **Use it only if you trust every client that can write to the namespace.**
 
     Unpickling can execute arbitrary code, and zkv does not distinguish between writers. Any writer can therefore run
     code in every process that reads with this codec, which is why it is not the default. Pickled values can be read

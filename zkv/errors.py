@@ -109,8 +109,8 @@ class SettingError(UsageError):
 class AccessDenied(UsageError):
     """The cluster requires a secret, and this process's secret is missing, wrong or insufficient.
 
-    A read-only secret does not permit writes, and a client secret does not permit administrative requests. Retrying
-    does not help.
+    A user may use only its namespaces, a read-only secret does not permit writes, and no client secret permits
+    administrative requests. Retrying does not help.
     """
 
 

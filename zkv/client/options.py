@@ -56,7 +56,7 @@ class ClientBase:
             `tcp://127.0.0.1:5550`. Each call repeats this search until a cluster is found.
         timeout_s: the default timeout of a call in seconds, including all retries. The maximum is 120.
         namespace: separates this client's keys, locks and queues from those of other namespaces and from keys without
-            a namespace. A namespace is not a security boundary. If None, the namespace in the URL is used, if any.
+            a namespace. Only a user's secret confines a client to it. If None, the namespace in the URL is used.
         read: the read mode. With "primary", the key's primary serves reads. With "any", any in-sync replica does so if
             it holds a read lease and knows that the value is committed; otherwise it redirects the client to the
             primary. Both modes are linearizable. With "stale", any in-sync replica returns a committed value, which

@@ -30,7 +30,7 @@ class JournalBackend(BaseJournalBackend, BaseJournalSnapshot):
         kv: the client, which the caller must close. Its `read` and `ack` are ignored in favour of the strictest modes.
         prefix: the prefix of the journal's keys. Each worker reads all studies in its journal.
         snapshots: save Optuna's state every 100 trials, and start from that instead of the first record. A snapshot is
-            a pickle, so any client that can write to the cluster can then run code in the workers.
+            a pickle, so any client that can write to the namespace can then run code in the workers.
     """
 
     def __init__(self, kv: Client, prefix: str = "optuna:", *, snapshots: bool = False) -> None:

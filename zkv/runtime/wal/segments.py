@@ -5,6 +5,7 @@
     extent            the range of the WAL that is known to be on disk, and whether the WAL was closed cleanly
     incomplete        exists while the WAL may lack acknowledged writes (SAFETY 35)
     options.json      the options of the last run (`zkv.runtime.wal.node_options`)
+    users             the table of users, once it has been changed (`zkv.runtime.node.users_file`)
     00000001.wal …    the segments (`.log` in format 2); only the last one is appended to
     damaged1/ …       segments that a node could not use
 
