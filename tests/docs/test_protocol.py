@@ -148,7 +148,8 @@ def test_sent_bodies_have_documented_fields() -> None:
         )
         documented = fields[name]
         if documented.startswith("[") and "…" not in documented:
-            assert len(body) == len(documented.split(",")), name
+            omitted = name == "BEACON"  # a cluster without users sends no digest of them
+            assert len(body) == len(documented.split(",")) - omitted, name
             seen.add(name)
         elif documented == "nil":
             assert body is None, name

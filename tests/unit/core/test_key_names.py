@@ -33,7 +33,7 @@ in_namespaces = pytest.mark.parametrize("namespace", [None, "shop"])
 
 def slow_request(stored):
     stats = LatencyStats()
-    stats.replied = [(PUT, 1, stored, 0, 0, None), (PUT, 1, b"tie", 0, 0, None), (PUT, 1, "tie", 0, 0, None)]
+    stats.replied = [(PUT, 1, key, 0, 0, None, b"x") for key in (stored, b"tie", "tie")]
     stats.record_sent(1000)
     return stats.report(1000)["slow"][-1]
 

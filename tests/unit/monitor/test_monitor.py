@@ -28,14 +28,14 @@ def interruption_ms(entry: TimelineEntry) -> int:
 def test_latency_reports_give_rates_and_expire_slow_requests() -> None:
     stats = LatencyStats()
     before = deepcopy(stats.report(0)) | {"clock_ms": 0}
-    stats.replied = [(GET, 10, "quick", 998.5, 998.5, None)] * 98
-    stats.replied += [(PUT, 1, b"slow", 700, 800, None), (WATCH, 64, "", 0, 0, None)]
-    stats.replied += [(bytes((GET, PUT, PUT)), 3, "k", 900, 900, bytearray((0, wire.BUSY, wire.UNMET)))]
+    stats.replied = [(GET, 10, "quick", 998.5, 998.5, None, b"x")] * 98
+    stats.replied += [(PUT, 1, b"slow", 700, 800, None, b"x"), (WATCH, 64, "", 0, 0, None, b"x")]
+    stats.replied += [(bytes((GET, PUT, PUT)), 3, "k", 900, 900, bytearray((0, wire.BUSY, wire.UNMET)), b"x")]
     stats.record_sent(1000)
     after: dict[str, Any] = stats.report(2000) | {"clock_ms": 2000}
     assert (after["operations"], after["refusals"]) == ({"get": 981, "put": 3}, {"busy": 1})
     assert (after["waits"][-1], after["commits"][-1], len(after["slow"])) == (100, 300, SLOWEST)
-    assert [*after["slow"][0].values()] == [300, 100, 1000, "put", 1, "b'slow'", None, "b'slow'"]
+    assert [*after["slow"][0].values()] == [300, 100, 1000, "put", 1, None, "b'slow'", None, "b'slow'"]
     rate = combine_rates(rates_between(before, after).values())
     assert (rate.per_s, rate.percentile_ms(0.5), rate.percentile_ms(0.99)) == (492, 1.51, 100)
     assert combine_rates(rates_between(after, after).values()).percentile_ms(0.5) is None
@@ -44,7 +44,10 @@ def test_latency_reports_give_rates_and_expire_slow_requests() -> None:
 
 def test_slow_request_shows_a_tuple_key_unpacked() -> None:
     stats = LatencyStats()
-    stats.replied = [(PUT, 1, pack_tuple(("a", 1)), 0, 0, None), (PUT, 1, pack_tuple(("a", 1))[:-1], 1, 1, None)]
+    stats.replied = [
+        (PUT, 1, pack_tuple(("a", 1)), 0, 0, None, b"x"),
+        (PUT, 1, pack_tuple(("a", 1))[:-1], 1, 1, None, b"x"),
+    ]
     stats.record_sent(1000)
     assert [request["key"] for request in stats.report(1000)["slow"]] == ["('a', 1)", "('…',)"]
 

@@ -81,8 +81,8 @@ class BaseConnection:
     """A client core and its sockets. The connection lasts while it has users and the core's cluster exists.
 
     `hedging` and `sticky` are passed to `ClientCore`. `secret` is the path of the secret file, or empty if there is
-    none, and `role` is the role in which to authenticate (see `Keyring`). `scope` only keeps the connections of a user's
-    namespaces apart: a node refuses a request as a whole, so it must not mix them.
+    none, and `role` is the role in which to authenticate (see `Keyring`). `scope` only keeps the connections of a
+    user's namespaces apart: a node refuses a request as a whole, so it must not mix them.
 
     A client waits on a second connection, which is `for_waits`. A long poll on the first would keep its other calls off
     the fast path, and would make their threads hand over to one that waits. `seed` is the core of the first.

@@ -29,6 +29,7 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
 from zkv.runtime.manager.disk_full_responder import refuse_requests
 from zkv.runtime.manager.placement_file import PlacementFile
+from zkv.runtime.manager.probes import ProbeSockets
 from zkv.runtime.manager.state_ownership import ElectedOwnership, SoleOwnership, StateUnwritable, StepInput
 from zkv.runtime.parent_process import parent_is_gone, random_id
 from zkv.runtime.signals import Termination
@@ -36,7 +37,6 @@ from zkv.runtime.system import clock_id
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.auth import Listeners
 from zkv.runtime.transport.poller import READABLE, WRITABLE
-from zkv.runtime.transport.probes import ProbeSockets
 
 logger = logging.getLogger("zkv.manager")
 

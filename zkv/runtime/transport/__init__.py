@@ -8,11 +8,11 @@ Modules:
     zmtp               the framing of a direct connection
     tls                the encryption of a direct connection
     auth               its listening sockets, and the authentication of incoming connections
+    identities         the user or role of each incoming connection
     receive            reads and validates frames from the listening sockets
     connection_limits  closes incoming connections that use too many descriptors or too much memory
     secret             the secret file, and the CURVE keys derived from it
     diagnose           finds out why an endpoint does not reply
-    probes             TCP probes that prove that a node has exited
     resolver           non-blocking DNS lookups with a cache
     address_selection  chooses among the addresses of a host name
     addresses          this machine's own addresses and network stack

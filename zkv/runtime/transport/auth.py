@@ -2,8 +2,8 @@
 
 Without a secret, a process listens on loopback only, unless it is started with --insecure. With a secret, every
 connection is encrypted with CURVE, and ZeroMQ asks this module through ZAP whether the peer's CURVE key is authorized.
-The reply names that key (`identities`), and ZeroMQ attaches it to each of the peer's frames. The ZAP handler runs in the
-process's main loop, so it cannot die while the process keeps running.
+The reply names that key (`identities`), and ZeroMQ attaches it to each of the peer's frames. The ZAP handler runs in
+the process's main loop, so it cannot die while the process keeps running.
 
 When the first secret in the file changes, the sockets are rebound, which closes all connections that were authenticated
 with the old one. The ports stay open throughout, because a refused connection counts as proof that the process has

@@ -160,7 +160,7 @@ class Identities:
         return False
 
     def _close(self, connection: _Connection) -> None:
-        if _inode_of(connection.descriptor) == connection.inode:
+        if _inode_of(connection.descriptor) == connection.inode != -1:
             close_connection(connection.descriptor)
         self._forget(connection)
 

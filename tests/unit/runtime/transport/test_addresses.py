@@ -14,11 +14,11 @@ import sys
 import pytest
 
 from zkv.core.settings import NodeConfig
+from zkv.runtime.manager import probes
+from zkv.runtime.manager.probes import ProbeSockets
 from zkv.runtime.node.bind_address import NodeAddress, choose_address
 from zkv.runtime.system import is_listened_on
-from zkv.runtime.transport import probes
 from zkv.runtime.transport.addresses import is_local, route_to, stack_id
-from zkv.runtime.transport.probes import ProbeSockets
 
 
 def listener() -> socket.socket:
