@@ -61,8 +61,11 @@ def owner_of(stored: Key) -> str | None:
     """
     if not is_reserved(stored):
         return ""
-    if isinstance(stored, bytes) and keys.is_tuple(stored) and not stored.startswith(_NAMESPACED_TUPLES):
-        return None if any(start.startswith(stored) for start in _NAMESPACED_TUPLES) else ""
+    if isinstance(stored, bytes) and stored.startswith(keys.TUPLE_PREFIX):
+        if not stored.startswith(_NAMESPACED_TUPLES):
+            return None if any(start.startswith(stored) for start in _NAMESPACED_TUPLES) else ""
+        if b":" not in stored[len(_NAMESPACED_TUPLES[0]) :]:
+            return None  # the name is incomplete, so it is also the beginning of other names
     return split(stored)[0] or None
 
 
@@ -82,6 +85,11 @@ class ConfinedPrefix(bytes):
         confined = cls(prefix)
         confined.namespaces = namespaces
         return confined
+
+
+def is_same_prefix(prefix: Key, other: Key) -> bool:
+    """Return whether two prefixes are equal, and confined to the same namespaces if at all."""
+    return prefix == other and getattr(prefix, "namespaces", None) == getattr(other, "namespaces", None)
 
 
 def is_shown(prefix: Key, stored: Key) -> bool:

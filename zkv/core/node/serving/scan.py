@@ -28,7 +28,7 @@ from typing import Any, Final
 import xxhash
 
 from zkv.core.keys import EPHEMERAL_LIST, is_internal
-from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_shown, split
+from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
@@ -284,7 +284,9 @@ class Scans:
         retry_page = Page([], next=cursor)
         name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
         scan = self._scans.pop(name, None)
-        if scan is not None and (scan.epoch != state.map.shards[shard].epoch or scan.prefix != prefix):
+        if scan is not None and not (
+            scan.epoch == state.map.shards[shard].epoch and is_same_prefix(scan.prefix, prefix)
+        ):
             scan = None
         if budget.bytes <= 0 or left <= 0:
             if scan is None:

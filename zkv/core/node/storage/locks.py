@@ -53,7 +53,7 @@ class Claim:
 
     def writes_under(self, prefix: Any) -> bool:
         """Return whether a key that begins with `prefix` is locked for writing."""
-        return any(type(key) is type(prefix) and key[: len(prefix)] == prefix for key in self.writes)
+        return any(isinstance(prefix, type(key)) and key[: len(prefix)] == prefix for key in self.writes)
 
     def writes_between(self, low: bytes, high: bytes) -> bool:
         """Return whether a tuple key from `low` up to but excluding `high` is locked for writing."""
