@@ -6,15 +6,21 @@ The general path calls `confine` for every request, and again when one that has 
 
 from __future__ import annotations
 
+from collections import deque
+from typing import Final
+
 from zkv.core import operations
 from zkv.core.node.access import needs
 from zkv.core.node.access.refusals import SHARED_NAME
-from zkv.core.node.access.rights import Denied
+from zkv.core.node.access.rights import Denied, client_id_of
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.validation import check_all_shards
 from zkv.core.node.state import NodeState
 from zkv.core.protocol.access import ONLY_READS, ONLY_USERS
 from zkv.core.protocol.addresses import SHARED, Address, ClientRoute, ReaderRoute
+
+REMEMBERED_WRITES: Final = 4096
+"""The number of refused writes whose delayed copies a node still refuses once the right has been granted."""
 
 
 class Guard:
@@ -22,13 +28,15 @@ class Guard:
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
+        self._refused_writes: deque[tuple[int, int, int, float]] = deque(maxlen=REMEMBERED_WRITES)
+        """(client, batch, attempt, deadline) of the last writes that were refused."""
 
     def client_id(self, route: ClientRoute, claimed: int) -> int:
-        """Return the id under which a client has its session, waits and scans here. An unknown user's id is 0."""
+        """Return the id under which a client has its session, waits and scans here."""
         if route.user == SHARED:
             return claimed
         rights = self.state.users.rights.get(route.user)
-        return rights.client_id(claimed) if rights else 0
+        return rights.client_id(claimed) if rights else client_id_of(route.user, claimed)
 
     def admit_single(self, route: ClientRoute, claimed: int, op: int, key: str | bytes) -> int:
         """Return the `client_id` if one operation may be executed, or else 0. A step must still pass `confine`."""
@@ -64,8 +72,18 @@ class Guard:
             check_all_shards(self.state.settings, request)
         return request
 
-    def record_refusal(self, route: ClientRoute, denied: Denied) -> None:
+    def record_refusal(self, route: ClientRoute, request: ClientRequest, deadline_ms: float, denied: Denied) -> None:
         """Count a request that was refused."""
         stats = self.state.stats
         stats.rejections.counts["read-only" if str(denied) == ONLY_READS else "denied"] += 1
         stats.refusals.add(route.name or SHARED_NAME, str(denied))
+        if request.writes:
+            latest_ms = self.state.now_ms + 2 * self.state.settings.timeout_limit_ms
+            self._refused_writes.append((request.client, request.batch, request.attempt, min(deadline_ms, latest_ms)))
+
+    def keep_refusals(self) -> None:
+        """Keep a change of the users from admitting a delayed copy of a write that was refused (SAFETY 25)."""
+        while self._refused_writes:
+            client, batch, attempt, deadline_ms = self._refused_writes.popleft()
+            if deadline_ms >= self.state.now_ms:
+                self.state.storage.sessions.record_refusal(client, batch, attempt, deadline_ms)

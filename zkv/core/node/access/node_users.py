@@ -35,15 +35,15 @@ class NodeUsers:
         return self.table.shared_secrets if route.user == SHARED else route.user in self.rights
 
     def merge(self, other: UserTable) -> set[int]:
-        """Add the changes in another table. Return the ids of the users that have lost a right, and maybe `SHARED`."""
+        """Add the changes in another table. Return the ids of the changed and removed users, and maybe `SHARED`."""
         old, before = self.table, self.rights
         self.table = old.merged(other)
         self.rights = {
             user.id: before[user.id] if old.users.get(name) == user else Rights(user)
             for name, user in self.table.users.items()
         }
-        lost = {user for user, had in before.items() if user not in self.rights or not self.rights[user].includes(had)}
-        return lost | {SHARED} if old.shared_secrets and not self.table.shared_secrets else lost
+        changed = {user for user, had in before.items() if self.rights.get(user) is not had}
+        return changed if old.shared_secrets == self.table.shared_secrets else changed | {SHARED}
 
     def on_manager_digest(self, digest: int, *, is_welcome: bool) -> None:
         """Record the digest in a frame of the manager. Only a WELCOME shows whether the table is decided."""

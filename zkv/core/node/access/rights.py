@@ -12,6 +12,8 @@ from zkv.core.protocol.access import Forbidden
 from zkv.core.users import UNNAMED, User, describe_namespace
 
 CACHED_CLIENTS: Final = 1024
+SHOWN_CHARS: Final = 65
+"""A refusal shows this much of a namespace. That is more than a valid name has, but a forged key can have any."""
 
 
 class Denied(Forbidden):
@@ -31,10 +33,6 @@ class Rights:
         self.writable = frozenset(namespace for namespace, writes in user.grants.items() if writes)
         self._prefixes = [tuple(map(prefix_of, names - {UNNAMED})) for names in (self.readable, self.writable)]
         self._client_ids: dict[int, int] = {}
-
-    def includes(self, other: Rights) -> bool:
-        """Return whether these rights allow everything that `other` does."""
-        return self.readable >= other.readable and self.writable >= other.writable
 
     def covers(self, key: str | bytes, writes: bool) -> bool:
         """Return whether the user may read a stored key, or write it if `writes`."""
@@ -58,9 +56,8 @@ class Rights:
         if namespace is None:
             raise Denied(f"the user {self.name} may not use keys of all namespaces at once: name one namespace")
         if namespace not in (self.writable if writes else self.readable):
-            raise Denied(
-                f"the user {self.name} may not {'write' if writes else 'read'} {describe_namespace(namespace)}"
-            )
+            shown = describe_namespace(namespace[:SHOWN_CHARS])
+            raise Denied(f"the user {self.name} may not {'write' if writes else 'read'} {shown}")
 
     def check_writer(self) -> None:
         """Raise `Denied` if the user may write nothing."""
@@ -72,13 +69,18 @@ class Rights:
             )
 
     def client_id(self, claimed: int) -> int:
-        """Return the id under which the node knows the client of this user that calls itself `claimed`.
-
-        The hash cannot be inverted, so no user can choose an id that leads to the session or the waits of another.
-        """
+        """Return `client_id_of` for this user, from a cache."""
         if (own := self._client_ids.get(claimed)) is None:
             if len(self._client_ids) >= CACHED_CLIENTS:
                 self._client_ids.clear()
-            digest = blake2b(self.tag + claimed.to_bytes(8), digest_size=8).digest()
-            own = self._client_ids[claimed] = 2**32 + int.from_bytes(digest) % (2**63 - 2**32)
+            own = self._client_ids[claimed] = client_id_of(int.from_bytes(self.tag), claimed)
         return own
+
+
+def client_id_of(user: int, claimed: int) -> int:
+    """Return the id under which the nodes know the client of a user that calls itself `claimed`.
+
+    The hash cannot be inverted, so no user can choose an id that leads to the session or the waits of another.
+    """
+    digest = blake2b(user.to_bytes(8) + claimed.to_bytes(8), digest_size=8).digest()
+    return 2**32 + int.from_bytes(digest) % (2**63 - 2**32)

@@ -122,7 +122,7 @@ class Dispatcher:
 
     def _deny(self, request: ClientRequest, reply: PendingReply, denied: Denied) -> None:
         """Refuse a request that lacks a right. A copy of it may have been executed before the right was revoked."""
-        self.guard.record_refusal(reply.route, denied)
+        self.guard.record_refusal(reply.route, request, reply.deadline_ms, denied)
         if reply.writes and self.admission.deduplicator.is_duplicate(request.client, request.batch, request.attempt):
             self.admission.refuse(reply, wire.MAYBE)  # the client's retry is refused (SAFETY 25)
         else:
