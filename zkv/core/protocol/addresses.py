@@ -80,6 +80,11 @@ _DIRECT_ROUTES: Final[dict[type[bytes], type[DirectRoute]]] = {
 }
 
 
+def user_of(address: Address) -> int | None:
+    """Return the `user` of a client's route, or None for any other address."""
+    return address.user if isinstance(address, ClientRoute) else None
+
+
 def direct_route(name: bytes, origin: bytes) -> DirectRoute:
     """Return the route `name` of a direct connection that has the identity of the ROUTER route `origin` (SAFETY 38)."""
     if isinstance(origin, UserRoute):

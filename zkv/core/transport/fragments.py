@@ -30,7 +30,7 @@ from typing import Final
 
 from zkv.core.limits import QUEUE_BYTES, REPLY_QUEUE_BYTES, SHORT_BYTES, UNREAD_BYTES, UNREAD_TOTAL_BYTES
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address, DirectPeer
+from zkv.core.protocol.addresses import Address, DirectPeer, user_of
 from zkv.core.protocol.messages import Fragment, FragmentAck, encode, read
 from zkv.core.protocol.wire import FRAGMENT_BYTES, HEADER
 from zkv.core.transport.fragment_window import SMALL_FRAGMENT_BYTES, FragmentWindow, LinkSpeeds
@@ -112,9 +112,10 @@ class _Outbox:
     `window.in_flight` is always the number of fragments of `transfers` that are sent but not acknowledged.
     """
 
-    __slots__ = ("bytes", "frames", "transfers", "window")
+    __slots__ = ("bytes", "frames", "transfers", "user", "window")
 
-    def __init__(self) -> None:
+    def __init__(self, to: Address) -> None:
+        self.user = user_of(to)
         self.frames: deque[bytes] = deque()
         """Frames whose sending has not begun, oldest first."""
         self.transfers: dict[int, _Transfer] = {}
@@ -182,11 +183,14 @@ class Fragments:
         to_send, self._acks = self._acks, []
         for to, frame in out:
             outbox = self._outboxes.get(to)
+            if outbox is not None and outbox.user != user_of(to):  # another peer now has this route (SAFETY 56)
+                del self._outboxes[to]
+                outbox = None
             if (outbox is None or _may_overtake(to, frame)) and self._admit_whole(to, frame, now_ms):
                 to_send.append((to, frame))
                 continue
             if outbox is None:
-                outbox = self._outboxes[to] = _Outbox()
+                outbox = self._outboxes[to] = _Outbox(to)
             outbox.enqueue(frame, QUEUE_BYTES if type(to) is int else REPLY_QUEUE_BYTES)
         for to in list(self._outboxes):
             self._abandon_stalled(to, now_ms)

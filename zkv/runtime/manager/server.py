@@ -190,7 +190,7 @@ class _ManagerServer:
 
     def _apply_effect(self, effect: Effect, now: float) -> None:
         match effect:
-            case Send(route, frame):
+            case Send(route, frame) if self._listeners.may_reply(route):
                 try:
                     sockets.send_reply(self._router, route, frame)
                 except zmq.ZMQError as error:

@@ -12,10 +12,12 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zkv.core.limits import DIRECT_HANDSHAKE_MS, DIRECT_TOKENS, UNAUTHENTICATED_BYTES
+from zkv.core.protocol.addresses import ClientRoute
 from zkv.runtime.transport.poller import Poller
 from zkv.runtime.transport.tls import BANNER, TlsChannel, TlsViolation
 from zkv.runtime.transport.zmtp import NO_SIGNAL
@@ -56,6 +58,12 @@ class Tokens:
     def any_valid(self, now_ms: float) -> bool:
         """Return whether a token could be redeemed now."""
         return bool(self._issued) and now_ms < next(reversed(self._issued.values()))[1]
+
+    def remove_those(self, is_excluded: Callable[[ClientRoute], bool]) -> None:
+        """Invalidate the tokens of the clients whose routes `is_excluded` selects."""
+        for token, (route, _) in list(self._issued.items()):
+            if isinstance(route, ClientRoute) and is_excluded(route):
+                self._remove(token)
 
     def clear(self) -> None:
         """Invalidate all tokens."""

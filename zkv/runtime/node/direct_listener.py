@@ -194,7 +194,9 @@ class DirectListener:
         connection.socket.close()
 
     def close_those(self, is_excluded: Callable[[ClientRoute], bool]) -> None:
-        """Close the connections of the clients whose routes `is_excluded` selects."""
+        """Close the connections of the clients whose routes `is_excluded` selects, and invalidate their tokens."""
+        if self._handshakes is not None:
+            self._handshakes.tokens.remove_those(is_excluded)
         for connection in list(self.by_fd.values()):
             if isinstance(connection.route, ClientRoute) and is_excluded(connection.route):
                 self._close(connection)

@@ -21,7 +21,6 @@ from typing import Final, NamedTuple
 import zmq
 
 from zkv.core.protocol.access import Rejections
-from zkv.core.protocol.addresses import ClientRoute
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
@@ -139,7 +138,7 @@ class Listeners:
 
     def may_reply(self, route: bytes) -> bool:
         """Return whether a reply to this route of a ROUTER would reach the peer for which it is meant."""
-        return self.identities is None or not isinstance(route, ClientRoute) or self.identities.may_reply(route)
+        return self.identities is None or self.identities.may_reply(route)
 
     def needs_tick(self, rejections: Rejections, now_ms: float) -> bool:
         """Return whether a process in idle mode must call `tick` in this step.

@@ -1,4 +1,4 @@
-"""Tell whose CURVE key a connection has, and keep track of the connections of clients (SAFETY 38, 57).
+"""Tell whose CURVE key a connection has, and keep track of the connections (SAFETY 38, 57).
 
 ZAP gives a connection a *user id*, which ZeroMQ attaches to its frames. It names the key, not the rights, and is looked
 up for each frame. A connection therefore loses its identity as soon as its secret is rotated or its user is removed.
@@ -15,7 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from zkv.core.protocol.addresses import STRANGER, ClientRoute, ReaderRoute, UserRoute
+from zkv.core.protocol.addresses import STRANGER, ClientRoute, ReaderRoute, UserRoute, user_of
 from zkv.core.users import User, UserTable
 from zkv.runtime.transport.connection_limits import close_connection
 from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, Secret
@@ -29,9 +29,9 @@ _STRANGER_ROUTE: Final = partial(UserRoute.of, STRANGER, "")
 
 
 class _Connection(NamedTuple):
-    """A connection on which a client has sent a frame."""
+    """A connection on which a peer has sent a frame."""
 
-    route: ClientRoute
+    route: bytes
     user_id: object
     factory: RouteFactory
     descriptor: int
@@ -47,7 +47,7 @@ def _inode_of(descriptor: int) -> int:
 
 
 class Identities:
-    """The keys that one process accepts, and the clients that are connected to its ROUTER socket."""
+    """The keys that one process accepts, and the peers that are connected to its ROUTER socket."""
 
     def __init__(self, secret: Secret) -> None:
         self._table = UserTable()
@@ -126,8 +126,6 @@ class Identities:
     def route_of(self, name: bytes, user_id: object, descriptor: int) -> bytes | None:
         """Return the route of a received frame, with the identity of its sender, or None if it must be dropped."""
         factory = self._factories.get(user_id) or self._factory_of(user_id)
-        if factory is bytes:
-            return name
         if factory is None:
             if str(user_id).startswith(f"{self._rotations} "):  # it has been silent since before its user was removed
                 close_connection(descriptor)
@@ -139,20 +137,19 @@ class Identities:
             if replaced is not None:
                 self._forget(replaced)
         route = factory(name)
-        assert isinstance(route, ClientRoute)
         connection = _Connection(route, user_id, factory, descriptor, _inode_of(descriptor))
         self._by_descriptor[descriptor] = self._by_route[name] = connection
         return route
 
-    def may_reply(self, route: ClientRoute) -> bool:
+    def may_reply(self, route: bytes) -> bool:
         """Return whether a route still leads to the connection that has sent the request.
 
-        A peer may choose the name of its route, and could take that of another user's client that has just left.
+        A peer may choose the name of its route, and could take that of a member or of another user that has just left.
         """
-        if not self._table.users:
+        if not self._table.version:  # the cluster has never had users
             return True
         connection = self._by_route.get(route)
-        if connection is None or connection.route.user != route.user:
+        if connection is None or user_of(connection.route) != user_of(route):
             return False
         if _inode_of(connection.descriptor) == connection.inode:
             return True
