@@ -29,6 +29,7 @@ from zkv import (
     Lock,
     Map,
     PutResult,
+    SecretText,
     Set,
     SortedSet,
     Stream,
@@ -121,6 +122,7 @@ OPTIONS_NOT_IN_GUIDE: Final = ("subscribe", "secret", "on_call")
 GUIDES: Final[dict[type, tuple[int, str]]] = {
     Follower: (1, "[Streams](../guide/streams.md#following)"),
     StreamId: (1, "[Streams](../guide/streams.md#ids)"),
+    SecretText: (1, "[Secrets](../guide/client.md#secrets)"),
     Lock: (1, "[Locks](../guide/client.md#locks)"),
     Watch: (1, "[Watching and waiting](../guide/client.md#watching-and-waiting)"),
     WorkQueue: (2, "[A work queue](../guide/recipes.md#a-work-queue)"),
@@ -178,6 +180,7 @@ def to_markdown() -> str:
             *_methods(Mirror, ["wait_for", "age_s", "close"]),
         ],
         "Map": _class(Map, _doc(Map)),
+        "SecretText": _class(SecretText, _summary(SecretText)),
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
         "Errors": _errors(),
         "LocalCluster": [

@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     )
     from zkv.launcher.local_cluster import LocalCluster
     from zkv.runtime.client.admin_link import AdminRefused
+    from zkv.runtime.transport.secret import SecretText
 
 __version__ = "0.3.0"
 
@@ -127,6 +128,7 @@ __all__ = [
     "ProtocolError",
     "PutResult",
     "CallReport",
+    "SecretText",
     "SettingError",
     "ShardUnavailable",
     "TimedOut",
@@ -163,6 +165,7 @@ _MODULES = {
     "CollectionInfo": "zkv.client",
     "LocalCluster": "zkv.launcher.local_cluster",
     "AdminRefused": "zkv.runtime.client.admin_link",
+    "SecretText": "zkv.runtime.transport.secret",
 }
 
 

@@ -31,6 +31,7 @@ where and how often.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -58,6 +59,20 @@ __all__ = [
 ]
 
 
+_SECRET: Final = r"zkv[0-9]+_(member|client|reader)_[0-9]+_[0-9a-f]{16}".replace("_", r"(?:[\s.+]|%20){1,8}")
+"""Matches a line of a secret file and the form in one line, also after a URL has encoded them."""
+
+
+def holds_secret(text: str) -> bool:
+    """Return whether the content of a secret appears in `text`."""
+    return "zkv" in text and re.search(_SECRET, text) is not None
+
+
+def without_secrets(message: str) -> str:
+    """Return a message without the keys of any secret that it quotes, such as one that was passed as an address."""
+    return re.sub("[0-9a-f]{16,}", "…", message) if isinstance(message, str) and holds_secret(message) else message
+
+
 class ZkvError(Exception):
     """The base class of all exceptions that zkv raises. It has these attributes:
 
@@ -80,7 +95,7 @@ class ZkvError(Exception):
         shard: int | None = None,
         tries: int = 0,
     ) -> None:
-        super().__init__(message)
+        super().__init__(without_secrets(message))
         self.outcome_unknown = outcome_unknown
         self.endpoint = endpoint
         self.shard = shard

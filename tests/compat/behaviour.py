@@ -72,6 +72,7 @@ zkv-admin load absent.zkv --yes
 zkv-admin drain absent
 zkv-admin status --manager {closed} --timeout 0.2
 zkv-admin secret new cluster.secret
+zkv-admin secret text absent.secret
 zkv-admin status --secret absent.secret
 zkv-client flush key --yes --json
 zkv-bench --operations 20 --keys 10 --json

@@ -28,11 +28,11 @@ from zkv.core.operations import INCR_WITH_TTL, label_of
 from zkv.core.protocol import wire
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
-from zkv.errors import SettingError, UsageError, ZkvError
+from zkv.errors import SettingError, UsageError, ZkvError, holds_secret
 from zkv.runtime.client.discovery import find_manager, find_secret
 from zkv.runtime.client.shared_connections import BaseConnection, ConnectionUser
 from zkv.runtime.clock import now_ms
-from zkv.runtime.transport.secret import CLIENT, READER, checked_secret, read_secrets
+from zkv.runtime.transport.secret import CLIENT, READER, SecretSource, SecretText, checked_secret, read_secrets
 from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
 
 if TYPE_CHECKING:
@@ -72,9 +72,9 @@ class ClientBase:
             that zkv cannot encode itself. See `zkv.codecs`.
         subscribe: subscribe to updates of the shard map. If false, the client requests the map from the manager when a
             node does not respond.
-        secret: the path of the file with the cluster's secret (see docs/operating/security.md), or "" for no secret. If
-            None, the client uses the environment variable ZKV_SECRET_FILE, or else the secret in the run directory if
-            it is connecting to that directory's cluster.
+        secret: the path of a secret file (see docs/operating/security.md), a `SecretText`, or "" for no secret. If
+            None, the client uses the file in ZKV_SECRET_FILE, or else the text in ZKV_SECRET, or else the secret in the
+            run directory if it is connecting to that directory's cluster.
         on_call: a callback that receives a `CallReport` after each call, in the caller's thread. It is meant for
             metrics (see docs/operating/monitoring.md), and is not pickled with the client.
 
@@ -104,7 +104,7 @@ class ClientBase:
         raw: bool = False,
         codec: Codec | None = None,
         subscribe: bool = True,
-        secret: str | os.PathLike[str] | None = None,
+        secret: str | os.PathLike[str] | SecretText | None = None,
         on_call: Callable[[CallReport], object] | None = None,
     ) -> None:
         if not (on_call is None or callable(on_call)):
@@ -125,8 +125,8 @@ class ClientBase:
         if timeout_s is DEFAULT_TIMEOUT_S and location.timeout_s is not None:
             timeout_s = location.timeout_s
         secret = location.secret if secret is None else secret
-        self._given_secret = None if secret is None else checked_secret(secret)
-        self._secret = self._given_secret or ""
+        self._given_secret = secret if secret is None or isinstance(secret, SecretText) else checked_secret(secret)
+        self._secret: SecretSource = self._given_secret or ""
         self.timeout_s = checked_timeout(timeout_s)
         self._read, self._read_name = read_op(read), read
         self._ack, self._ack_name = ack_level(ack), ack
@@ -310,7 +310,8 @@ def client_docstring(intro: str) -> str:
 def _location_of(manager: str, name: str = "manager") -> Location:
     """Parse a cluster address, leaving plain `tcp://` endpoints as written. Raise SettingError if it is invalid."""
     with suppress(SettingError, AttributeError, TypeError):
-        if not any(re.search("[/?]", split_endpoint(endpoint)[0]) for endpoint in managers_in(manager)):
+        hosts = [split_endpoint(endpoint)[0] for endpoint in managers_in(manager)]
+        if not any(re.search("[/?@]", host) or holds_secret(host) for host in hosts):
             return Location(manager)
     return parse_location(manager, name)
 

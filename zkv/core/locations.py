@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from zkv.errors import SettingError
+from zkv.errors import SettingError, holds_secret
 
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 """The name of a namespace or a user."""
@@ -37,6 +37,8 @@ def parse_location(text: str, name: str = "manager") -> Location:
     )
     if not isinstance(text, str):
         raise invalid
+    if holds_secret(text):
+        raise SettingError(f"{name} contains a secret, but addresses are printed and logged: set ZKV_SECRET instead")
     if "@" in text.partition("?")[0]:  # the text is not quoted, because it may contain a password
         raise SettingError(f"{name} has a user name or a password: zkv takes a secret file instead, as ?secret=FILE")
     place, _, query = text.strip().partition("?")

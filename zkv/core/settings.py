@@ -22,7 +22,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from zkv.core.locations import parse_location
-from zkv.errors import SettingError
+from zkv.errors import SettingError, holds_secret
 
 __all__ = [
     "BOOT_ID_LOW",
@@ -442,12 +442,20 @@ MIN_MEMORY_BYTES: Final = 16 * 1024
 
 
 SECRET_ENV: Final = "ZKV_SECRET_FILE"
+SECRET_TEXT_ENV: Final = "ZKV_SECRET"
+"""Holds the content of a secret, for clients and commands. Servers need a file, which they reload in a rotation."""
 _SECRET: Final = (
     "File with the cluster's secret, created by `zkv admin secret new`. Turns on encryption and authentication."
 )
 _INSECURE: Final = (
     "Allow listening beyond loopback without a secret. Anyone who can connect can then read and delete all data."
 )
+
+
+def _refuse_secret_text(path: str | None) -> None:
+    """Raise SettingError if `path` is the content of a secret, before a server records it anywhere."""
+    if holds_secret(str(path)):
+        raise SettingError("expected the path of a secret file, not the secret itself: a server needs a file")
 
 
 @dataclass(frozen=True, slots=True)
@@ -545,6 +553,7 @@ class NodeConfig:
         object.__setattr__(self, "manager", location.managers or self.manager)
         if self.secret is None and location.secret:
             object.__setattr__(self, "secret", location.secret)
+        _refuse_secret_text(self.secret)
         self.check()
 
     def check(self) -> None:
@@ -639,6 +648,7 @@ class ManagerConfig:
     """The names of the settings in `cluster` that the operator has given."""
 
     def __post_init__(self) -> None:
+        _refuse_secret_text(self.secret)
         self.check()
 
     @property

@@ -10,7 +10,7 @@ import hmac
 import signal
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zkv.core.settings import join_endpoint
 from zkv.errors import LaunchError
@@ -21,15 +21,20 @@ from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, python_command
 from zkv.launcher.spec import ClusterSpec
 
+if TYPE_CHECKING:
+    from zkv.runtime.transport.secret import SecretSource
+
 PORT: Final = 8550
 """The default port of the page."""
 
 
-def derive_token(secret: str) -> str:
-    """Return the access token for the secret file `secret`, or "" without a secret. Raises SettingError."""
+def derive_token(secret: SecretSource) -> str:
+    """Return the access token for a member secret, or "" without a secret. Raises SettingError."""
     from zkv.runtime.transport.secret import read_secrets
 
-    return secret and hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
+    if not secret:
+        return ""
+    return hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
 
 
 def page_url(host: str, port: int, token: str) -> str:

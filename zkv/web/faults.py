@@ -21,6 +21,7 @@ from zkv.monitor.fault_guards import check_spare_memory, fault_lock
 from zkv.monitor.observer import Observer, View
 from zkv.monitor.summaries import format_duration
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.transport.secret import SecretSource
 from zkv.web.widgets import button, choice, html, run_blocking, section, set_choices
 
 LOAD_S: Final = 600.0
@@ -37,7 +38,7 @@ KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE = ACTIONS = (
 class FaultActions:
     """Performs the actions, one at a time, for all visitors. Its methods block, and raise ZkvError."""
 
-    def __init__(self, run_dir: RunDir, kv: Client, secret: str, observer: Observer) -> None:
+    def __init__(self, run_dir: RunDir, kv: Client, secret: SecretSource, observer: Observer) -> None:
         self._run_dir, self._kv, self._secret, self._observer = run_dir, kv, secret, observer
         self.canary: Canary | None = None
         self._lock = threading.RLock()

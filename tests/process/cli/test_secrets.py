@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import pickle
 import resource
 import shutil
@@ -18,7 +19,7 @@ import pytest
 
 from tests.process.support import NO_FAILOVER, STEADY, WAIT_S, eventually, run, succeed
 from tests.support.wording import check_wording, raises
-from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SettingError
+from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SecretText, SettingError
 from zkv.core.protocol.messages import Hello, Welcome
 from zkv.core.settings import split_endpoint
 from zkv.dump.dumping import dump
@@ -167,6 +168,40 @@ def test_member_secret_opens_the_data_after_shared_secrets_are_turned_off(tmp_pa
             assert dump(new, io.BytesIO()).keys == 20
         with cluster.client(timeout_s=WAIT_S, secret=shared) as refused, pytest.raises(AccessDenied):
             refused.count()
+
+
+def test_secret_as_text_works_and_appears_in_no_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def get(secret: SecretText) -> object:
+        async with AsyncClient(url, WAIT_S, secret=secret) as kv:
+            return await kv.get("key")
+
+    with LocalCluster(1, shards=4, secure=True, **STEADY) as cluster:
+        file, url = cluster.add_user("shop", write="shop"), f"{cluster.manager}/shop"
+        line = run("admin", "secret", "text", file).stdout.strip()
+        stored = run("client", "put", "key", "value", "--manager", url, ZKV_SECRET=json.dumps(Path(file).read_text()))
+        assert stored.returncode == 0
+        assert asyncio.run(get(SecretText(line))) == "value"
+        assert run("admin", "status", "--manager", cluster.manager, ZKV_SECRET=line).returncode == 77
+        member = Path(cluster.secret).read_text()
+        assert run("admin", "status", "--manager", cluster.manager, ZKV_SECRET=member).returncode == 0
+        assert run("client", "get", "key", "--manager", url, "--secret", file, ZKV_SECRET="unused").returncode == 0
+        listing = ("sh", "-c", "cat /proc/$$/cmdline /proc/$PPID/cmdline; echo $ZKV_MANAGER")
+        locked = run("client", "lock", "name", "--manager", url, "--", *listing, ZKV_SECRET=line)
+        assert locked.returncode == 0
+        monkeypatch.setenv("ZKV_SECRET", line)
+        with Client(url, WAIT_S) as found, Client(url, WAIT_S, secret=SecretText(line)) as given:
+            for kv in (found, given):
+                assert kv.get("key") == "value"
+                with pickle.loads(pickle.dumps(kv)) as copy:
+                    assert copy.get("key") == "value"
+            cluster.remove_user("shop")
+            with pytest.raises(AccessDenied) as refused:
+                found.get("key")
+        removed = run("client", "get", "key", "--manager", url, ZKV_SECRET=line)
+        assert (removed.returncode, "ZKV_SECRET" in removed.stderr) == (77, True)
+        logs = [log.read_text() for log in cluster.run_dir.glob("*.log")]
+        output = [stored.stdout, locked.stdout, locked.stderr, removed.stderr, repr(refused.value), *logs]
+        assert not [text for text in output if read_secrets(file)[0].content.hex()[:16] in text]
 
 
 def test_restarted_cluster_keeps_its_secret(tmp_path: Path) -> None:

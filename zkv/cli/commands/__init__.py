@@ -9,7 +9,7 @@ zkv-admin:
     settings         set
     dump             dump
     load             load
-    secret           secret new, client, add, switch, retire
+    secret           secret new, client, text, add, switch, retire
     users            user add, list, show, grant, revoke, export, remove; secret shared
     datadir          verify, recover
 

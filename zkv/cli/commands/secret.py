@@ -78,6 +78,18 @@ def client(file: str, read_only: bool) -> None:
 
 @secret.command()
 @click.argument("file", type=UserPath(readable=False))
+def text(file: str) -> None:
+    """Print the secret in FILE as one line, for ZKV_SECRET.
+
+    The line grants the same access as the file. It needs no quoting in a shell or a settings file.
+    """
+    from zkv.runtime.transport.secret import one_line_of, read_secrets
+
+    echo(one_line_of(read_secrets(file)))
+
+
+@secret.command()
+@click.argument("file", type=UserPath(readable=False))
 def add(file: str) -> None:
     """Rotation, step 1: add a new secret to the cluster's FILE."""
     from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets

@@ -39,7 +39,7 @@ from click.core import ParameterSource
 from zkv.cli.common.output import echo, lenient_output
 from zkv.cli.common.spelling import examples_as_typed, hints_as_typed
 from zkv.core.locations import Location
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, Setting, check_managers, settings_of
 from zkv.core.text import escape_controls
 from zkv.core.units import exact_size, parse_size
 from zkv.errors import (
@@ -55,6 +55,8 @@ from zkv.errors import (
     UsageError,
     WrongType,
     ZkvError,
+    holds_secret,
+    without_secrets,
 )
 
 __all__ = [
@@ -130,7 +132,7 @@ def _escaped_errors() -> Iterator[None]:
     try:
         yield
     except click.ClickException as error:
-        vars(error)["message"] = escape_controls(hints_as_typed(error.message))
+        vars(error)["message"] = escape_controls(hints_as_typed(without_secrets(error.message)))
         raise
 
 
@@ -272,9 +274,24 @@ SECRET_OPTION: Final[dict[str, Any]] = {
     "metavar": "FILE",
     "callback": _export_secret,
     "expose_value": False,
-    "help": f"The cluster's secret.  [env var: {SECRET_ENV}; default: that of the cluster in the run directory]",
+    "help": (
+        f"The cluster's secret.  [env var: {SECRET_ENV}, or its text in {SECRET_TEXT_ENV}; "
+        "default: that of the cluster in the run directory]"
+    ),
 }
 """The arguments of the `--secret` option, for commands that connect to a cluster."""
+
+
+def _refuse_secret_as_path(args: list[str]) -> None:
+    """Fail if --secret is followed by the content of a secret. A shell may have split that into further arguments."""
+    for number, argument in enumerate(args):
+        flag, _, value = argument.partition("=")
+        words = " ".join([value, *args[number + 1 : number + 9]]).split() if flag == "--secret" else []
+        if words[:1] == ["#"]:  # the line that names the user
+            del words[:4]
+        if holds_secret(" ".join(words[: 4 if words[:1] == ["zkv1"] else 1])):
+            advice = f"put that into the variable {SECRET_TEXT_ENV}, which the list of processes does not show"
+            raise CommandFailure(f"--secret takes the path of a file, not the secret itself: {advice}", EXIT_USAGE)
 
 
 class Command(click.Command):
@@ -284,9 +301,10 @@ class Command(click.Command):
         with lenient_output():
             return super().main(*args, **kwargs)
 
-    def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
+    def make_context(self, info_name: str | None, args: list[str], *more: Any, **kwargs: Any) -> click.Context:
         with _escaped_errors():
-            return super().make_context(*args, **kwargs)
+            _refuse_secret_as_path(args)
+            return super().make_context(info_name, args, *more, **kwargs)
 
     def invoke(self, ctx: click.Context) -> Any:
         with _escaped_errors(), _one_line_errors():

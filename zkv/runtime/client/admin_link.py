@@ -48,7 +48,7 @@ from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport import address_selection, sockets
 from zkv.runtime.transport.diagnose import FULL, diagnose
 from zkv.runtime.transport.links import Links
-from zkv.runtime.transport.secret import MEMBER, Keyring, Secret
+from zkv.runtime.transport.secret import MEMBER, Keyring, Secret, SecretSource
 
 T = TypeVar("T")
 M = TypeVar("M", bound=tuple[Any, ...])
@@ -90,13 +90,17 @@ class AdminLink:
     """
 
     def __init__(
-        self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None, secret: str | None = None
+        self,
+        endpoint: str,
+        timeout_s: float = 2.0,
+        *,
+        absent_s: float | None = None,
+        secret: SecretSource | None = None,
     ) -> None:
         """Start connecting in the background.
 
         `endpoint` names the cluster in any form that `parse_location` accepts. `timeout_s` limits each call. A call
-        fails after only `absent_s` if it is certain that no manager is listening. `secret` is the path of the secret
-        file, as for `Client`.
+        fails after only `absent_s` if it is certain that no manager is listening. `secret` is as for `Client`.
 
         Raises UsageError for an invalid endpoint or secret file. Every later call may raise AccessDenied.
         """

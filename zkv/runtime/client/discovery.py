@@ -6,8 +6,8 @@ All commands and `Client()` use the first of these that applies:
 2. The cluster that `zkv-launch` runs in the run directory, which is ZKV_RUN_DIR or else ~/.zkv/default.
 3. The manager at the default endpoint, tcp://127.0.0.1:5550.
 
-The secret comes from ZKV_SECRET_FILE. Otherwise it comes from the URL in ZKV_MANAGER or from the run directory,
-provided that these refer to the same cluster.
+The secret comes from ZKV_SECRET_FILE, or else from ZKV_SECRET. Otherwise it comes from the URL in ZKV_MANAGER or from
+the run directory, provided that these refer to the same cluster.
 
 `zkv-client` starts a new process for each operation, so this module avoids slow imports, including pathlib.
 """
@@ -19,13 +19,16 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zkv.core.locations import Location, parse_location
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, managers_in
-from zkv.errors import ManagerUnreachable, SettingError, ZkvError
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in
+from zkv.errors import ManagerUnreachable, SettingError, ZkvError, holds_secret
 from zkv.runtime.files.origin import is_copied_cluster
 from zkv.runtime.system import has_proc, path_of_descriptor
+
+if TYPE_CHECKING:
+    from zkv.runtime.transport.secret import SecretSource
 
 __all__ = [
     "CLUSTER_FILE",
@@ -90,10 +93,16 @@ def _local_manager() -> str:
     return found or DEFAULT_MANAGER
 
 
-def find_secret(manager: str) -> str:
-    """Return the path of the secret file for this manager, or "" if there is none."""
+def find_secret(manager: str) -> SecretSource:
+    """Return the secret for this manager, or "" if there is none. Raises SettingError if a variable is misused."""
+    if holds_secret(os.environ.get(SECRET_ENV, "")):
+        raise SettingError(f"{SECRET_ENV} must be a path, not the secret itself: put that into {SECRET_TEXT_ENV}")
     if named := os.environ.get(SECRET_ENV):
         return os.path.abspath(os.path.expanduser(named))
+    if os.environ.get(SECRET_TEXT_ENV):
+        from zkv.runtime.transport.secret import EnvironmentSecret
+
+        return EnvironmentSecret()
     with suppress(SettingError):  # a malformed ZKV_MANAGER must not affect a caller that names its own manager
         default = _location_in_environment()
         if default.secret and not set(managers_in(manager)).isdisjoint(managers_in(default.managers)):

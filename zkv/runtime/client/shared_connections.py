@@ -32,7 +32,7 @@ from zkv.runtime.descriptors import EXHAUSTED_ERRNOS
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.diagnose import Diagnosis, start_probe
 from zkv.runtime.transport.links import Links
-from zkv.runtime.transport.secret import CLIENT, Keyring
+from zkv.runtime.transport.secret import CLIENT, Keyring, SecretSource
 
 MANY_CALLS: Final = 4
 """With this many concurrent calls or more, batching them is faster than sending each at once."""
@@ -80,9 +80,9 @@ class ConnectionUser:
 class BaseConnection:
     """A client core and its sockets. The connection lasts while it has users and the core's cluster exists.
 
-    `hedging` and `sticky` are passed to `ClientCore`. `secret` is the path of the secret file, or empty if there is
-    none, and `role` is the role in which to authenticate (see `Keyring`). `scope` only keeps the connections of a
-    user's namespaces apart: a node refuses a request as a whole, so it must not mix them.
+    `hedging` and `sticky` are passed to `ClientCore`. `role` is the role in which to authenticate with `secret` (see
+    `Keyring`). `scope` only keeps the connections of a user's namespaces apart: a node refuses a request as a whole, so
+    it must not mix them.
 
     A client waits on a second connection, which is `for_waits`. A long poll on the first would keep its other calls off
     the fast path, and would make their threads hand over to one that waits. `seed` is the core of the first.
@@ -95,7 +95,7 @@ class BaseConnection:
         subscribe: bool,
         hedging: bool,
         sticky: bool,
-        secret: str = "",
+        secret: SecretSource = "",
         role: str = CLIENT,
         scope: str | None = None,
         for_waits: bool = False,

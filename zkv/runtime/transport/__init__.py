@@ -11,7 +11,7 @@ Modules:
     identities         the user or role of each incoming connection
     receive            reads and validates frames from the listening sockets
     connection_limits  closes incoming connections that use too many descriptors or too much memory
-    secret             the secret file, and the CURVE keys derived from it
+    secret             a secret as a file or as text, and the CURVE keys derived from it
     diagnose           finds out why an endpoint does not reply
     resolver           non-blocking DNS lookups with a cache
     address_selection  chooses among the addresses of a host name

@@ -197,7 +197,7 @@ class Listeners:
                 socket.unbind(endpoint)
                 sockets.secure(socket, first.listener_keys(), domain)
                 sockets.bind(socket, endpoint, descriptor)
-            logger.info("listening with the new secret in %s", keyring.path)
+            logger.info("listening with the new secret in %s", keyring.source)
 
     def close(self) -> None:
         """Close all listening sockets."""

@@ -114,7 +114,7 @@ def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     if is_own_cluster and keyring.secrets[0].role != MEMBER:
         user = keyring.secrets[0].user
         reason = f"the user {user} has been removed" if user else ONLY_USERS
-    return Diagnosis(Denial(f"{endpoint} rejected the secret in {keyring.path}: {reason}"))
+    return Diagnosis(Denial(f"{endpoint} rejected the secret in {keyring.source}: {reason}"))
 
 
 def _try_handshake(endpoint: str, keys: CurveKeys) -> tuple[int, int]:
@@ -182,7 +182,7 @@ def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.
         return Denial(f"{endpoint} requires a secret: pass its file with --secret, ZKV_SECRET_FILE or Client(secret=…)")
     if mechanism == b"NULL\0" and keyring is not None:
         return Denial(
-            f"{endpoint} has no secret, but this process uses {keyring.path}: give the secret to both or to neither"
+            f"{endpoint} has no secret, but this process uses {keyring.source}: give the secret to both or to neither"
         )
     return None
 

@@ -7,6 +7,8 @@ key pair of its own role, so a client can neither connect as a member nor impers
 A user's key pair is derived in the same way, from its name and id. Its file is a client's file with the further line
 `# zkv user NAME`, which earlier releases skip.
 
+The same content can be given as a `SecretText`. Its form in one line is `zkv1.ROLE.NUMBER.HEX[.NUMBER.HEX][.USER]`.
+
 During a rotation the file has two secrets, one per line. Members listen with the first. A connecting process finds out
 which of its two secrets a peer accepts (`zkv.runtime.transport.diagnose`). Running processes reload the file.
 """
@@ -20,14 +22,15 @@ import stat
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import zmq
 from zmq.utils import z85
 
+from zkv.core.settings import SECRET_TEXT_ENV
 from zkv.core.text import decode_text
 from zkv.core.users import User, is_name
-from zkv.errors import SettingError
+from zkv.errors import SettingError, holds_secret
 from zkv.runtime.files.atomic import write_atomically
 
 MEMBER: Final = "member"
@@ -38,6 +41,11 @@ _SIZES: Final = {MEMBER: KEY_BYTES, CLIENT: 2 * KEY_BYTES, READER: 2 * KEY_BYTES
 _MARK: Final = "zkv1"
 _USER_LINE: Final = "# zkv user"
 _FILE_BYTES: Final = 4096
+_ONE_LINE: Final = r"(zkv[0-9]+)\.([a-z]+)((?:\.[0-9]+\.[0-9a-f]{64,})+)(?:\.(.+))?"
+NOT_A_PATH: Final = (
+    f"expected the path of a secret file, not the secret itself: put that into the variable {SECRET_TEXT_ENV}, or pass "
+    "zkv.SecretText(…) to a client"
+)
 
 
 class KeyPair(NamedTuple):
@@ -45,6 +53,9 @@ class KeyPair(NamedTuple):
 
     public: bytes
     private: bytes
+
+    def __repr__(self) -> str:
+        return "<keys>"
 
 
 class CurveKeys(NamedTuple):
@@ -117,47 +128,127 @@ def _pair(private: bytes) -> KeyPair:
     return KeyPair(z85.decode(zmq.curve_public(z85.encode(private))), private)
 
 
-def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
-    """Return the one or two secrets in a file. With `of_member`, they must be member secrets. Raises SettingError."""
-    if re.search("[0-9a-f]{64}", os.path.basename(path)) and not os.path.exists(path):
-        raise SettingError("expected the path of a secret file, not the secret itself")
+class SecretText:
+    """The content of a secret, which a client accepts as `secret` in place of a path.
+
+    `text` is the line that `zkv admin secret text` prints, or the content of a secret file. Quotes and white space may
+    surround it, and its line ends may be escaped or replaced by spaces. It is never taken for a path. Raises
+    SettingError if it is not a secret. The text appears in no message or `repr`, but it is pickled with a client.
+    """
+
+    def __init__(self, text: str | bytes) -> None:
+        found = _parse(_lines_of_text(text))
+        del text  # error reporters show the variables of each frame
+        if isinstance(found, str):
+            raise SettingError(f"{self} {found}")
+        self._secrets = found
+
+    @property
+    def user(self) -> str | None:
+        """The name of the user, as the text states it. Only the cluster can tell whether the secret is valid."""
+        return self._secrets[0].user or None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, SecretText) and self._secrets == other._secrets
+
+    def __hash__(self) -> int:
+        return hash(self._secrets)
+
+    def __repr__(self) -> str:
+        return "SecretText(…)"
+
+
+class EnvironmentSecret(SecretText):
+    """The secret in ZKV_SECRET. Like a file, it is pickled by name, so the other process needs the variable too."""
+
+    def __init__(self) -> None:
+        super().__init__(os.environ.get(SECRET_TEXT_ENV, ""))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return EnvironmentSecret, ()
+
+    def __repr__(self) -> str:
+        return SECRET_TEXT_ENV
+
+
+SecretSource = str | SecretText
+"""The path of a secret file, or its content. "" stands for no secret. Both can be shown in messages."""
+
+
+def read_secrets(source: SecretSource, *, of_member: bool = False) -> tuple[Secret, ...]:
+    """Return the one or two secrets of a source. With `of_member`, they must be member secrets. Raises SettingError."""
     if not zmq.has("curve"):
         raise SettingError("this pyzmq build lacks CURVE: pip install --force-reinstall --only-binary pyzmq pyzmq")
+    found = source._secrets if isinstance(source, SecretText) else _read_file(source)
+    if of_member and found[0].role != MEMBER:
+        raise SettingError(f"{source} holds {found[0].description}: use the cluster's member secret instead")
+    return found
+
+
+def _read_file(path: str) -> tuple[Secret, ...]:
+    if holds_secret(path) or (re.search("[0-9a-f]{64}", os.path.basename(path)) and not os.path.exists(path)):
+        raise SettingError(NOT_A_PATH)
     try:
         mode = os.stat(path).st_mode
         if not stat.S_ISREG(mode):
             raise SettingError(f"the secret {path} is not a regular file")
         with open(path, "rb") as file:
-            lines = [line.split() for line in decode_text(file.read(_FILE_BYTES)).splitlines() if line.strip()]
-        _check_format(path, lines)
-        user = next((words[-1] for words in lines if words[:-1] == _USER_LINE.split() and is_name(words[-1])), "")
-        found = tuple(
-            Secret(role, int(number), bytes.fromhex(text), user) for mark, role, number, text in lines if mark == _MARK
-        )
+            found = _parse(_lines_of_file(file.read(_FILE_BYTES)))
     except OSError as error:
         raise SettingError(f"cannot read the secret {path}: {error.strerror}") from None
     except SettingError:
         raise
     except ValueError:
+        found = _parse([])
+    if isinstance(found, str):
+        raise SettingError(f"{path} {found}")
+    if mode & (stat.S_IRWXO | stat.S_IWGRP):
+        raise SettingError(f"other users can read or change the secret {path}: run chmod 600 {path}")
+    return found
+
+
+def _lines_of_file(data: bytes) -> list[list[str]]:
+    lines = [line.split() for line in decode_text(data).splitlines() if line.strip()]
+    return _lines_of_text(lines[0][0]) if list(map(len, lines)) == [1] else lines
+
+
+def _lines_of_text(text: object) -> list[list[str]]:
+    """Return the words of each line of the file that `text` stands for, whatever has become of its line ends."""
+    if isinstance(text, bytes):
+        text = text.decode(errors="replace")
+    if not isinstance(text, str) or len(text) > _FILE_BYTES:
+        return []
+    words = re.sub(r"\\+[rn\"']|[\"'\ufeff]", " ", text).split()
+    if len(words) == 1 and (found := re.fullmatch(_ONE_LINE, words[0])):
+        mark, role, keys, user = found.groups()
+        words = [word for key in re.findall(r"\.([0-9]+)\.([0-9a-f]+)", keys) for word in (mark, role, *key)]
+        words += [*_USER_LINE.split(), user] if user else []
+    return [words[start : start + 4] for start in range(0, len(words), 4)]
+
+
+def _parse(lines: list[list[str]]) -> tuple[Secret, ...] | str:
+    """Return the secrets in the lines of a file, or else what is wrong with them, without quoting them."""
+    for mark, *_ in lines:
+        if mark != _MARK and re.fullmatch("zkv[0-9]{1,6}", mark):  # skipping it would lose it at the next rewrite
+            return f"has format {mark}, but this version of zkv reads format {_MARK}: upgrade zkv"
+    user = next((words[-1] for words in lines if words[:-1] == _USER_LINE.split() and is_name(words[-1])), "")
+    try:
+        found = tuple(
+            Secret(role, int(number), bytes.fromhex(text), user) for mark, role, number, text in lines if mark == _MARK
+        )
+    except ValueError:
         found = ()
     if len(found) not in (1, 2) or any(
         (secret.role, len(secret.content)) != (found[0].role, _SIZES.get(secret.role)) for secret in found
     ):
-        raise SettingError(f"{path} is not a valid zkv secret file: see `zkv admin secret --help`")
-    if mode & (stat.S_IRWXO | stat.S_IWGRP):
-        raise SettingError(f"other users can read or change the secret {path}: run chmod 600 {path}")
-    if of_member and found[0].role != MEMBER:
-        raise SettingError(f"{path} holds {found[0].description}: use the cluster's member secret instead")
+        return "does not hold a valid zkv secret: see `zkv admin secret --help`"
     return found
 
 
-def _check_format(path: str, lines: list[list[str]]) -> None:
-    """Raise SettingError if a line has another format. Skipping it would lose that secret at the next rewrite."""
-    for words in lines:
-        if words and words[0] != _MARK and re.fullmatch("zkv[0-9]{1,6}", words[0]):
-            raise SettingError(
-                f"the secret {path} has format {words[0]}, but this version of zkv reads format {_MARK}: upgrade zkv"
-            )
+def one_line_of(secrets: Sequence[Secret]) -> str:
+    """Return the content of a secret file as one word, which needs no quoting in a URL or a shell."""
+    keys = [f"{secret.number}.{secret.content.hex()}" for secret in secrets]
+    return ".".join(filter(None, [_MARK, secrets[0].role, *keys, secrets[0].user]))
 
 
 def checked_secret(given: object, *, of_member: bool = False) -> str:
@@ -190,18 +281,18 @@ class Keyring:
     `listens` says that the process accepts connections, which requires member secrets. Raises SettingError.
     """
 
-    def __init__(self, path: str, role: str, *, listens: bool = False) -> None:
-        self.path = path
+    def __init__(self, source: SecretSource, role: str, *, listens: bool = False) -> None:
+        self.source = source
         self._role = role
         self._listens = listens
-        self.secrets = read_secrets(self.path, of_member=listens)
+        self.secrets = read_secrets(self.source, of_member=listens)
         self.last_accepted: CurveKeys | None = None
         """The CURVE keys of the last successful probe handshake."""
 
     def refresh(self) -> str | None:
         """Reload the file. If that fails, keep the current secrets and return the reason."""
         try:
-            self.secrets = read_secrets(self.path, of_member=self._listens)
+            self.secrets = read_secrets(self.source, of_member=self._listens)
         except SettingError as error:
             return str(error)
         return None
