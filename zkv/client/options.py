@@ -161,6 +161,11 @@ class ClientBase:
             "scope": self.namespace if secret and secret.user else None,
         }
 
+    def _is_user(self) -> bool:
+        """Return whether the client connects as a user, which may not scan all namespaces at once."""
+        secret = find_secret(self.manager) if self._given_secret is None and not self._secret else self._secret
+        return bool(secret and read_secrets(secret)[0].user)
+
     def _is_usable(self, connection: BaseConnection) -> bool:
         """Return whether this client can keep using `connection`."""
         if connection.is_unusable:

@@ -24,11 +24,11 @@ def scan_records(kv: Client, prefix: Key, on_change: Callable[[str], object] = l
     """Yield the keys that start with `prefix` in the client's namespace.
 
     A str prefix selects str and bytes keys, and the tuple keys whose partition starts with it. If there is neither a
-    prefix nor a namespace, yield the keys of all namespaces.
+    prefix nor a namespace, yield the keys of all namespaces, unless the client is a user's.
 
     `on_change` is called with the name of each collection that was written while it was being read.
     """
-    everything = not prefix and kv.namespace is None
+    everything = not prefix and kv.namespace is None and not kv._is_user()
     for start in ALL_PREFIXES if everything and prefix != () else _prefixes(prefix):
         scan = Scan(wire.SCAN_ENTRIES, start, stored=everything)
         while not scan.done:
