@@ -25,8 +25,8 @@ Examples:
   zkv-admin secret client view.secret --secret cluster.secret --read-only
   zkv-admin secret shared off                                     accept only users and members
 
-Pass a secret file to a process or command with --secret FILE or ZKV_SECRET_FILE. `zkv-admin user` creates
-secrets that open only some namespaces.
+Pass a secret file to a process or command with --secret FILE or ZKV_SECRET_FILE. Clients and commands also
+take its text from ZKV_SECRET. `zkv-admin user` creates secrets that open only some namespaces.
 
 To rotate the secret without downtime, run add, switch and retire, in that order. After each step, copy the file
 to all machines; running processes reload it within a second.
