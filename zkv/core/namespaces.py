@@ -14,6 +14,7 @@ invariants hold for partitions, except that the bare `keys.TUPLE_PREFIX` selects
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv.core import keys
@@ -67,6 +68,18 @@ def owner_of(stored: Key) -> str | None:
         if b":" not in stored[len(_NAMESPACED_TUPLES[0]) :]:
             return None  # the name is incomplete, so it is also the beginning of other names
     return split(stored)[0] or None
+
+
+def common_owner(stored: Sequence[Any]) -> str | None:
+    """Return the `owner_of` all these keys if the least and the greatest prove that it is the same, or else None."""
+    try:
+        least, greatest = min(stored), max(stored)
+    except TypeError:  # there are both str and bytes keys
+        return None
+    if least >= ("\1" if isinstance(least, str) else b"\1"):  # so no key begins with the marker
+        return ""
+    start = least[: least.find(":" if isinstance(least, str) else b":", len(keys.PREFIX)) + 1]
+    return (owner_of(start) or None) if greatest.startswith(start) else None
 
 
 def owner_of_prefix(prefix: Key) -> str | None:

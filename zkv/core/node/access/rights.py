@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from itertools import repeat
 from typing import Any, Final
 
-from zkv.core.namespaces import owner_of, prefix_of
+from zkv.core.namespaces import common_owner, owner_of, prefix_of
 from zkv.core.protocol.access import Forbidden
 from zkv.core.users import UNNAMED, User, describe_namespace
 
 CACHED_CLIENTS: Final = 1024
+MANY_KEYS: Final = 8
+"""Fewer keys are checked faster one by one."""
 SHOWN_CHARS: Final = 65
 """A refusal shows this much of a namespace. That is more than a valid name has, but a forged key can have any."""
 
@@ -41,12 +42,9 @@ class Rights:
         return owner_of(key) in (self.writable if writes else self.readable)
 
     def check_keys(self, keys: Sequence[Any], writes: bool) -> None:
-        """Raise `Denied` unless `covers` holds for all keys. For str keys in namespaces, this is one pass in C."""
-        try:
-            if all(map(str.startswith, keys, repeat(self._prefixes[writes]))):
-                return
-        except TypeError:
-            pass  # there is a bytes key
+        """Raise `Denied` unless `covers` holds for all keys."""
+        if len(keys) >= MANY_KEYS and common_owner(keys) in (self.writable if writes else self.readable):
+            return
         for key in keys:
             if not self.covers(key, writes):
                 self.check_namespace(owner_of(key), writes)
