@@ -17,6 +17,7 @@ from zkv.cli.common.client_context import read_value, version_option
 from zkv.cli.common.options import Command, setting_options
 from zkv.cli.common.output import echo, echo_raw, lenient_output
 from zkv.core.settings import MAX_VALUE_BYTES, ClusterSettings, ManagerConfig, NodeConfig
+from zkv.core.users import User
 from zkv.errors import SettingError, TooLarge, UsageError
 from zkv.launcher.remote.hostfile import Host, read_hosts
 from zkv.launcher.spec import nodes_of_shard_map
@@ -164,6 +165,19 @@ def test_hosts_and_secret_as_saved_on_windows_are_read(tmp_path, encoding):
     write_secrets(str(file), secrets, replace=False)
     file.write_bytes(saved(file.read_text().replace("\n", "\n\n"), encoding))
     assert read_secrets(str(file)) == secrets
+    of_user = tuple(secret.for_user(User("shop", 7, 1, {})) for secret in secrets)
+    write_secrets(str(file), of_user, replace=True)
+    file.write_bytes(saved(file.read_text(), encoding))
+    assert read_secrets(str(file)) == of_user
+
+
+@pytest.mark.parametrize("name", ["", "shop\0", "süd", "my shop", "shop\n# zkv user blog"])
+def test_secret_with_a_damaged_name_is_not_taken_for_a_shared_one(tmp_path, name):
+    file = tmp_path / "secret"
+    write_secrets(str(file), [Secret.new().for_user(User("shop", 7, 1, {}))], replace=False)
+    file.write_text(file.read_text().replace("shop", name), encoding="utf-8")
+    with pytest.raises(SettingError, match="zkv admin user export"):
+        read_secrets(str(file))
 
 
 def test_endless_hosts_file_is_refused():

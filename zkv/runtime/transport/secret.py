@@ -231,7 +231,10 @@ def _parse(lines: list[list[str]]) -> tuple[Secret, ...] | str:
     for mark, *_ in lines:
         if mark != _MARK and re.fullmatch("zkv[0-9]{1,6}", mark):  # skipping it would lose it at the next rewrite
             return f"has format {mark}, but this version of zkv reads format {_MARK}: upgrade zkv"
-    user = next((words[-1] for words in lines if words[:-1] == _USER_LINE.split() and is_name(words[-1])), "")
+    names = {" ".join(words[3:]) for words in lines if words[:3] == _USER_LINE.split()}
+    if len(names) > 1 or not all(map(is_name, names)):
+        return f"does not name one valid user after `{_USER_LINE}`: write the file again with `zkv admin user export`"
+    user = min(names, default="")
     try:
         found = tuple(
             Secret(role, int(number), bytes.fromhex(text), user) for mark, role, number, text in lines if mark == _MARK
