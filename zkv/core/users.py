@@ -1,18 +1,19 @@
 """Define the table of users, which the manager and every node keep (SAFETY 57).
 
 The manager makes the changes, but it may have lost its state, or a node may have missed some. Two copies are therefore
-never ranked, but merged: a removal wins over every other change of that user, and otherwise the later change wins.
+never ranked, but merged: a removal wins over every other change of that user, and otherwise the later change wins. If
+two managers have added the same name, the user that was added later replaces the other, even if it has been removed.
 
 The packed form is stored, by the manager and by the nodes:
 
-    [1, [[name, id, version, grants], …], [[removed id, version], …], [shared secrets are on, version]]
+    [1, [[name, id, version, added, grants], …], [[name, id, version, added], …], [shared secrets are on, version]]
 
-The first field is the format, and the grants are `[[namespace, may write], …]`.
+The fields are the format, the users, the removals and one setting. The grants are `[[namespace, may write], …]`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from heapq import nlargest
@@ -22,13 +23,16 @@ import xxhash
 
 from zkv.core.locations import NAME
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import SHARED, STRANGER
 
 FORMAT: Final = 1
 UNNAMED: Final = ""
 """In grants, the namespace of the keys that have none."""
 MAX_USERS: Final = 4096
+MAX_GRANTS: Final = 4096
+"""For each user. `wire.unpack_foreign` limits the length of a list."""
 MAX_TABLE_BYTES: Final = 512 * 1024
-"""No user or grant is added beyond this size of the packed table, which must fit into one request to etcd."""
+"""The limit on `UserTable.users_bytes`. With the removals, the table must still fit into one request to etcd."""
 REMEMBERED_REMOVALS: Final = 4096
 """The number of removals that a table records. Only a copy that has missed more could bring a user back."""
 ID_LIMIT: Final = 2**63 - 1
@@ -36,6 +40,10 @@ UNDECIDED: Final = -1
 """Stands for the digest while a manager may not know all changes yet."""
 SETTING: Final = "users"
 """The entry with the digest in the settings of a WELCOME. It is absent if that is 0."""
+
+
+class NewerFormat(wire.Malformed):
+    """A table was packed by a later release."""
 
 
 class User(NamedTuple):
@@ -48,6 +56,17 @@ class User(NamedTuple):
     """The version of the table in which the user was last changed."""
     grants: Mapping[str, bool]
     """For each namespace that the user may read, whether it may also write."""
+    added: int = 0
+    """The version of the table in which the user was added."""
+
+
+class Removal(NamedTuple):
+    """The record of a removed user. The fields are those of `User`, and `version` is that of the removal."""
+
+    name: str
+    id: int
+    version: int
+    added: int
 
 
 @dataclass(frozen=True)
@@ -56,8 +75,8 @@ class UserTable:
 
     users: Mapping[str, User] = field(default_factory=dict)
     """By name."""
-    removed: Mapping[int, int] = field(default_factory=dict)
-    """The id of each removed user, and the version of its removal."""
+    removed: Mapping[int, Removal] = field(default_factory=dict)
+    """By id."""
     shared_secrets: bool = True
     """Whether the client secrets that belong to no user are accepted."""
     shared_version: int = 0
@@ -65,18 +84,28 @@ class UserTable:
     @cached_property
     def version(self) -> int:
         """The version of the last change, or 0 if there has been none."""
-        return max(0, self.shared_version, *self.removed.values(), *(user.version for user in self.users.values()))
+        changes: list[User | Removal] = [*self.users.values(), *self.removed.values()]
+        return max([self.shared_version, *(change.version for change in changes)])
 
     @cached_property
     def packed(self) -> bytes:
         """The stored form. Equal tables have the same."""
-        users = [(*user[:3], sorted(user.grants.items())) for _, user in sorted(self.users.items())]
-        return wire.pack((FORMAT, users, sorted(self.removed.items()), (self.shared_secrets, self.shared_version)))
+        setting = self.shared_secrets, self.shared_version
+        return wire.pack((FORMAT, self._rows, sorted(self.removed.values()), setting))
+
+    @cached_property
+    def _rows(self) -> list[tuple[Any, ...]]:
+        return [(*user[:3], user.added, sorted(user.grants.items())) for _, user in sorted(self.users.items())]
+
+    @property
+    def users_bytes(self) -> int:
+        """The size of the users in `packed`. It excludes the removals, of which an operator cannot get rid."""
+        return len(wire.pack(self._rows))
 
     @cached_property
     def digest(self) -> int:
         """A number that identifies the content. It is 0 for a cluster that has never changed its table."""
-        return self.version and 1 + (xxhash.xxh3_64_intdigest(self.packed) >> 2)
+        return 0 if self == UserTable() else 1 + (xxhash.xxh3_64_intdigest(self.packed) >> 2)
 
     def with_user(self, user: User) -> UserTable:
         """Return the table with a new or changed user."""
@@ -85,35 +114,36 @@ class UserTable:
     def without_user(self, name: str, version: int) -> UserTable:
         """Return the table in which a user has been removed in `version`."""
         users = dict(self.users)
-        removed = _latest({**self.removed, users.pop(name).id: version})
-        return replace(self, users=users, removed=removed)
+        user = users.pop(name)
+        removal = Removal(name, user.id, version, user.added)
+        return replace(self, users=users, removed=_latest({**self.removed, user.id: removal}))
 
     def merged(self, other: UserTable) -> UserTable:
-        """Return the table with the changes of both. The result does not depend on which is which."""
+        """Return the table with the changes of both. The result does not depend on the order of any merges."""
         if other.digest == self.digest:
             return self
-        removed = dict(sorted([*self.removed.items(), *other.removed.items()]))
-        users: dict[str, User] = {}
-        for user in sorted([*self.users.values(), *other.users.values()], key=_rank):
-            if user.id not in removed:
-                if (earlier := users.get(user.name)) is not None and earlier.id != user.id:
-                    removed[earlier.id] = user.version  # two managers have added the same name
-                users[user.name] = user
+        users, removals = (
+            [*self.users.values(), *other.users.values()],
+            [*self.removed.values(), *other.removed.values()],
+        )
         shared_version, is_off = max((table.shared_version, not table.shared_secrets) for table in (self, other))
-        return UserTable(users, _latest(removed), not is_off, shared_version)
+        return UserTable(*_resolved(users, removals), not is_off, shared_version)
 
     @classmethod
     def unpacked(cls, packed: bytes) -> UserTable:
-        """Return the table that has this stored form. Raises one of `wire.UNPARSABLE`."""
+        """Return the table that has this stored form. Raises `NewerFormat`, or another of `wire.UNPARSABLE`."""
         number, *parts = wire.unpack_foreign(packed)
         if number != FORMAT:
-            raise wire.Malformed(f"the table of users has format {number!r}, but this version of zkv reads {FORMAT}")
-        rows, removals, (shared_secrets, shared_version) = parts
-        users = [User(name, _number(salt), _number(version), dict(grants)) for name, salt, version, grants in rows]
-        if not all(is_name(user.name) and are_grants(user.grants) for user in users):
-            raise wire.Malformed("the table of users has an invalid name or grant")
-        removed = {_number(salt): _number(version) for salt, version in removals}
-        return cls({user.name: user for user in users}, removed, bool(shared_secrets), _number(shared_version))
+            error = NewerFormat if wire.number(number) > FORMAT else wire.Malformed
+            raise error(f"the table of users has format {number}, but this version of zkv reads format {FORMAT}")
+        rows, removed, (shared_secrets, shared_version) = parts
+        users = [User(name, salt, version, dict(grants), added) for name, salt, version, added, grants in rows]
+        removals = [Removal(*row) for row in removed]
+        changes: list[User | Removal] = [*users, *removals]
+        is_valid = all(map(_is_valid, changes)) and all(are_grants(user.grants) for user in users)
+        if not is_valid or type(shared_secrets) is not bool:
+            raise wire.Malformed("the table of users has an invalid field")
+        return cls(*_resolved(users, removals), shared_secrets, wire.number(shared_version, ID_LIMIT))
 
 
 def is_name(name: Any) -> bool:
@@ -133,15 +163,28 @@ def describe_namespace(namespace: str) -> str:
     return "the keys without a namespace" if namespace == UNNAMED else f"the namespace {namespace!r}"
 
 
-def _number(item: object) -> int:
-    return wire.number(item, ID_LIMIT)
+def _is_valid(entry: User | Removal) -> bool:
+    are_numbers = all(type(item) is int and 0 <= item <= ID_LIMIT for item in (entry.id, entry.version, entry.added))
+    return are_numbers and is_name(entry.name) and entry.id not in (SHARED, STRANGER)
 
 
-def _rank(user: User) -> tuple[Any, ...]:
-    return user.version, user.id, sorted(user.grants.items())
+def _resolved(users: Iterable[User], removals: Iterable[Removal]) -> tuple[dict[str, User], dict[int, Removal]]:
+    """Return the users and removals of a table that has all of these changes."""
+    removed = {removal.id: removal for removal in sorted(removals)}
+    changes: list[User | Removal] = [*users, *removed.values()]
+    winners = {change.name: change for change in sorted(changes, key=_rank)}
+    return {name: user for name, user in winners.items() if isinstance(user, User)}, _latest(removed)
 
 
-def _latest(removed: dict[int, int]) -> dict[int, int]:
+def _rank(change: User | Removal) -> tuple[Any, ...]:
+    """Order the changes of one name. The last one wins."""
+    if isinstance(change, Removal):
+        return change.added, change.id, True
+    return change.added, change.id, False, change.version, sorted(change.grants.items())
+
+
+def _latest(removed: dict[int, Removal]) -> dict[int, Removal]:
     if len(removed) <= REMEMBERED_REMOVALS:
         return removed
-    return dict(nlargest(REMEMBERED_REMOVALS, removed.items(), key=lambda removal: removal[::-1]))
+    kept = nlargest(REMEMBERED_REMOVALS, removed.values(), key=lambda removal: (removal.version, removal.id))
+    return {removal.id: removal for removal in kept}

@@ -195,6 +195,13 @@ class ClusterState:
             self._health = report
         return self._health
 
+    def awaits_users(self) -> bool:
+        """Return whether the stored state was stale, and a node that is still starting may have newer users."""
+        members, awake_ms = self.roster.members, self.roster.awake_ms
+        if self.users.is_decided or not self.recovery.adopted:
+            return False
+        return bool(self.disk_rejoin.returning(members, awake_ms) - self.disk_rejoin.offered(members))
+
     def is_busy(self) -> bool:
         """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change."""
         members = self.roster.members

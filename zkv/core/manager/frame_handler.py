@@ -48,7 +48,7 @@ from zkv.core.protocol.messages import (
     read,
 )
 from zkv.core.protocol.wire import Header, Malformed
-from zkv.core.shardmap import Member, is_large
+from zkv.core.shardmap import is_large
 from zkv.core.transport.fragments import Fragments
 from zkv.core.users import UserTable
 
@@ -136,7 +136,7 @@ class FrameHandler:
                 self._on_join(state, route, header, read(Join, frame))
             case wire.HELLO:
                 if boot in roster.members:
-                    self._record_announcement(state, route, roster.members[boot], frame)
+                    self._record_announcement(state, route, header, frame)
                 if header.map_version or not state.map.version or outbox.allow_repeat((route, boot), state.now_ms):
                     self._welcome(state, route, header, header.map_version)
             case wire.LEADER_PULL:
@@ -187,7 +187,7 @@ class FrameHandler:
             return
         release = Release.announced(request.version, request.features)
         if boot not in roster.members:
-            self._features.check_join(release)
+            self._features.check_join(release, has_users=bool(state.users.table.digest))
         admit(roster, boot, request)
         self._features.record(boot, release)
         state.disk_rejoin.claim(boot, request, roster.awake_ms)
@@ -195,19 +195,20 @@ class FrameHandler:
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header)
 
-    def _record_announcement(self, state: ClusterState, route: bytes, member: Member, frame: bytes) -> None:
+    def _record_announcement(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Record the release, disk, memory and users in a member's HELLO. zkv 0.1 sends only a number."""
+        member, is_recent = state.roster.members[header.sender], header.target == self._boot
         if type(wire.decode_body(frame)) is not list:
             self._features.record(member.boot, Release.announced(None, None))
             state.memory.settings[member.boot] = None
-            state.users.record(member.boot, None)
+            state.users.record(member.boot, None, is_recent=is_recent)
             return
         version, supported, disk_trouble, enabled, memory, settings, users = read(Announcement, frame)
         self._features.record(member.boot, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
         state.memory.record(member.boot, memory)
         state.memory.settings[member.boot] = settings
-        if state.users.record(member.boot, users):
+        if state.users.record(member.boot, users, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)
 
     def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:

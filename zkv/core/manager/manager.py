@@ -214,7 +214,7 @@ class Manager:
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
         enabled = self._features.advance(state.roster.members) if knows_members else None
         state.users.is_enabled = features.USERS in self._features.enabled
-        if state.map.version and state.recovery.is_done:
+        if state.map.version and state.recovery.is_done and not state.awaits_users():
             state.users.decide(state.roster.members)
         anchor = state.clock.renew_anchor(state.now_ms, wall_ms)
         return Persist(

@@ -109,12 +109,14 @@ class UserAdmin:
     def _change(self, verb: str, **arguments: Any) -> list[str]:
         try:
             try:
-                with_retries(lambda: self._link.ask(verb, **arguments))
+                made = with_retries(lambda: self._link.ask(verb, **arguments))
             except AdminRefused as refused:  # a manager that has restarted refuses even a change that it has stored
                 if not self._wait_until(lambda progress: progress["is_decided"])["is_decided"]:
                     raise Unavailable("the manager has restarted, and is still waiting for nodes") from refused
-                with_retries(lambda: self._link.ask(verb, **arguments))
+                made = with_retries(lambda: self._link.ask(verb, **arguments))
             progress = self._wait_until(lambda progress: progress["is_decided"] and not progress["behind"])
+            if progress["version"] < made["version"]:
+                raise Unavailable("the manager has restarted without this change: repeat the command")
         except ZkvError as error:
             error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
             raise

@@ -20,6 +20,7 @@ import os
 from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import zmq
@@ -48,7 +49,7 @@ from zkv.runtime.node.load_meter import LoadMeter
 from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
-from zkv.runtime.node.users_file import UsersFile
+from zkv.runtime.node.users_file import UsersFile, read_users
 from zkv.runtime.parent_process import DRAINED, NOT_SAVED, SAVE_S, new_boot_id, parent_is_gone
 from zkv.runtime.signals import Terminated, Termination
 from zkv.runtime.transport import sockets
@@ -106,6 +107,7 @@ class NodeServer:
         self.endpoint = address.endpoint(bound)
         self.wal = None
         if config.data_dir is not None:
+            read_users(Path(config.data_dir))  # refuse a damaged or newer file before anything is written
             self.wal = WalWriter(
                 config.data_dir, durability=config.durability, options=node_options.encode_options(config)
             )

@@ -17,7 +17,7 @@ from zkv.core.manager.event_log import join_names
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, STRANGER
 from zkv.core.shardmap import UP
-from zkv.core.users import ID_LIMIT, MAX_TABLE_BYTES, MAX_USERS, User, UserTable, are_grants, is_name
+from zkv.core.users import ID_LIMIT, MAX_GRANTS, MAX_TABLE_BYTES, MAX_USERS, User, UserTable, are_grants, is_name
 
 Arguments = Mapping[str, Any]
 
@@ -27,6 +27,7 @@ def _progress(state: ClusterState, args: Arguments) -> dict[str, Any]:
     behind = state.users.unconfirmed(state.roster.members)
     return {
         "is_decided": bool(state.map.version) and state.users.is_decided,
+        "version": state.users.table.version,
         "behind": sorted(member.name for member in behind if member.state == UP),
         "silent": sorted(member.name for member in behind if member.state != UP),
     }
@@ -52,7 +53,8 @@ def _add(state: ClusterState, args: Arguments) -> dict[str, Any]:
         raise CommandRefused(f"the id for the user {name} has been used before: repeat the command")
     if len(table.users) >= MAX_USERS:
         raise CommandRefused(f"a cluster can have at most {MAX_USERS:,} users: remove one first")
-    changed = table.with_user(User(name, salt, _next_version(state), grants))
+    version = _next_version(state)
+    changed = table.with_user(User(name, salt, version, grants, added=version))
     return _install(state, changed, f"added the user {name}, who may {describe_grants(grants)}", user=name)
 
 
@@ -138,7 +140,9 @@ def _next_version(state: ClusterState) -> int:
 
 
 def _install(state: ClusterState, table: UserTable, what: str, **data: Any) -> dict[str, Any]:
-    if _count_entries(table) > _count_entries(state.users.table) and len(table.packed) > MAX_TABLE_BYTES:
+    if any(len(user.grants) > MAX_GRANTS for user in table.users.values()):
+        raise CommandRefused(f"a user can have at most {MAX_GRANTS:,} namespaces: revoke some first")
+    if _count_entries(table) > _count_entries(state.users.table) and table.users_bytes > MAX_TABLE_BYTES:
         raise CommandRefused(f"the users and their grants would exceed {MAX_TABLE_BYTES:,} bytes: remove some")
     state.users.table = table
     state.log.add("users", f"an operator {what}", **data)

@@ -42,9 +42,12 @@ class FeatureNegotiation:
         self._releases: dict[int, Release] = {}
         """By boot id. This is not stored, because members repeat their announcements."""
 
-    def check_join(self, release: Release) -> None:
-        """Raise `FrameRefused` if a node of this release may not become a member."""
-        if missing := self.enabled - release.features:
+    def check_join(self, release: Release, *, has_users: bool) -> None:
+        """Raise `FrameRefused` if a node of this release may not become a member.
+
+        A manager that has lost its state may recover the table of users before it enables that feature again.
+        """
+        if missing := self.enabled.union([features.USERS] if has_users else []) - release.features:
             raise FrameRefused(
                 wire.UNSUPPORTED,
                 f"this node runs zkv {release.version}, which lacks features that the cluster uses "

@@ -34,12 +34,14 @@ class UserSync:
         """The digest that a node must have before it serves its first client."""
         return self.table.digest if self.is_decided else UNDECIDED
 
-    def record(self, boot: int, digest: int | None) -> bool:
+    def record(self, boot: int, digest: int | None, *, is_recent: bool) -> bool:
         """Record the digest that a member has announced. Return whether it needs the table.
 
         A node of an earlier release announces None. It has no table, and is no member once there can be one.
+        `is_recent` says that the announcement is addressed to this manager. Any other may predate a change.
         """
-        self._digests[boot] = digest or 0
+        if is_recent:
+            self._digests[boot] = digest or 0
         return digest is not None and digest != self.table.digest
 
     def merge(self, member: Member, table: UserTable) -> None:

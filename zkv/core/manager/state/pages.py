@@ -27,7 +27,7 @@ from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
-from zkv.core.users import UserTable
+from zkv.core.users import NewerFormat, UserTable
 from zkv.errors import UsageError, ZkvError
 
 Pages = Mapping[str, bytes]
@@ -74,6 +74,8 @@ class StatePages:
             self.stored = _read(pages) if "cluster" in pages else None
         except UsageError:
             raise
+        except NewerFormat as error:
+            raise UsageError(f"{error}: start the manager with the version that the other members run") from error
         except _UNPARSABLE as error:
             raise DamagedState(f"cannot parse its pages ({error!r})") from error
         self._events = list(self.stored.events[-PAGE_EVENTS:]) if self.stored else []
@@ -135,7 +137,7 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             "anchor": stored.anchor,
         }
     }
-    if stored.users.version:
+    if stored.users.digest:
         pages["cluster"]["has_users"] = True
         if persist.created or persist.users is not None:
             pages["users"] = stored.users.packed
