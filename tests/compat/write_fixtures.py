@@ -4,7 +4,8 @@
     python -m tests.compat.write_fixtures --working-tree NAME  the working tree
 
 The script runs itself again with that version first on the module path, so that version writes every file. It refuses
-to replace existing fixtures; with --interface it rewrites only the interface snapshot.
+to replace existing fixtures; with --interface it rewrites only the interface snapshot, and with --users it writes only
+the fixtures of users.
 """
 
 import argparse
@@ -120,10 +121,7 @@ def write_cluster(target, scratch):
     if is_durable:
         cli("admin", "secret", "client", target / "client-secret")
         del os.environ["ZKV_SECRET_FILE"]
-        shutil.copytree(run_dir / "data", target / "run" / "data")
-        shutil.copy(run_dir / "lock", target / "run")
-        for lock in target.glob("run/data/server*/lock"):
-            lock.unlink()  # it holds an inode number and the machine's boot id
+        copy_run_directory(run_dir, target)
     if has_collections:
         from tests.compat import wal_contents
 
@@ -131,6 +129,32 @@ def write_cluster(target, scratch):
         expected = wal_contents.OPEN_TRANSACTIONS[has_sets:]  # since 0.3, the home finishes a committed intent itself
         assert found == expected, f"the nodes have resolved a transaction, so try again: {found}"
     write_json(target / "facts.json", facts)
+
+
+def write_users(target, scratch):
+    """Write a run directory with users, a removal and no shared secrets, and the files of its clients."""
+    from zkv import LocalCluster
+
+    run_dir = scratch / "users"
+    target.mkdir()
+    with LocalCluster(2, 2, shards=4, secure=True, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
+        shutil.copy(cluster.add_user("shop", write="shop"), target / "removed.secret")
+        cluster.remove_user("shop")
+        shutil.copy(cluster.add_user("shop", write=["shop", ""], read="catalog"), target / "shop.secret")
+        with cluster.client(secret=target / "shop.secret", namespace="shop") as shop:
+            shop.put("cart", "lamp")
+        cli("admin", "secret", "client", target / "shared.secret", "--secret", cluster.secret)
+        with cluster._users() as users:
+            users.set_shared_secrets(on=False)
+    copy_run_directory(run_dir, target)
+    set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
+
+
+def copy_run_directory(run_dir, target):
+    shutil.copytree(run_dir / "data", target / "run" / "data")
+    shutil.copy(run_dir / "lock", target / "run")
+    for lock in target.glob("run/data/server*/lock"):
+        lock.unlink()  # it holds an inode number and the machine's boot id
 
 
 def write_etcd(target):
@@ -174,9 +198,14 @@ def check_anonymous(target, scratch):
             assert os.fsencode(name) not in path.read_bytes(), f"{path.relative_to(target)} contains {name}"
 
 
-def write_all(target):
+def write_all(target, *, only_users):
+    from zkv import LocalCluster
+
     with tempfile.TemporaryDirectory() as scratch:
-        write_cluster(target, Path(scratch))
+        if not only_users:
+            write_cluster(target, Path(scratch))
+        if hasattr(LocalCluster, "add_user"):
+            write_users(target / "users", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)
@@ -190,10 +219,11 @@ def main():
     parser.add_argument("name", metavar="COMMIT|NAME")
     parser.add_argument("--working-tree", action="store_true", help="use the working tree instead of a commit")
     parser.add_argument("--interface", action="store_true", help="rewrite only the interface snapshot")
+    parser.add_argument("--users", action="store_true", help="write only the fixtures of users")
     parser.add_argument("--into", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.into:
-        write_all(arguments.into)
+        write_all(arguments.into, only_users=arguments.users)
         return
     target = FIXTURES / arguments.name
     if target.exists() != arguments.interface:
@@ -207,10 +237,12 @@ def main():
         written.mkdir()
         if not arguments.interface:
             command = [sys.executable, "-P", "-m", __spec__.name, arguments.name, "--into", written]
+            command += ["--users"] if arguments.users else []
             # Nodes record the name of their host, and prefer this variable to the real name.
             environment = interface.environment_for(source, scratch) | {"SLURMD_NODENAME": "host1"}
             subprocess.run(command, env=environment, check=True)
-        write_json(written / "interface.json", interface.snapshot(source))
+        if not arguments.users:
+            write_json(written / "interface.json", interface.snapshot(source))
         shutil.copytree(written, target, dirs_exist_ok=True)
 
 
