@@ -29,7 +29,9 @@ EXTENDED = (
     "tests/compat/test_refused_start.py",
     "tests/compat/test_restore_with_release.py",
     "tests/compat/test_stored_data.py::test_run_directory",
+    "tests/compat/test_stored_users.py",
     "tests/compat/test_transactions_with_release.py",
+    "tests/compat/test_users_with_release.py",
     "tests/docs/test_documentation.py",
     "tests/docs/test_examples.py",
     "tests/docs/test_site.py",
@@ -60,6 +62,7 @@ EXTENDED = (
     "tests/sim/test_seeds.py::test_limiter_variant",
     "tests/sim/test_seeds.py::test_standby_variant",
     "tests/sim/test_seeds.py::test_transaction_variant",
+    "tests/sim/test_seeds.py::test_user_variant",
     "tests/sim/test_step_work.py::test_steps_stay_within_their_bound_with_much_data",
     "tests/unit/core/manager/shards/test_memory_pressure.py",
 )

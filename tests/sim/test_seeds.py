@@ -22,6 +22,7 @@ from zkv.sim.__main__ import (
     REQUIRED_COUNTERS,
     STANDBY_COUNTERS,
     TRANSACTION_COUNTERS,
+    USER_COUNTERS,
     missing_counters,
     run_seed,
     run_seeds,
@@ -42,6 +43,9 @@ TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 55))
 DUMP_RULES = (49,)
+USER_SEEDS = (1, 2, 3, 4)
+"""Seeds that cover `USER_COUNTERS`."""
+USER_RULES = (56, 57)
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run, one batch at a time, while coverage is incomplete."""
 BATCH_SIZE = 8
@@ -68,7 +72,7 @@ def run_until_covered(seeds: Sequence[int], required: Sequence[str], **variant: 
 def test_default_variant_passes_with_full_coverage() -> None:
     counters = run_until_covered(SEEDS, REQUIRED_COUNTERS)
     assert counters["operations"] > 500 * len(SEEDS)
-    of_variants = (*DISK_RULES, *STANDBY_RULES, *TRANSACTION_RULES, *DUMP_RULES)
+    of_variants = (*DISK_RULES, *STANDBY_RULES, *TRANSACTION_RULES, *DUMP_RULES, *USER_RULES)
     assert exercised_rules(counters) == [rule for rule in RULE_COUNTERS if rule not in of_variants]
 
 
@@ -92,6 +96,10 @@ def test_limiter_variant_passes_with_full_coverage() -> None:
 def test_transaction_variant_passes_with_full_coverage() -> None:
     counters = run_until_covered(TRANSACTION_SEEDS, TRANSACTION_COUNTERS, transactions=1)
     assert set(TRANSACTION_RULES) <= set(exercised_rules(counters))
+
+
+def test_user_variant_passes_with_full_coverage() -> None:
+    run_until_covered(USER_SEEDS, USER_COUNTERS, users=1)
 
 
 @pytest.mark.parametrize(("variant", "seed"), [("", 2), ("transactions", 300)])

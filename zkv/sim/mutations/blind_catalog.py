@@ -31,7 +31,14 @@ from zkv.core.node.serving.watch_history import History
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
-from zkv.sim.mutations import collection_catalog, result_catalog, transaction_catalog, wait_catalog, work_catalog  # noqa: F401
+from zkv.sim.mutations import (  # noqa: F401
+    collection_catalog,
+    result_catalog,
+    transaction_catalog,
+    user_catalog,
+    wait_catalog,
+    work_catalog,
+)
 from zkv.sim.mutations.catalog import MUTATIONS, Mutation
 from zkv.sim.mutations.patch import Patch
 

@@ -6,6 +6,7 @@
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `standby_run`: several managers share an unreliable state store.
 - `transaction_run`: transactions and ranges, in some seeds together with disks or standby managers.
+- `user_run`: users are added, changed and removed; `user_cluster` has what the runtime does for them.
 
 With `--transactions`, the production client's code runs beside plain operations on the same keys. The run checks that
 transactions are strictly serializable, and that every call on a collection or queue agrees with a model in plain

@@ -245,8 +245,8 @@ class StandbyRun(SimRun):
 
     sim: StandbyCluster
 
-    def __init__(self, seed: int) -> None:
-        super().__init__(seed, StandbyCluster)
+    def __init__(self, seed: int, cluster_class: type[SimCluster] = StandbyCluster) -> None:
+        super().__init__(seed, cluster_class)
         self.fault_phase_ms *= 1.5
         self.workload.pause_ms *= 3  # this variant tests map changes, so fewer calls suffice
 

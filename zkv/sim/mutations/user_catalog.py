@@ -1,0 +1,41 @@
+"""Define the mutations that break the safety rule of the table of users (SAFETY 57)."""
+
+from __future__ import annotations
+
+from zkv.core import users
+from zkv.core.manager.cluster_state import ClusterState
+from zkv.core.manager.membership.user_sync import UserSync
+from zkv.core.node.access.node_users import NodeUsers
+from zkv.sim.mutations.catalog import user_mutation
+from zkv.sim.mutations.patch import Patch
+
+
+@user_mutation
+def rule_57_merge_ignores_removals(patch: Patch) -> None:
+    """A merge keeps a user that only one of the tables has removed."""
+    patch.edit(users, "_resolved", "[*users, *removed.values()]", "[*users]")
+
+
+@user_mutation
+def rule_57_manager_trusts_its_own_table(patch: Patch) -> None:
+    """A manager that has started does not wait for the tables of the nodes."""
+    patch.edit(UserSync, "decide", "all(self._digests.get(boot) == self.table.digest for boot in up)", "True")
+
+
+@user_mutation
+def rule_57_starting_nodes_not_awaited(patch: Patch) -> None:
+    """A manager that has lost its state does not wait for the tables of nodes that are replaying their WAL."""
+    patch.set(ClusterState, "awaits_users", lambda self: False)
+
+
+@user_mutation
+def rule_57_change_confirmed_at_once(patch: Patch) -> None:
+    """The manager reports a change as confirmed before the nodes have it."""
+    patch.set(UserSync, "unconfirmed", lambda self, members: [])
+
+
+@user_mutation
+def rule_57_new_node_serves_with_any_table(patch: Patch) -> None:
+    """A node that has just started serves clients before it has the manager's table."""
+    assignment = "self._managers_digest = digest"
+    patch.edit(NodeUsers, "on_manager_digest", assignment, f"{assignment}; self.is_current = True")

@@ -1,0 +1,233 @@
+"""A simulation run in which an operator changes users under all faults, while their clients keep calling (SAFETY 57).
+
+The operator runs one command at a time, and repeats it until the manager reports that all nodes that are up have it.
+The clients of users, also of removed ones, read and write the workload's keys. `zkv.sim.checks.access` checks whether
+they are served. Some seeds have disks or standby managers too.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from zkv.checkers.violations import Violation
+from zkv.core import operations
+from zkv.core.client.calls import DENIED, Call
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import SHARED, ClientRoute, UserRoute
+from zkv.core.protocol.messages import Admin, AdminReply, encode, read
+from zkv.core.shardmap import UP
+from zkv.core.users import UNNAMED
+from zkv.sim.checks.access import AccessChecker, Right
+from zkv.sim.processes import ClientProcess, ManagerProcess, SimulatedProcess
+from zkv.sim.run import RECOVERY_MS, SimRun
+from zkv.sim.variants.disk_run import DiskCluster, DiskRun
+from zkv.sim.variants.standby_run import StandbyCluster, StandbyRun
+from zkv.sim.variants.user_cluster import UserCluster
+
+NAMES: Final = ("shop", "blog")
+NAMESPACES: Final = (UNNAMED, UNNAMED, "other")
+"""The keys of the workload have no namespace. The other one is only granted and revoked."""
+MAX_CLIENTS: Final = 5
+"""The number of users whose clients run. Those of the oldest users stop."""
+COMMAND_PAUSE_MS: Final = 150.0
+REPEAT_MS: Final = 30.0
+CALL_PAUSE_MS: Final = 60.0
+CALL_MS: Final = 500.0
+STATE_LOSSES: Final = ("managers with an old state", "managers without a state")
+
+
+class CheckedUserCluster(UserCluster):
+    """Passes the manager's replies to the operator, and checks the calls of users and the manager's table."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self.access = AccessChecker()
+        self.on_admin_reply: dict[str, Callable[[AdminReply], None]] = {}
+        """By the route of the command."""
+        self.repliers: dict[str, set[str]] = defaultdict(set)
+        """Client -> the nodes that have replied to it since the start of its call."""
+        self.witnesses: set[str] = set()
+        """The nodes that have confirmed the last change: by name if they have disks, and otherwise by process."""
+        super().__init__(*args, **kwargs)
+
+    def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
+        kind = message[1][wire.KIND_OFFSET]
+        if kind == wire.ADMIN_REPLY and receiver in self.on_admin_reply:
+            self.on_admin_reply[receiver](read(AdminReply, message[1]))
+        elif receiver in self.identities and kind in (wire.REPLY, wire.REFUSED):
+            self.repliers[receiver].add(sender.partition("#")[0])
+        return super()._deliver(sender, receiver, message)
+
+    def members_up(self, manager: ManagerProcess) -> set[str]:
+        """Return the nodes that a manager considers up, in the form of `witnesses`."""
+        up = [self.by_boot[boot] for boot, member in manager.core.roster.members.items() if member.state == UP]
+        return {process.name if self.has_drives else process.pid for process in up}
+
+    def step_process(self, process: SimulatedProcess) -> None:
+        if not isinstance(process, ManagerProcess):
+            super().step_process(process)
+            return
+        before = process.core.users
+        was_decided, digest = before.is_decided and process.core.map.version, before.table.digest
+        super().step_process(process)
+        users = process.core.users
+        self.counters["tables of users recovered from nodes"] += not was_decided and users.table.digest != digest
+        is_newly_decided = users.is_decided and process.core.map.version and (users is not before or not was_decided)
+        if is_newly_decided and process is self.manager and process.alive:
+            if any(self.counters[loss] for loss in STATE_LOSSES) and not self.witnesses & self.members_up(process):
+                self.access.is_active = self.access.is_active and not self.witnesses
+            self.access.check_table(process.pid, users.table)
+
+
+class DiskUserCluster(CheckedUserCluster, DiskCluster):
+    """A cluster with users and disks."""
+
+
+class StandbyUserCluster(CheckedUserCluster, StandbyCluster):
+    """A cluster with users and several managers."""
+
+
+class UserRun(SimRun):
+    """A run with users. To combine it with another variant, derive a class from both, with this one first."""
+
+    sim: CheckedUserCluster
+    cluster_class: type[CheckedUserCluster] = CheckedUserCluster
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, self.cluster_class)
+        self.user_rng = random.Random(f"{seed} users")
+        self.workload.pause_ms *= 3  # this variant tests the table of users, so fewer other calls suffice
+        self._ids: dict[str, int] = {}
+        """The users that exist, by name."""
+        self._callers: list[int] = []
+        """The ids of all users that have ever existed, oldest first."""
+        self._commands = 0
+
+    def _form(self) -> None:
+        super()._form()
+        self._start_client(SHARED, ClientRoute)
+        self._next_command()
+
+    # --- The operator -------------------------------------------------------------------------------------------------
+
+    def _next_command(self) -> None:
+        if not self.in_fault_phase:
+            return
+        verb, arguments, rights = self._choose_command()
+        self.sim.access.begin_change(rights)
+        self._commands += 1
+        route = f"operator{self._commands}"
+        self.sim.on_admin_reply[route] = partial(self._on_reply, route, verb)
+        self._repeat(route, encode(Admin(verb, arguments), 0, 1, 0, 0))
+
+    def _choose_command(self) -> tuple[str, dict[str, Any], dict[Right, bool]]:
+        """Return a verb, its arguments, and the rights that it grants or takes."""
+        rng = self.user_rng
+        name, namespace, flag = rng.choice(NAMES), rng.choice(NAMESPACES), rng.random() < 0.5
+        if rng.random() < 0.15:
+            return "shared-secrets", {"on": flag}, dict.fromkeys(_rights_of(SHARED), flag)
+        verb = rng.choice(("user-grant", "user-revoke", "user-remove")) if name in self._ids else "user-add"
+        if verb == "user-add":
+            self._ids[name] = rng.randrange(2**32, 2**63)
+            self._start_client(self._ids[name], partial(UserRoute.of, self._ids[name], name))
+        user = self._ids.pop(name) if verb == "user-remove" else self._ids[name]
+        rights = dict.fromkeys(_rights_of(user), False) if verb in ("user-add", "user-remove") else {}
+        if verb == "user-revoke":
+            rights |= {Right(user, namespace, writes): False for writes in (True, flag)}
+        elif verb != "user-remove":
+            rights |= {Right(user, namespace, writes): True for writes in (False, flag)}
+        return verb, {"name": name, "id": user, "grants": {namespace: flag}}, rights
+
+    def _repeat(self, route: str, frame: bytes) -> None:
+        """Send a command until it is confirmed. It bypasses the network, which could deliver it after the next one."""
+        sim = self.sim
+        if route in sim.on_admin_reply:
+            if not sim.manager.paused:
+                sim.manager.receive(route.encode(), frame)
+            sim.clock.after(REPEAT_MS, partial(self._repeat, route, frame))
+
+    def _on_reply(self, route: str, verb: str, reply: AdminReply) -> None:
+        sim, (is_done, progress) = self.sim, reply
+        if is_done and progress["is_decided"] and not progress["behind"]:
+            del sim.on_admin_reply[route]
+            sim.access.confirm_change(progress["silent"], sim.clock.now_ms)
+            confirming = [node for node in sim.nodes.values() if node.core.users.table.version == progress["version"]]
+            sim.witnesses = {node.name if sim.has_drives else node.pid for node in confirming} or {"the manager"}
+            sim.counters[f"{verb} commands confirmed"] += 1
+            sim.clock.after(self.user_rng.expovariate(1 / COMMAND_PAUSE_MS), self._next_command)
+
+    # --- The clients --------------------------------------------------------------------------------------------------
+
+    def _start_client(self, user: int, identify: Callable[[bytes], bytes]) -> None:
+        sim = self.sim
+        self._callers.append(user)
+        client = ClientProcess(sim, f"client-u{len(self._callers)}", subscribed=True)
+        sim.processes[client.pid], sim.identities[client.pid] = client, identify
+        self._call_later(client, user)
+
+    def _call_later(self, client: ClientProcess, user: int) -> None:
+        self.sim.clock.after(self.user_rng.expovariate(1 / CALL_PAUSE_MS), partial(self._call_as, client, user))
+
+    def _call_as(self, client: ClientProcess, user: int) -> None:
+        """Read or write a key. The call enters the history, which also shows a refused write that has taken effect."""
+        sim, now_ms = self.sim, self.sim.clock.now_ms
+        if not self.in_fault_phase or user not in (SHARED, *self._callers[-MAX_CLIENTS:]):
+            client.kill()
+            return
+        right = Right(user, UNNAMED, writes=self.user_rng.random() < 0.5)
+        op, value = (operations.PUT, self._value(operations.PUT)) if right.writes else (operations.GET, None)
+        key = self.user_rng.choice(self.workload.keys)
+        recorded = [sim.history.begin(client.pid, operations.TABLE[op].effect, key, value, now_ms)]
+        sim.repliers[client.pid].clear()
+        context = recorded, lambda: self._on_result(client, right, now_ms, call)
+        call: Call = client.submit(op, [key], [value] if right.writes else None, CALL_MS, context)
+
+    def _on_result(self, client: ClientProcess, right: Right, started_ms: float, call: Call) -> None:
+        sim, failure = self.sim, call.failures.get(0)
+        if failure is None or failure.kind == DENIED:
+            is_checked = sim.access.check_call(right, started_ms, sim.repliers[client.pid], was_served=not failure)
+            sim.counters["calls of users refused" if failure else "calls of users served"] += is_checked
+        self._call_later(client, right.user)
+
+    # --- Liveness phase -----------------------------------------------------------------------------------------------
+
+    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
+        """Also check that the last command is confirmed, and that every node has the table and serves clients."""
+        super()._check_healing(client, keys)
+        sim = self.sim
+        if sim.access.is_active and not self._wait(lambda: not self._awaited(), RECOVERY_MS):
+            raise Violation("no-convergence", f"the table of users does not reach {self._awaited()}")
+        sim.access.check_table(sim.manager.pid, sim.manager.core.users.table)
+        sim.counters["runs that kept their users"] += sim.access.is_active
+
+    def _awaited(self) -> list[str]:
+        """Return the unconfirmed commands, and the nodes that lack the manager's table."""
+        digest = self.sim.manager.core.users.table.digest
+        living = [(node.pid, node.core.users) for node in self.sim.nodes.values() if node.alive]
+        lacking = [pid for pid, users in living if not users.is_current or users.table.digest != digest]
+        return [*self.sim.on_admin_reply, *lacking]
+
+
+def _rights_of(user: int) -> list[Right]:
+    return [Right(user, namespace, writes) for namespace in NAMESPACES for writes in (False, True)]
+
+
+class DiskUserRun(UserRun, DiskRun):
+    """A run with users and full stops."""
+
+    cluster_class = DiskUserCluster
+
+
+class StandbyUserRun(UserRun, StandbyRun):
+    """A run with users and several managers."""
+
+    sim: StandbyUserCluster
+    cluster_class = StandbyUserCluster
+
+
+def choose_run(seed: int) -> SimRun:
+    """Return the run of a seed. A third of the seeds have disks, and a sixth have standby managers."""
+    return random.Random(f"{seed} variant").choices((UserRun, DiskUserRun, StandbyUserRun), (3, 2, 1))[0](seed)
