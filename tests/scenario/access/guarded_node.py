@@ -12,7 +12,7 @@ from zkv.core.namespaces import prefix_of
 from zkv.core.node.invariants import check_node
 from zkv.core.node.storage.entries import is_tombstone
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, UserRoute, direct_route
+from zkv.core.protocol.addresses import MANAGER, ClientRoute, UserRoute, direct_route
 from zkv.core.protocol.messages import Request, Users, encode, packed
 from zkv.core.protocol.steps import TransactionStep
 from zkv.core.protocol.waits import Poll
@@ -27,7 +27,8 @@ GRANTS = {
     "nobody": {},
 }
 """One name of a namespace is the beginning of the other."""
-MEMBER = "member"
+MEMBER, SHARED = "member", "shared"
+"""Stand for the member secret and the shared client secret, in place of the name of a user."""
 PATHS = ("general", "fast", "direct")
 CLIENT = LOW + ord("c")
 """The id that the clients of all users claim."""
@@ -139,7 +140,8 @@ class GuardedNode:
         self.install(table.without_user(name, table.version + 1))
 
     def route(self, name):
-        route = name.encode() if name == MEMBER else UserRoute.of(self.users[name].id, name, name.encode())
+        route = {MEMBER: b"member", SHARED: ClientRoute(b"shared")}.get(name)
+        route = route or UserRoute.of(self.users[name].id, name, name.encode())
         return direct_route(b"direct " + route, route) if self.path == "direct" else route
 
     def poll(self, *interests):

@@ -4,6 +4,7 @@ The cases are generated from the tables of operations and verbs. A new row fails
 """
 
 import random
+from dataclasses import replace
 from itertools import count
 from typing import NamedTuple
 
@@ -13,7 +14,9 @@ from tests.scenario.access.guarded_node import (
     DENIED,
     MEMBER,
     PATHS,
+    SHARED,
     TOO_LONG,
+    UNANSWERED,
     GuardedNode,
     Order,
     key_in,
@@ -167,7 +170,7 @@ def test_rule_56_request_without_the_right_reads_changes_locks_and_reveals_nothi
     world.advance(2000)
     before = world.whole_state()
     for case in cases:
-        for user in ("nobody", "neighbour", *("reader", "visitor") * case.needs_write):
+        for user in ("nobody", "neighbour", *("visitor", "reader") * case.needs_write):
             answer = world.send(user, case.order)
             assert answer.status == DENIED, f"{user}: {case.name}"
             assert f"the user {user} " in answer.text
@@ -254,3 +257,22 @@ def test_rule_56_operation_without_a_declaration_is_refused_for_users(path, monk
         assert world.ask("owner", order).status == DENIED
         assert world.ask(MEMBER, order).status == "OK"
         world.ask(MEMBER, outcome(ops.ABORT, 0))
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("reason", ["user removed", "shared secrets off", "table not current"])
+def test_rule_56_connection_whose_secret_is_not_accepted_gets_nothing(path, reason):
+    world, key = GuardedNode(path), key_in(0)
+    name = SHARED if reason == "shared secrets off" else "owner"
+    orders = [single(Op(ops.PUT, key, VALUE)), single(Op(ops.GET, key)), step(ops.ATOMIC, 0, [Op(ops.GET, key)])]
+    assert {world.ask(name, order).status for order in orders} == {"OK"}
+    if reason == "user removed":
+        world.remove(name)
+    elif reason == "shared secrets off":
+        world.install(replace(world.node.users.table, shared_secrets=False, shared_version=2))
+    else:
+        world.node.users.is_current = False
+    entries = world.entries()
+    assert {world.ask(name, order).status for order in orders} == {UNANSWERED if "current" in reason else DENIED}
+    assert world.entries() == entries
+    assert reveals(world.ask(MEMBER, orders[1]))

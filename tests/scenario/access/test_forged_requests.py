@@ -26,7 +26,7 @@ from zkv.core import operations as ops
 from zkv.core.keys import END, EPHEMERAL_LIST, is_internal, is_tuple, mark_key, partition_prefix
 from zkv.core.manager.admin.commands import VERBS as ADMIN_VERBS
 from zkv.core.namespaces import prefix_of
-from zkv.core.node.access.rights import client_id_of
+from zkv.core.node.access.rights import MANY_KEYS, client_id_of
 from zkv.core.node.serving.scan import PAGE_KEYS
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_NODE
@@ -98,12 +98,12 @@ def test_rule_56_internal_keys_are_out_of_reach(namespace):
 def test_rule_56_one_foreign_key_refuses_the_whole_request(form):
     world, own, foreign = GuardedNode(), key_in(0, "shop", form), key_in(0, "shop2", form)
     entries = world.entries()
-    for keys in ([own, foreign], [foreign, own], [key_in(0, "shop"), foreign]):
+    for keys in ([own, foreign], [foreign, own], [key_in(0, "shop"), foreign], [own] * MANY_KEYS + [foreign, own]):
         puts = [Op(ops.PUT, key, 1) for key in keys]
         steps = [step(ops.ATOMIC, 0, [put]) for put in puts]
         for order in (
-            Order(ops.PUT, keys, [1, 1]),
-            Order(ops.COLLECTION, keys, [PUSH.value] * 2),
+            Order(ops.PUT, keys, [1] * len(keys)),
+            Order(ops.COLLECTION, keys, [PUSH.value] * len(keys)),
             step(ops.ATOMIC, 0, puts),
             Order(ops.ATOMIC, [order.keys[0] for order in steps], [order.values[0] for order in steps]),
         ):

@@ -32,6 +32,7 @@ from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
 from zkv.sim.mutations import (  # noqa: F401
+    access_catalog,
     collection_catalog,
     result_catalog,
     transaction_catalog,
