@@ -31,6 +31,7 @@ Script = tuple[str, int]
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "compare": [("speed/compare.py", 300)],
     "deployed": [("speed/deployed.py", 600)],
+    "users": [("speed/users.py", 200)],
     "transactions": [("speed/transactions.py", 300)],
     "waiting": [("speed/waiting.py", 600)],
     "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],

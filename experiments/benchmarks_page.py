@@ -25,6 +25,7 @@ HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of
 USED: Final = (
     "compare",
     "deployed",
+    "users",
     "transactions",
     "collections",
     "waiting",
@@ -138,6 +139,17 @@ def deployed() -> str:
     speeds = table(["rate / rate of the reference", *head], rows(SPEEDS, lambda ours, theirs: number(ours / theirs)))
     costs = table(["time, in puts", *head], rows(COSTS, lambda ours, theirs: number(theirs / ours)))
     return f"{speeds}\n\n{costs}"
+
+
+def users() -> str:
+    line = recorded("users")[-1]
+    calls, connect_ms = line["median_us"], line["connect_ms"]
+    ratios = [f"{us['user'] / us['shared']:.3f}" for us in calls.values()]
+    return (
+        f"{table(['', *calls], [['time, user / shared', *ratios]])}\n\n"
+        f"A new client reaches all nodes in {number(connect_ms['one'])} ms if the cluster has one user, and in "
+        f"{number(connect_ms['many'])} ms if it has {line['users']:,}."
+    )
 
 
 def transactions() -> str:
@@ -428,6 +440,7 @@ def page() -> str:
         environment,
         comparison,
         deployed,
+        users,
         transactions,
         collections,
         waiting,

@@ -64,7 +64,7 @@ def cluster(nothing_is_left):  # noqa: F811
         close_all()
 
 
-@pytest.fixture(scope="module", params=["shop", ""], ids=["named", "unnamed"])
+@pytest.fixture(scope="module", params=["shop", pytest.param("", marks=pytest.mark.slow)], ids=["named", "unnamed"])
 def tenant(cluster, request):
     writer = cluster.add_user(f"writer-{request.param}", write=request.param)
     reader = cluster.add_user(f"reader-{request.param}", read=request.param)
