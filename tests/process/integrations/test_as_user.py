@@ -349,6 +349,51 @@ def test_reader_mirrors_follows_and_waits(kv, reader):
             assert (entry.result().value, waited.result()) == ("second", None)
 
 
+# --- a user who loses a right -----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def visitor(cluster, tenant):
+    """A client of the user `visitor`, who may read the tenant's namespace, and the users of the cluster."""
+    secret = cluster.add_user("visitor", read=tenant.namespace, write="visits")
+    with Client(tenant.url(secret)) as client, cluster._users() as users:
+        yield client, users
+    cluster.remove_user("visitor")
+
+
+def test_watch_raises_while_it_lacks_the_right_and_then_misses_nothing(tenant, kv, visitor):
+    (client, users), grant = visitor, {tenant.namespace: False}
+    with client.watch("key") as watch:
+        assert watch.poll(0.05) is None
+        users.revoke("visitor", grant)
+        kv.mput(MANY)
+        for _ in range(2):
+            with pytest.raises(AccessDenied, match="visitor may not read"):
+                watch.poll(WAIT_S)
+        users.grant("visitor", grant)
+        assert sorted(watch.poll(WAIT_S).key for _ in MANY) == sorted(MANY)
+
+
+def test_mirror_says_that_it_lacks_the_right_and_then_catches_up(tenant, kv, visitor, caplog):
+    (client, users), grant = visitor, {tenant.namespace: False}
+    with client.mirror("flags:") as mirror:
+        users.revoke("visitor", grant)
+        version = kv.put("flags:dark", True).version
+        eventually(lambda: "no longer updated" in caplog.text, "the mirror warns")
+        with pytest.raises(AccessDenied, match="visitor may not read"):
+            mirror.wait_for(version, timeout_s=0.3)
+        assert (dict(mirror), caplog.text.count("no longer updated")) == ({}, 1)
+        users.grant("visitor", grant)
+        mirror.wait_for(version, timeout_s=WAIT_S)
+        assert mirror["dark"]
+
+
+def test_reader_that_writes_elsewhere_is_told_why_a_transaction_needs_more(kv, visitor):
+    kv.mput(MANY)
+    with pytest.raises(AccessDenied, match="must lock even the keys that it only reads"):
+        visitor[0].mget([*MANY, "absent"], atomic=True)
+
+
 # --- adapters ---------------------------------------------------------------------------------------------------------
 
 

@@ -19,7 +19,7 @@ from zkv.client.namespaces import partition_shard, stored_key, user_key
 from zkv.client.plans import LONGEST_WAIT_S, Begin, Cancel, FetchMap, FullClient, Pause, Step, WaitAny, as_shared_wait
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import error_of
-from zkv.core.client.calls import REFUSED, Call
+from zkv.core.client.calls import DENIED, REFUSED, Call
 from zkv.core.keys import is_tuple
 from zkv.core.namespaces import split
 from zkv.core.protocol import wire
@@ -183,10 +183,7 @@ class WatchPolls:
             self._map = yield WaitAny(polls, min(left_s, self._max_wait_s()))
         except (Unavailable, TimedOut) as error:
             # No node is reachable, or a fork or an interrupt closed the connection. The polls in flight are lost.
-            for poll in list(self._polls.values()):
-                self._advance_silently(poll)
-            self._polls.clear()
-            self._unpolled = set(self._watched_shards(len(self._tokens)))
+            self._forget_polls()
             self._map = None
             if isinstance(error, ManagerUnreachable) and error.certain:
                 raise  # a later call resumes from the same tokens if the cluster returns
@@ -194,6 +191,12 @@ class WatchPolls:
             return
         if not self._closed:
             yield from self._collect_steps()
+
+    def _forget_polls(self) -> None:
+        for poll in list(self._polls.values()):
+            self._advance_silently(poll)
+        self._polls.clear()
+        self._unpolled = set(self._watched_shards(len(self._tokens)))
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
         """Poll the unpolled shards of each primary that has no poll in flight.
@@ -277,6 +280,12 @@ class WatchPolls:
         refusal = None
         for group, poll in list(self._polls.items()):
             call: Call = poll.pending.call
+            if call.done and (failure := call.failure) is not None and failure.kind == DENIED:
+                # Give up all polls, so that no denial of theirs is raised after the right has been granted again.
+                pending = [other.pending for other in self._polls.values()]
+                self._forget_polls()
+                yield Cancel(pending)
+                raise error_of(failure, self._client.manager)
             if poll.is_shared:
                 if call.done:
                     self._handle_shared_reply(poll, call)

@@ -21,7 +21,7 @@ from zkv.client.recipes.forks import PerProcess, Process, this_process
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
-from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
+from zkv.errors import AccessDenied, ClosedError, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.text.notebook import brief, table
 
@@ -43,6 +43,8 @@ class MirrorOperations(Mapping[str, Any]):
         self._versions: dict[str, int] = {}
         self._confirmed_s = self._wanted_s = -inf
         self._is_closed = False
+        self._denial = ""
+        """Why the mirror was denied access since it last caught up, if it was."""
         self._running_in: Process | None = None
         """The process whose thread or task updates the mirror. A forked child starts its own on its first read."""
         self._starting = PerProcess(threading.Lock)
@@ -115,6 +117,8 @@ class MirrorOperations(Mapping[str, Any]):
         while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
             self._wanted_s = max(self._wanted_s, began_s)
             if now_s() - began_s > limit_s:
+                if self._denial:
+                    raise AccessDenied(self._denial)
                 raise TimedOut(f"the mirror did not catch up within {limit_s:g} s", outcome_unknown=False)
             yield Pause(0.001)
 
@@ -160,8 +164,13 @@ class MirrorOperations(Mapping[str, Any]):
         except ClosedError:
             self.close()
             raise
+        except AccessDenied as error:
+            if not self._denial:
+                logging.getLogger("zkv").warning("the mirror of %r is no longer updated: %s", self.prefix, error)
+            self._denial = str(error)
+            raise
         if confirms and feed is self._feed:
-            self._confirmed_s = began_s
+            self._confirmed_s, self._denial = began_s, ""
 
     def _apply(self, feed: ChangeFeed, changes: Changes) -> None:
         if feed is not self._feed:

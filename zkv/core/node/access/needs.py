@@ -154,7 +154,11 @@ def _steps(rights: Rights, request: ClientRequest) -> ClientRequest:
         check_declared(rights, [inner.op for inner in step.ops])
         rights.check_keys([inner.key for inner in step.ops if _may_change(inner)], True)
         used: list[Any] = [inner.key for inner in step.ops] + [read.key for read in step.reads]
-        rights.check_keys(used + [partition_prefix(span.low) for span in step.ranges], locks)
+        try:
+            rights.check_keys(used + [partition_prefix(span.low) for span in step.ranges], locks)
+        except Denied as denied:
+            why = ", and this transaction must lock even the keys that it only reads" if locks else ""
+            raise Denied(f"{denied}{why}") from None
     if locks or any(step.decided for step in steps):
         rights.check_writer()
     own = [step._replace(decided=_own_transaction(rights, step.decided)) if step.decided else step for step in steps]
