@@ -1,13 +1,14 @@
 """The connections of users on real sockets (SAFETY 56, 57). tests/scenario/access covers the requests themselves."""
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 import zmq
 
-from tests.process.support import WAIT_S, cluster_of_module, eventually
+from tests.process.support import STEADY, WAIT_S, cluster_of_module, eventually
 from tests.support.direct import exchange, greeted, hello, is_admitted, offer_of, wait_until_closed
+from zkv import LocalCluster, OutOfMemory
 from zkv.core import operations
 from zkv.core.namespaces import prefix_of
 from zkv.core.protocol import wire
@@ -125,3 +126,13 @@ def test_rule_57_removal_closes_the_connections_of_that_user_only(cluster, users
         for reply in (ask(dealers[1], hello(0)), exchange(streams[1], hello(0))):
             assert reply[wire.KIND_OFFSET] == wire.HELLO_ACK
         assert not monitors[1].poll(0)
+
+
+def test_rule_57_full_node_confirms_changes_of_users():
+    with LocalCluster(1, shards=16, secure=True, memory_limit="2MiB", **STEADY) as full, full.client() as kv:
+        with suppress(OutOfMemory):
+            for number in range(200):
+                kv.put(f"{number:x>100}", bytes(20_000), timeout_s=WAIT_S)
+        eventually(lambda: "xxxx" in str(full.health()), "the manager learns the largest key")
+        with full._users() as users:
+            assert users.add("shop", {"shop": True})[1] == users.remove("shop") == []

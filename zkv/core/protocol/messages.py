@@ -391,15 +391,16 @@ NEARLY_FULL: Final = 0.7
 """A node sends a `MemoryReport` while data that it cannot spill uses this fraction of its memory limit."""
 REPORTED_SHARDS: Final = 10
 REPORTED_KEY_CHARS: Final = 100
-_ReportedCounts = Annotated[
-    Sequence[int],
-    FieldCodec(
-        list,
-        test=f"type({{0}}) is list and len({{0}}) <= {REPORTED_SHARDS} "
-        f"and all(type(n) is int and 0 <= n <= {MAX_COUNT} for n in {{0}})",
-        is_column=True,
-    ),
-]
+
+
+def _read_reported_counts(item: Any) -> list[int]:
+    if len(counts := wire.unpack_u64(item)) > REPORTED_SHARDS:
+        raise Malformed(f"a memory report has more than {REPORTED_SHARDS} shards")
+    return [wire.number(count, MAX_COUNT) for count in counts]
+
+
+_ReportedCounts = Annotated[Sequence[int], FieldCodec(wire.pack_u64, _read_reported_counts, is_column=True)]
+"""Packed, because the arrays of a HELLO may be nested only two deep."""
 
 
 class MemoryReport(NamedTuple):

@@ -6,15 +6,16 @@ from typing import Any
 
 import pytest
 
-from zkv.core import namespaces
+from zkv.core import features, namespaces
 from zkv.core.keys import member_prefix, pack_tuple
 from zkv.core.node import memory_survey
 from zkv.core.node.memory_survey import MemorySurvey, measure_shard
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.store import Store
+from zkv.core.protocol import messages
 from zkv.core.protocol.collections import Header
-from zkv.core.protocol.messages import REPORTED_KEY_CHARS, MemoryReport
+from zkv.core.protocol.messages import REPORTED_KEY_CHARS, REPORTED_SHARDS, Announcement, MemoryReport, SettingsReport
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
 
@@ -116,3 +117,12 @@ def test_work_is_bounded_and_done_only_when_needed(storage: Storage, measured: l
     storage.limit_bytes *= 2
     assert work(2, memory_survey.PAUSE_MS) == 0
     assert survey.report(storage.store) is None
+
+
+def test_longest_announcement_can_be_read() -> None:
+    """A long HELLO is decoded as strictly as a client's. If it is refused, a full node confirms no change."""
+    names, counts = sorted(features.SUPPORTED), [messages.MAX_COUNT] * REPORTED_SHARDS
+    memory = MemoryReport(counts, counts, "é" * REPORTED_KEY_CHARS, 1)
+    sent = Announcement("0.3.0", names, "rewriting", names, memory, SettingsReport(1, 1), 2**62)
+    frame = messages.encode(sent, 1, 2, 3, 4)
+    assert messages.read(Announcement, frame) == sent

@@ -29,6 +29,10 @@ ANNOUNCED = [__version__, sorted(features.SUPPORTED), "", []]
 """The fields of a HELLO that precede the memory report."""
 
 
+def packed_report(shards: list[int], sizes: list[int], key: str, key_bytes: int) -> list[Any]:
+    return [wire.pack_u64(shards), wire.pack_u64(sizes), key, key_bytes]
+
+
 class UnevenHarness(ManagerHarness):
     """A harness whose shards differ in size, and whose nodes refuse writes at 90 % of their limits."""
 
@@ -53,7 +57,8 @@ class UnevenHarness(ManagerHarness):
         self.load[name] = Load(1, sum(sizes), limit_bytes=limit, refused=self.refused[name])
         report = None
         if sum(sizes) >= NEARLY_FULL * limit:
-            report = [held[:REPORTED_SHARDS], sizes[:REPORTED_SHARDS], self.key, int(self.key_fraction * sizes[0])]
+            key_bytes = int(self.key_fraction * sizes[0])
+            report = packed_report(held[:REPORTED_SHARDS], sizes[:REPORTED_SHARDS], self.key, key_bytes)
         return self.frame(wire.HELLO, name, [*ANNOUNCED, report])
 
     def held(self, name: str) -> list[int]:
@@ -237,15 +242,16 @@ def test_reported_key_is_escaped_and_invalid_reports_are_ignored() -> None:
     harness.sizes[harness.held("A")[0]], harness.key = 9000, "\x1b[2J\n\u202e"
     harness.run(2000)
     for report in (
-        [[0], [1, 2], "k", 1],
-        [[0], [1], "k" * 101, 1],
-        [[-1], [1], "k", 1],
-        [[0] * 11, [0] * 11, "", 0],
+        packed_report([0], [1, 2], "k", 1),
+        packed_report([0], [1], "k" * 101, 1),
+        packed_report([2**64 - 1], [1], "k", 1),
+        [[0], [1], "k", 1],
+        packed_report([0] * 11, [0] * 11, "", 0),
         7,
     ):
         harness.step([harness.frame(wire.HELLO, "A", [*ANNOUNCED, report])])
         assert harness.manager.status()["memory"]["refusing"][0]["largest_key"] == r"\x1b[2J\n\u202e"
-    harness.step([harness.frame(wire.HELLO, "A", [*ANNOUNCED, [[10**6], [9000], "k", 1]])])
+    harness.step([harness.frame(wire.HELLO, "A", [*ANNOUNCED, packed_report([10**6], [9000], "k", 1)])])
     assert harness.manager.status()["memory"]["refusing"][0]["heavy_shard"] is None
 
 
