@@ -76,8 +76,8 @@ class WatchOperations(WatchPolls):
     def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event | None]:
         """Return the next event, or None if none arrives within `timeout_s` seconds. By default, wait indefinitely.
 
-        Raises WatchLost if events have been missed, ClosedError if the watch or its client is closed, and
-        ManagerUnreachable if no process of the cluster is running.
+        Raises WatchLost if events have been missed, ClosedError if the watch or its client is closed, AccessDenied
+        while the secret does not allow it, and ManagerUnreachable if no process of the cluster is running.
 
         >>> with kv.watch("color") as events:
         ...     put = kv.put("color", "green")

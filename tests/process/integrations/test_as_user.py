@@ -4,7 +4,7 @@ import asyncio
 import json
 import pickle
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -476,3 +476,28 @@ def test_torch(tenant, kv, monkeypatch):
         monkeypatch.setattr("atexit.register", stack.callback)
         handler = create_handler(rendezvous.RendezvousParameters("zkv", endpoint, "job", 1, 1, "127.0.0.1"))
         assert (handler.next_rendezvous().world_size, handler.shutdown()) == (1, True)
+
+
+# --- a user who loses a right -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("change", ["revoke", "remove"])
+def test_watch_raises_while_its_user_lacks_the_right_and_then_misses_nothing(cluster, tenant, kv, change):
+    name, grants = f"{change}-{tenant.namespace}", {tenant.namespace: False}
+    secret = cluster.add_user(name, read=tenant.namespace)
+    with Client(tenant.url(secret)) as client, client.watch("") as watch, cluster._users() as users:
+        assert watch.poll(0.05) is None
+        users.revoke(name, grants) if change == "revoke" else users.remove(name)
+        kv.put("key", "missed")
+        with pytest.raises(AccessDenied, match=name):
+            watch.poll(WAIT_S)
+        if change == "revoke":
+            users.grant(name, grants)
+        else:
+            Path(cluster.add_user(name, read=tenant.namespace)).replace(secret)
+
+        def next_event():
+            with suppress(AccessDenied):  # a refusal may still be on its way
+                return watch.poll(WAIT_S)
+
+        assert eventually(next_event, "the watch continues").value == "missed"
