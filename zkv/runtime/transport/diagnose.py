@@ -113,7 +113,7 @@ def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     reason = trouble or "the secret belongs to another cluster, or has been rotated"
     if is_own_cluster and keyring.secrets[0].role != MEMBER:
         user = keyring.secrets[0].user
-        reason = f"the user {user} has been removed" if user else ONLY_USERS
+        reason = f"the user {user} has been removed, or is not known there yet" if user else ONLY_USERS
     return Diagnosis(Denial(f"{endpoint} rejected the secret in {keyring.source}: {reason}"))
 
 
