@@ -374,6 +374,24 @@ def test_watch_raises_while_it_lacks_the_right_and_then_misses_nothing(tenant, k
         assert sorted(watch.poll(WAIT_S).key for _ in MANY) == sorted(MANY)
 
 
+def test_watch_of_a_removed_user_raises_and_continues_with_a_new_file(cluster, tenant, kv):
+    secret = cluster.add_user("leaver", read=tenant.namespace)
+    with Client(tenant.url(secret)) as client, client.watch("") as watch:
+        assert watch.poll(0.05) is None
+        cluster.remove_user("leaver")
+        kv.put("key", "missed")
+        with pytest.raises(AccessDenied, match="leaver"):
+            watch.poll(WAIT_S)
+        Path(cluster.add_user("leaver", read=tenant.namespace)).replace(secret)
+
+        def next_event():
+            with suppress(AccessDenied):  # a probe with the old file may still be running
+                return watch.poll(WAIT_S)
+
+        assert eventually(next_event, "the watch continues").value == "missed"
+    cluster.remove_user("leaver")
+
+
 def test_mirror_says_that_it_lacks_the_right_and_then_catches_up(tenant, kv, visitor, caplog):
     (client, users), grant = visitor, {tenant.namespace: False}
     with client.mirror("flags:") as mirror:
@@ -476,28 +494,3 @@ def test_torch(tenant, kv, monkeypatch):
         monkeypatch.setattr("atexit.register", stack.callback)
         handler = create_handler(rendezvous.RendezvousParameters("zkv", endpoint, "job", 1, 1, "127.0.0.1"))
         assert (handler.next_rendezvous().world_size, handler.shutdown()) == (1, True)
-
-
-# --- a user who loses a right -----------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("change", ["revoke", "remove"])
-def test_watch_raises_while_its_user_lacks_the_right_and_then_misses_nothing(cluster, tenant, kv, change):
-    name, grants = f"{change}-{tenant.namespace}", {tenant.namespace: False}
-    secret = cluster.add_user(name, read=tenant.namespace)
-    with Client(tenant.url(secret)) as client, client.watch("") as watch, cluster._users() as users:
-        assert watch.poll(0.05) is None
-        users.revoke(name, grants) if change == "revoke" else users.remove(name)
-        kv.put("key", "missed")
-        with pytest.raises(AccessDenied, match=name):
-            watch.poll(WAIT_S)
-        if change == "revoke":
-            users.grant(name, grants)
-        else:
-            Path(cluster.add_user(name, read=tenant.namespace)).replace(secret)
-
-        def next_event():
-            with suppress(AccessDenied):  # a refusal may still be on its way
-                return watch.poll(WAIT_S)
-
-        assert eventually(next_event, "the watch continues").value == "missed"

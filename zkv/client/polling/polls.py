@@ -304,7 +304,6 @@ class WatchPolls:
                 self._handle_reply(poll, call, replies)
                 self._unpolled.update(poll.shards)
                 del self._polls[group]
-                refusal = next((failure for failure in list(call.failures.values()) if failure.kind == DENIED), refusal)
                 if not call.done:
                     yield Cancel([poll.pending])
         if refusal is not None:
