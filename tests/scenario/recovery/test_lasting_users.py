@@ -1,5 +1,6 @@
 """Users and their removals survive failovers, restarts and the loss of the manager's state (SAFETY 57)."""
 
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -193,6 +194,23 @@ def test_rule_57_changes_survive_the_failover_of_the_manager():
     cluster.check_restricted()
     cluster.change("user-remove", **NEW_SHOP)
     assert cluster.outcome(NEW_SHOP) == DENIED
+
+
+def test_nodes_announce_ever_less_often_while_the_table_is_undecided(cluster):
+    def count_and_drop(kind, sender, receiver, message):
+        if kind == wire.HELLO:
+            announcements[sender.name] += 1
+        return kind == wire.HELLO and sender.name == "server3"
+
+    announcements = Counter()
+    cluster.restore_manager(cluster.durable)
+    cluster.crash_node("server1")
+    cluster.start_node("server1")
+    cluster.interceptor = count_and_drop
+    cluster.advance(5000)
+    assert not cluster.manager.core.users.is_decided
+    assert sorted(announcements) == list(NODES)
+    assert max(announcements.values()) < 20
 
 
 def test_change_reaches_an_idle_cluster_which_then_rests_again(cluster):

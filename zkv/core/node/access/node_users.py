@@ -10,11 +10,13 @@ from typing import Final
 
 from zkv.core.node.access.rights import Rights
 from zkv.core.protocol.addresses import SHARED, ClientRoute
-from zkv.core.users import UNDECIDED, UserTable
+from zkv.core.users import UserTable
 
 RETRY_MS: Final = 50.0
 MAX_RETRY_MS: Final = 1000.0
-"""The bounds of the pause between announcements while the tables differ. Each makes the manager send its table."""
+"""The bounds of the pause between announcements while the tables differ, or the manager's is undecided."""
+BACKOFF: Final = 1.5
+"""The factor by which that pause grows. Without it, the replies could fill a slow link and delay the decision."""
 
 
 class NodeUsers:
@@ -48,9 +50,8 @@ class NodeUsers:
     def on_manager_digest(self, digest: int, *, is_welcome: bool) -> None:
         """Record the digest in a frame of the manager. Only a WELCOME shows whether the table is decided."""
         self._managers_digest = digest
-        if digest == self.table.digest:
-            self.is_current |= is_welcome
-            self._retry_ms, self._pause_ms = -inf if self.is_current else self._retry_ms, RETRY_MS
+        if is_welcome and digest == self.table.digest:
+            self.is_current, self._retry_ms, self._pause_ms = True, -inf, RETRY_MS
 
     def needs_announcement(self, now_ms: float) -> bool:
         """Return whether the node should announce its digest now, ahead of its regular announcement."""
@@ -60,6 +61,5 @@ class NodeUsers:
     def announce(self, now_ms: float) -> int:
         """Return the digest for an announcement that is being sent."""
         self._announced_digest, self._retry_ms = self.table.digest, now_ms + self._pause_ms
-        if self._managers_digest not in (UNDECIDED, self.table.digest):
-            self._pause_ms = min(2 * self._pause_ms, MAX_RETRY_MS)
+        self._pause_ms = min(BACKOFF * self._pause_ms, MAX_RETRY_MS)
         return self.table.digest
