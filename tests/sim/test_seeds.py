@@ -43,7 +43,7 @@ TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 55))
 DUMP_RULES = (49,)
-USER_SEEDS = (1, 2, 3, 4)
+USER_SEEDS = (120, 121, 128, 129)
 """Seeds that cover `USER_COUNTERS`."""
 USER_RULES = (56, 57)
 EXTRA_SEEDS = range(1000, 1200)

@@ -333,13 +333,16 @@ class SimCluster:
 
     def broadcast(self, frame: bytes) -> None:
         """Send a manager's frame to all subscribers, with different delays."""
-        for process in list(self.processes.values()):
+        for process in self._broadcast_targets():
             if process.pid == self.misled:
                 continue
             if isinstance(process, NodeProcess) or (isinstance(process, ClientProcess) and process.subscribed):
                 if self.broadcast_lag_ms:
                     self.network.slow[MANAGER_PID, process.pid] = self.rng.uniform(0.0, self.broadcast_lag_ms)
                 self.network.send(MANAGER_PID, process.pid, (PUBLISH, frame))
+
+    def _broadcast_targets(self) -> list[SimulatedProcess]:
+        return list(self.processes.values())
 
     def probe(self, manager: ManagerProcess, boot: int) -> None:
         """Probe a node's port for the manager. Only a dead process or a forwarder refuses the connection."""

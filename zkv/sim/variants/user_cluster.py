@@ -9,7 +9,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import DirectRoute, direct_route
 from zkv.core.users import UserTable
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import ManagerProcess, NodeProcess
+from zkv.sim.processes import ManagerProcess, NodeProcess, SimulatedProcess
 
 
 class UserCluster(SimCluster):
@@ -49,6 +49,10 @@ class UserCluster(SimCluster):
         if process.drive is not None and process.core.users.table.digest:
             self.users_files[process.name] = process.core.map.cluster, process.core.users.table
         super().from_node(process, address, frame)
+
+    def _broadcast_targets(self) -> list[SimulatedProcess]:
+        """Leave out the many clients and nodes that have exited, whose beacons would fill a throttled link."""
+        return [process for process in self.processes.values() if process.alive]
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
         if (identify := self.identities.get(sender)) is not None:
