@@ -30,7 +30,7 @@ from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.interface import read_atomically
-from zkv.client.translate import call_error, check_status, error_of, kind_name, rejection_of, seconds_left
+from zkv.client.translate import call_error, check_status, error_of, kind_name, live_version, rejection_of, seconds_left
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.columns import picker
@@ -137,6 +137,15 @@ class KeyOperations(_MethodHints):
             return bool(reply.value)
 
         return One(operations.EXISTS, checked_key(key), finish, timeout_s=timeout_s)
+
+    @operation
+    def version(self, key: Key, *, timeout_s: Duration | None = None) -> One[int]:
+        """Return the version of `key`, which may hold a collection, or 0 if it does not exist.
+
+        >>> kv.put("color", "green").version == kv.version("color"), kv.version("no such key")
+        (True, 0)
+        """
+        return One(operations.EXISTS, checked_key(key), live_version, timeout_s=timeout_s)
 
     @operation
     def kind(self, key: Key, *, timeout_s: Duration | None = None) -> One[str | None]:

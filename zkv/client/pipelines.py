@@ -11,13 +11,14 @@ from collections.abc import Coroutine, Generator, Iterable
 from types import TracebackType
 from typing import Any, Self, cast
 
-from zkv.client.arguments import ack_level, check_atomic_options
+from zkv.client.arguments import ack_level, check_atomic_options, checked_key, checked_version
 from zkv.client.collections.calls import too_large_for_pipeline
 from zkv.client.collections.factories import QueuedCollections
 from zkv.client.collections.series import effect_of, execute_series
 from zkv.client.operations import KeyOperations
 from zkv.client.plans import FullClient, Handle, Many, One, Plan, Procedure, Protected, Queueing, Step, bind_operations
-from zkv.client.transactions.coordinator import execute_atomically
+from zkv.client.results import Key
+from zkv.client.transactions.coordinator import Expectation, execute_atomically
 from zkv.client.translate import replies_of
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
@@ -66,6 +67,17 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {len(self)} queued>"
+
+    def expect(self, key: Key, version: int) -> Handle[None]:
+        """Make an atomic pipeline fail with ConditionFailed unless `key` has `version`, which is 0 if it is missing.
+
+        >>> with kv.pipeline(atomic=True) as p:
+        ...     unchanged = p.expect("cart", kv.version("cart"))
+        ...     stored = p.put("order", 1)
+        """
+        if not self._is_atomic:
+            raise UsageError("expect needs pipeline(atomic=True)")
+        return self._enqueue(Expectation(checked_key(key), checked_version(version)))
 
     def _enqueue(self, plan: One[Any]) -> Handle[Any]:
         if plan.timeout_s is not None or plan.ack:

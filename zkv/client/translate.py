@@ -126,6 +126,11 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
     return plan.finish(call.results[0] if call.results else call.single_result(), shard_map)
 
 
+def live_version(reply: OpResult, _: ShardMap) -> int:
+    """Return the version in the reply to an EXISTS, or 0 if the key does not exist."""
+    return reply.version if reply.value else 0
+
+
 def kind_name(kind: int) -> str:
     """Return the name of a kind of key. A later release may have kinds of collections that this one does not know."""
     return "value" if kind == operations.PLAIN_VALUE else KIND_NAMES.get(kind, "collection")

@@ -12,15 +12,17 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import Committer, FetchMap, Many, One, Pause, Step
+from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.footprint import Footprint
-from zkv.client.translate import call_error
+from zkv.client.translate import call_error, live_version
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.key_names import name_of
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ClosedError, TimedOut, Unavailable
+from zkv.errors import ClosedError, ConditionFailed, TimedOut, Unavailable
 from zkv.runtime.clock import now_ms
 
 OPTIMISTIC_ATTEMPTS: Final = 2
@@ -136,17 +138,35 @@ class Coordinator:
         return Many(operations.EXISTS, list(footprint.reads), finish, timeout_s=self.left_s(), stored=True)
 
 
+class Expectation(One[None]):
+    """The plan of a condition on the version of a key. It is a read of the transaction, which its commit validates."""
+
+    __slots__ = ("version",)
+
+    def __init__(self, key: StoredKey, version: int) -> None:
+        super().__init__(operations.EXISTS, key, lambda reply, _: None)
+        self.version = version
+
+
 def execute_atomically(
     client: Committer, plans: Sequence[One[Any]], limit_ms: float
 ) -> Generator[Step, Any, Committed]:
     """Execute the operations of `plans` as one transaction of `client`."""
+    coordinator = Coordinator(client.manager, limit_ms, client._decided)
+    expectations = [plan for plan in plans if type(plan) is Expectation]
 
     def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:
         footprint.needs_versions = True
+        for expected in expectations:
+            if coordinator.conflicts:  # a conflict does not say whether a version or a lock has caused it
+                version = yield One(operations.EXISTS, expected.key, live_version, timeout_s=coordinator.left_s())
+                if version != expected.version:
+                    raise ConditionFailed(f"{name_of(expected.key).describe()} does not have the expected version")
+        for expected in expectations:
+            footprint.add_read(stored_key(client.namespace, expected.key), expected.version)
         for plan in plans:
             footprint.add_op(
                 Op(plan.op, stored_key(client.namespace, plan.key), plan.value, plan.operand or 0, plan.ttl_ms)
             )
-        yield from ()
 
-    return Coordinator(client.manager, limit_ms, client._decided).run(body)
+    return coordinator.run(body)

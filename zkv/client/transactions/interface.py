@@ -81,6 +81,23 @@ class TransactionOperations(TransactionView):
         return None if value is None else Entry(key, self._codec.decode(value), version, server)
 
     @operation
+    def version(self, key: Key) -> Generator[Step, Any, int | None]:
+        """Return the version of `key`, 0 if it does not exist, or else None if `tx` has written it.
+
+        >>> kv.transact(lambda tx: tx.version("no such key"))
+        0
+        """
+        return self._read_version(checked_key(key))
+
+    def evaluate_writes(self) -> None:
+        """Make later writes to collections, except streams, return their results. Each then counts as a read.
+
+        >>> kv.transact(lambda tx: (tx.evaluate_writes(), tx.deque("recent").append("lamp")))
+        (None, 1)
+        """
+        self._evaluates_writes = True
+
+    @operation
     def kind(self, key: Key) -> Generator[Step, Any, str | None]:
         """Return what `key` holds, or None.
 

@@ -20,7 +20,7 @@ from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.collections import READS, STREAM, VERBS
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
 from zkv.errors import TooLarge, UsageError, ZkvError
@@ -50,6 +50,7 @@ class TransactionView:
         self._calls: dict[StoredKey, CollectionWrites] = {}
         """Stored key that this attempt has written and used as a collection -> all its writes."""
         self._write_counts: Counter[StoredKey] = Counter()
+        self._evaluates_writes = False
         self._is_open = True
         self._thread = threading.get_ident()
         self._has_returned = False
@@ -108,6 +109,8 @@ class TransactionView:
         If the result is not needed, the call is only buffered, so that it conflicts with nothing.
         """
         writes = VERBS[call[0]].effect != READS
+        if self._evaluates_writes and VERBS[call[0]].kind != STREAM:  # only the commit assigns the id of an entry
+            is_blind = False
         op = Op(operations.COLLECTION, self._stored(key), wire.pack(call), 0, ttl_ms if writes else 0)
         if writes:
             self._check_writable(op.key)
