@@ -18,6 +18,7 @@ The names in `__all__` are the public interface. Each is imported on first use, 
     launcher            starts and supervises the processes of a cluster
     cli, text           the commands, and the formatting of their output
     dump, transfer      backup and restore; import and export
+    gateway             the server for Redis clients
     monitor, web        cluster monitoring and the dashboard
     bench               the load generator and the chaos test
 """

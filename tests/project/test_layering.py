@@ -26,7 +26,7 @@ LAYERS = (
     {"text"},
     {"client"},
     {"launcher", "dump", "monitor", "integrations"},
-    {"web", "bench", "local", "remote", "transfer"},
+    {"web", "bench", "local", "remote", "transfer", "gateway"},
     {"cli"},
     {"sim", "demo", "pytest_plugin", "__main__"},
 )

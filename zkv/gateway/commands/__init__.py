@@ -1,0 +1,19 @@
+"""The functions of the commands, by the groups of Redis. Importing a module adds its commands to the table."""
+
+from typing import Final
+
+MODULES: Final = (
+    "strings",
+    "keys",
+    "hashes",
+    "lists",
+    "sets",
+    "sorted_sets",
+    "streams",
+    "scans",
+    "pubsub",
+    "transactions",
+    "scripts",
+    "connections",
+    "server",
+)

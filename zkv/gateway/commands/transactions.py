@@ -1,0 +1,91 @@
+"""MULTI, EXEC and WATCH."""
+
+from __future__ import annotations
+
+import asyncio
+
+from zkv.core.limits import TRANSACTION_KEYS
+from zkv.errors import ConditionFailed, ZkvError
+from zkv.gateway.data import all_stored
+from zkv.gateway.failures import reply_to_exec
+from zkv.gateway.plans import Action, Plan
+from zkv.gateway.replies import NULL_ARRAY, OK, CommandError, Reply
+from zkv.gateway.session import Queued, Session
+from zkv.gateway.table import ALL_KEYS, NO_KEYS, command
+
+
+@command("multi", "noscript", "unqueued", keys=NO_KEYS)
+def multi(session: Session) -> Plan:
+    if session.queued is not None:
+        raise CommandError("ERR MULTI calls can not be nested")
+
+    async def run() -> Reply:
+        session.queued = Queued()
+        return OK
+
+    return Action(run)
+
+
+@command("discard", "noscript", "unqueued", keys=NO_KEYS)
+def discard(session: Session) -> Plan:
+    if session.queued is None:
+        raise CommandError("ERR DISCARD without MULTI")
+
+    async def run() -> Reply:
+        session.queued, session.watched = None, {}
+        return OK
+
+    return Action(run)
+
+
+@command("exec", "noscript", "unqueued", keys=NO_KEYS)
+def execute(session: Session) -> Plan:
+    if (queued := session.queued) is None:
+        raise CommandError("ERR EXEC without MULTI")
+    return Action(lambda: _execute(session, queued))
+
+
+async def _execute(session: Session, queued: Queued) -> Reply:
+    watched, session.watched, session.queued = session.watched, {}, None
+    if queued.refusal is not None:
+        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    if any(number != session.database_number for number, _ in watched):
+        raise CommandError("EXECABORT Transaction discarded because it watches keys of another database.")
+    plans = [queued_command.plan(session, request) for queued_command, request in queued.requests]
+    plans = [plan.inside or plan if type(plan) is Action else plan for plan in plans]
+    versions = {key: version for (_, key), version in watched.items()}
+    session.after_commit.clear()
+    try:
+        replies = await session.database.execute_atomically(plans, versions, session.after_commit.clear)
+    except ConditionFailed:
+        return NULL_ARRAY
+    except ZkvError as error:
+        return reply_to_exec(error)
+    await session.finish_commit()
+    return [await session.execute(reply) if type(reply) is Action else reply for reply in replies]
+
+
+@command("watch", "noscript", "unqueued", keys=ALL_KEYS)
+def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
+    if session.queued is not None:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    number = session.database_number
+    new = [name for name in dict.fromkeys(all_stored((key, *keys))) if (number, name) not in session.watched]
+    if len(session.watched) + len(new) > TRANSACTION_KEYS:
+        raise CommandError(f"ERR a connection may watch at most {TRANSACTION_KEYS:,} keys")
+
+    async def run() -> Reply:
+        versions = await asyncio.gather(*map(session.database.client.version, new))
+        session.watched.update(((number, name), version) for name, version in zip(new, versions, strict=True))
+        return OK
+
+    return Action(run)
+
+
+@command("unwatch", "noscript", keys=NO_KEYS)
+def unwatch(session: Session) -> Plan:
+    async def run() -> Reply:
+        session.watched = {}
+        return OK
+
+    return Action(run)

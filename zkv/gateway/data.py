@@ -1,0 +1,73 @@
+"""Convert between the bytes of Redis and the values of zkv, and parse arguments as Redis does."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from math import isinf
+from typing import Any, Final
+
+from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, WRONG_TYPE, wrong_arity
+from zkv.gateway.replies import CommandError, float_text
+
+Name = str | bytes
+"""A key, field or member."""
+INT_MIN: Final = -(2**63)
+INT_MAX: Final = 2**63 - 1
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_FLOAT: Final = re.compile(rb"[+-]?(?:(?P<digits>[0-9]++\.?[0-9]*+|\.[0-9]+)(?:e[+-]?[0-9]+)?|inf(?:inity)?)", re.I)
+
+
+def stored(argument: bytes) -> Name:
+    """Return a key, field, member or value as it is stored: as str if it is UTF-8, like `zkv import` does."""
+    try:
+        return argument.decode()
+    except UnicodeDecodeError:
+        return argument
+
+
+def all_stored(arguments: Iterable[bytes]) -> list[Name]:
+    """Return `stored` of each argument."""
+    return list(map(stored, arguments))
+
+
+def bulk(value: Any) -> bytes | None:
+    """Return a stored value as bytes, or None if it is missing. Raises WRONGTYPE unless it is text or a number."""
+    kind = type(value)
+    if kind is str:
+        return bytes(value, "utf-8", "surrogatepass")
+    if kind is bytes or value is None:
+        return value  # type: ignore[no-any-return]
+    if kind is int:
+        return b"%d" % value
+    if kind is float:
+        return float_text(value)
+    raise CommandError(WRONG_TYPE)
+
+
+def bulks(values: Iterable[Any]) -> list[bytes | None]:
+    """Return `bulk` of each value."""
+    return list(map(bulk, values))
+
+
+def integer(text: bytes, error: str = NOT_INTEGER) -> int:
+    """Return the signed 64-bit integer that `text` spells exactly, or raise `error`."""
+    if _INTEGER.fullmatch(text) and INT_MIN <= (number := int(text)) <= INT_MAX:
+        return number
+    raise CommandError(error)
+
+
+def real(text: bytes, error: str = NOT_FLOAT) -> float:
+    """Return the number that `text` spells, or raise `error`. It may be infinite, but must not overflow."""
+    if match := _FLOAT.fullmatch(text):
+        number, digits = float(text), match["digits"]
+        if digits is None or not (isinf(number) or (number == 0 and digits.strip(b"0."))):
+            return number
+    raise CommandError(error)
+
+
+def pairs(arguments: Sequence[bytes], command: str) -> list[tuple[Name, Name]]:
+    """Return alternating names and values as stored pairs."""
+    if len(arguments) % 2:
+        raise wrong_arity(command)
+    return list(zip(map(stored, arguments[::2]), map(stored, arguments[1::2]), strict=True))

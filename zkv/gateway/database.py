@@ -1,0 +1,198 @@
+"""Execute plans in one namespace: alone, as an atomic batch, or in a transaction.
+
+Each command takes effect at one moment between its request and its reply, and so do all commands of one EXEC or script.
+A plan is first tried in the cheapest way. Only after a failure that has certainly changed nothing is it run again, as a
+transaction (SAFETY 58).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from itertools import islice
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from zkv import AsyncClient, AsyncTransaction
+from zkv.errors import ConditionFailed, TimedOut, TooLarge, WrongType, ZkvError
+from zkv.gateway import limits
+from zkv.gateway.data import Name
+from zkv.gateway.failures import WRONG_TYPE, reply_to
+from zkv.gateway.plans import Call, Calls, Plan, Procedure, Steps
+from zkv.gateway.replies import CommandError, Reply
+from zkv.runtime.clock import now_s
+
+_REJECTIONS: Final = WrongType, TooLarge, ConditionFailed
+"""The failures of a call that a transaction can avoid, or can turn into the reply of Redis."""
+_SHORTEST_S: Final = 0.001
+
+
+def _is_rejection(error: ZkvError) -> bool:
+    return isinstance(error, _REJECTIONS) and not error.outcome_unknown
+
+
+def _calls_of(plan: Plan) -> Sequence[Call]:
+    return (plan,) if type(plan) is Call else plan.calls if type(plan) is Calls else ()
+
+
+def keys_of(plan: Plan) -> Sequence[Name]:
+    """Return the keys that a plan declares."""
+    return plan.keys if type(plan) is Steps else [call.key for call in _calls_of(plan)]
+
+
+async def _finish(call: Call, result: Any, kv: AsyncClient | AsyncTransaction) -> Reply:
+    """Return the reply for the result of a call, which may be its error."""
+    if isinstance(result, ZkvError):
+        return reply_to(result)
+    try:
+        return call.convert(result)
+    except CommandError as error:
+        if call.undo is not None:
+            await call.undo(kv, result)
+        return error
+
+
+async def execute_inside(plan: Plan, tx: AsyncTransaction) -> Reply:
+    """Execute a plan as part of a transaction. An error of the command is its reply, and any other is raised."""
+    try:
+        if type(plan) is Calls:
+            return plan.combine([await execute_inside(call, tx) for call in plan.calls])
+        if type(plan) not in (Call, Steps):
+            return plan
+        if plan.procedure is not None:
+            return await plan.procedure(tx)
+        return await _finish(plan, await plan.send(tx), tx)
+    except CommandError as error:
+        return error
+    except WrongType:
+        return CommandError(WRONG_TYPE)
+
+
+class Database:
+    """One namespace, as one account sees it. The methods raise the errors of zkv unless they say otherwise."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.client = client
+        self._turns: WeakValueDictionary[Name, asyncio.Lock] = WeakValueDictionary()
+        """For each key, the line of this gateway's transactions, which would otherwise conflict with each other."""
+
+    async def execute(self, plan: Plan) -> Reply:
+        """Execute a `Call`, `Calls` or `Steps`, and return its reply, also if that is an error."""
+        until_s = now_s() + limits.DEADLINE_S
+        try:
+            if type(plan) is not Call:
+                return (await self.execute_atomically([plan]))[0]
+            try:
+                if plan.is_direct:
+                    return await _finish(plan, await plan.send(self.client), self.client)
+                plan.send(pipeline := self.client.pipeline())
+                return await _finish(plan, (await pipeline.execute())[0], self.client)
+            except ZkvError as error:
+                if not _is_rejection(error) or (plan.procedure is None and isinstance(error, WrongType)):
+                    raise
+            return await self.transact([plan.key], lambda tx: execute_inside(plan, tx), until_s)
+        except ZkvError as error:
+            return reply_to(error)
+
+    async def execute_atomically(
+        self, plans: Sequence[Plan], versions: Mapping[Name, int] = {}, on_run: Callable[[], None] = lambda: None
+    ) -> list[Reply]:
+        """Execute plans at one moment. Raises ConditionFailed unless some keys still have these `versions` then.
+
+        `on_run` is called before each run of a transaction.
+        """
+        until_s = now_s() + limits.DEADLINE_S
+        if not any(type(plan) is Steps for plan in plans):
+            calls = [call for plan in plans for call in _calls_of(plan)]
+            if (replies := await self._try_batch(calls, versions)) is not None:
+                rest = iter(replies)
+                return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
+
+        async def run(tx: AsyncTransaction) -> list[Reply]:
+            on_run()
+            for key, version in versions.items():
+                if await tx.version(key) != version:
+                    raise ConditionFailed("a watched key has changed")
+            return [await execute_inside(plan, tx) for plan in plans]
+
+        keys = [key for plan in plans for key in keys_of(plan)]
+        return list(await self.transact([*versions, *keys], run, until_s))
+
+    async def execute_in_order(self, calls: Sequence[Call]) -> list[Reply] | None:
+        """Execute the calls of a pipeline at one moment. Return None, and change nothing, if one of them fails."""
+        try:
+            return await self._try_batch(calls, {})
+        except ZkvError as error:
+            is_outage = error.outcome_unknown or isinstance(error, TimedOut)
+            return [reply_to(error)] * len(calls) if is_outage else None
+
+    async def execute_by_key(self, calls: Sequence[Call]) -> list[Reply]:
+        """Execute calls in their order for each key. Only the last on a key may be one that is ever run again."""
+        pipeline = self.client.pipeline(return_exceptions=True)
+        try:
+            for call in calls:
+                call.send(pipeline)
+        except ZkvError:  # one is too large for a pipeline
+            return [await self.execute(call) for call in calls]
+        try:
+            results = await pipeline.execute()
+        except ZkvError as error:
+            return [reply_to(error)] * len(calls)
+        return [
+            await self.execute(call)
+            if isinstance(result, ZkvError) and _is_rejection(result) and not is_final(call)
+            else await _finish(call, result, self.client)
+            for call, result in zip(calls, results, strict=True)
+        ]
+
+    async def transact(self, keys: Iterable[Name], procedure: Procedure, until_s: float | None = None) -> Reply:
+        """Run a transaction when it is its turn on all of `keys`, and return its result."""
+        until_s = until_s or now_s() + limits.DEADLINE_S
+
+        def run(tx: AsyncTransaction) -> Awaitable[Reply]:
+            tx.evaluate_writes()
+            return procedure(tx)
+
+        async with AsyncExitStack() as turns:
+            try:
+                async with asyncio.timeout(until_s - now_s()):
+                    for key in sorted(set(keys), key=repr):
+                        await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
+            except TimeoutError:
+                raise TimedOut("other commands kept its keys busy", outcome_unknown=False) from None
+            return await self.client.transact(run, timeout_s=max(until_s - now_s(), _SHORTEST_S))
+
+    async def _try_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Reply] | None:
+        """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""
+        try:
+            results = await self._send_batch(calls, versions)
+        except ZkvError as error:
+            if _is_rejection(error):
+                return None
+            raise
+        return [await _finish(call, result, self.client) for call, result in zip(calls, results, strict=True)]
+
+    async def _send_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Any]:
+        if not versions and all(call.is_get for call in calls):
+            return await self.client.mget([call.key for call in calls], atomic=True) if calls else []
+        pipeline = self.client.pipeline(atomic=True, return_exceptions=True)
+        for call in calls:
+            call.send(pipeline)
+        for key, version in versions.items():
+            pipeline.expect(key, version)
+        results = await pipeline.execute()
+        # An error of the batch is the result of every call. That of a single result, such as a value that cannot be
+        # decoded, comes after the commit.
+        if isinstance(results[0], ZkvError) and all(result is results[0] for result in results):
+            raise results[0]
+        return results[: len(calls)]
+
+
+def is_final(call: Call) -> bool:
+    """Return whether the outcome of a call always stands, so that it is not run again as a transaction."""
+    return call.is_direct and (call.procedure is None or call.is_get)
+
+
+def _combined(plan: Plan, replies: list[Reply]) -> Reply:
+    return replies[0] if type(plan) is Call else plan.combine(replies) if type(plan) is Calls else plan

@@ -1,0 +1,47 @@
+"""The errors that several commands share, and the conversion of zkv's errors."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.errors import AccessDenied, OutOfMemory, TimedOut, TooLarge, Unavailable, WrongType, ZkvError
+from zkv.gateway.replies import CommandError
+
+SYNTAX: Final = "ERR syntax error"
+NOT_INTEGER: Final = "ERR value is not an integer or out of range"
+NOT_FLOAT: Final = "ERR value is not a valid float"
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+NAME_BYTES: Final = 128
+"""How much of an argument an error quotes."""
+
+
+def quoted(argument: bytes) -> str:
+    """Return the beginning of an argument, for the text of an error."""
+    return argument[:NAME_BYTES].decode(errors="surrogateescape")
+
+
+def wrong_arity(name: str) -> CommandError:
+    """Return the error for a wrong number of arguments."""
+    return CommandError(f"ERR wrong number of arguments for '{name}' command")
+
+
+def reply_to(error: ZkvError) -> CommandError:
+    """Return the reply for an error of the client. Only UNKNOWN leaves open whether the command has taken effect."""
+    if error.outcome_unknown:
+        return CommandError(f"UNKNOWN the command may or may not have been executed: {error}")
+    if isinstance(error, WrongType):
+        return CommandError(WRONG_TYPE)
+    if isinstance(error, TimedOut | Unavailable):
+        return CommandError(f"TRYAGAIN the command was not executed: {error}")
+    if isinstance(error, OutOfMemory):
+        return CommandError(f"OOM command not allowed: {error}")
+    if isinstance(error, AccessDenied):
+        return CommandError(f"NOPERM {error}")
+    return CommandError(f"ERR {error}")
+
+
+def reply_to_exec(error: ZkvError) -> CommandError:
+    """Return the reply for an EXEC that has failed as a whole."""
+    if isinstance(error, TooLarge) and not error.outcome_unknown:
+        return CommandError(f"ERR {error} (for a bulk load with redis-py, use pipeline(transaction=False))")
+    return reply_to(error)

@@ -1,0 +1,66 @@
+"""What a command does. Its function only parses the arguments and returns a plan, which `database` executes.
+
+A plan is one of the classes here, or else the reply itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from zkv import AsyncTransaction
+from zkv.gateway.data import Name
+from zkv.gateway.replies import Reply
+
+Plan: TypeAlias = Any
+Procedure = Callable[[AsyncTransaction], Awaitable[Reply]]
+"""A part of a transaction, which may be run several times. It must not fail after it has written something."""
+
+
+@dataclass(slots=True)
+class Call:
+    """One method call on one key. It is one request by itself, and can be part of a batch or a transaction."""
+
+    key: Name
+    send: Callable[[Any], Any]
+    """Makes the call on an `AsyncClient`, an `AsyncPipeline` or an `AsyncTransaction`."""
+    convert: Callable[[Any], Reply]
+    """Turns its result into the reply."""
+    is_direct: bool = False
+    """Whether a client needs only one request for it, however large the collection is, if the arguments are small.
+
+    Otherwise it is sent through a pipeline, which refuses to split it. It then becomes a transaction.
+    """
+    procedure: Procedure | None = None
+    """What to run instead in a transaction, and after the call has failed without effect."""
+    undo: Callable[[Any, Any], Awaitable[Any]] | None = None
+    """Given a client or transaction and the result of a pop, puts back the items that `convert` has refused."""
+    writes: bool = True
+    is_get: bool = False
+    """Whether it is a plain `get`. Several of these are read together without locks."""
+
+
+@dataclass(slots=True)
+class Calls:
+    """Calls that take effect together. `combine` turns their replies, which may be errors, into that of the command."""
+
+    calls: Sequence[Call]
+    combine: Callable[[list[Reply]], Reply]
+
+
+@dataclass(slots=True)
+class Steps:
+    """A command that needs a transaction. Those of one gateway take turns on the keys that they declare."""
+
+    keys: Sequence[Name]
+    procedure: Procedure
+
+
+@dataclass(slots=True)
+class Action:
+    """A command that waits, concerns the connection, or is not atomic."""
+
+    run: Callable[[], Awaitable[Reply]]
+    inside: Call | Calls | Steps | None = None
+    """What it does in EXEC or a script. Without that, EXEC runs it after the commit, and a script refuses it."""

@@ -1,0 +1,128 @@
+"""Parse the requests of one connection: arrays of bulk strings, and inline commands.
+
+hiredis is not used, because it parses replies. It accepts any nesting, and allocates an array as soon as it has read
+its length, so that a request of 16 bytes occupies it for more than a second.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from zkv.gateway import limits
+
+Request = list[bytes]
+_HEADER_BYTES: Final = 24
+"""No valid line with a length is longer."""
+_ARRAY: Final = ord("*")
+_BULK: Final = ord("$")
+_WORD: Final = re.compile(
+    rb"""\s*+([^\s"']*+)(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\'|\\(?!'))*)')?(?:\s|$)""", re.DOTALL
+)
+_ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+class BadRequest(Exception):
+    """The input violates the protocol or a limit, so the connection cannot continue."""
+
+
+class RequestParser:
+    """Turns a stream of bytes into requests. Its work and memory are proportional to the bytes that it was fed."""
+
+    def __init__(self) -> None:
+        self._data = b""
+        self._start = 0
+        """The first byte of `_data` that has not been parsed."""
+        self._chunks: list[bytes] = []
+        """The input after `_data`."""
+        self.unparsed_bytes = 0
+        self._needed = 1
+        """The number of unparsed bytes below which parsing cannot advance."""
+        self._arguments: Request = []
+        self._lacking = 0
+        """The number of arguments that the current request still lacks."""
+        self.request_bytes = 0
+        """The size of the arguments of the current request, or of the one that was just returned."""
+
+    def feed(self, data: bytes) -> None:
+        """Add input."""
+        self._chunks.append(data)
+        self.unparsed_bytes += len(data)
+
+    def next_request(self, is_trusted: bool) -> Request | None:
+        """Return the next request, or None if it is not complete. Raises BadRequest."""
+        while self.unparsed_bytes >= self._needed:
+            if self._chunks:
+                rest = self._data[self._start :]
+                self._data, self._start = b"".join([rest, *self._chunks] if rest else self._chunks), 0
+                self._chunks.clear()
+            is_array = self._lacking or self._data[self._start] == _ARRAY
+            request = self._parse_array(is_trusted) if is_array else self._parse_line(is_trusted)
+            self.unparsed_bytes = len(self._data) - self._start
+            if not self.unparsed_bytes:
+                self._data, self._start = b"", 0
+            if request:
+                return request
+        return None
+
+    def _parse_array(self, is_trusted: bool) -> Request | None:
+        data, start = self._data, self._start
+        if not self._lacking:
+            if (end := data.find(b"\r\n", start, start + _HEADER_BYTES)) < 0:
+                self._await_line(_HEADER_BYTES, "invalid multibulk length")
+                return None
+            digits = data[start + 1 : end]
+            if not digits.removeprefix(b"-").isdigit() or (count := int(digits)) > limits.REQUEST_ARGUMENTS:
+                raise BadRequest("invalid multibulk length")
+            if count > limits.UNAUTHENTICATED_ARGUMENTS and not is_trusted:
+                raise BadRequest("unauthenticated multibulk length")
+            start, self._lacking, self._arguments, self.request_bytes = end + 2, max(count, 0), [], 0
+        most = limits.REQUEST_BYTES if is_trusted else limits.UNAUTHENTICATED_BYTES
+        arguments, lacking, size, self._needed = self._arguments, self._lacking, self.request_bytes, 1
+        while lacking and start < len(data):
+            if data[start] != _BULK:
+                raise BadRequest(f"expected '$', got '{chr(data[start])}'")
+            if (end := data.find(b"\r\n", start, start + _HEADER_BYTES)) < 0:
+                self._start = start
+                self._await_line(_HEADER_BYTES, "invalid bulk length")
+                break
+            if not (digits := data[start + 1 : end]).isdigit() or size + (length := int(digits)) > most:
+                raise BadRequest("invalid bulk length" if is_trusted else "unauthenticated bulk length")
+            if (stop := end + length + 4) > len(data):
+                self._needed = stop - start
+                break
+            arguments.append(data[end + 2 : stop - 2])
+            start, size, lacking = stop, size + length, lacking - 1
+        self._start, self._lacking, self.request_bytes = start, lacking, size
+        return None if lacking else arguments
+
+    def _parse_line(self, is_trusted: bool) -> Request | None:
+        most = limits.LINE_BYTES if is_trusted else limits.UNAUTHENTICATED_BYTES
+        if (end := self._data.find(b"\n", self._start, self._start + most)) < 0:
+            self._await_line(most, "too big inline request")
+            return None
+        line, self._start, self._needed = self._data[self._start : end].strip(), end + 1, 1
+        self.request_bytes = len(line)
+        return _split_words(line)
+
+    def _await_line(self, most_bytes: int, problem: str) -> None:
+        if (present := len(self._data) - self._start) >= most_bytes:
+            raise BadRequest(problem)
+        self._needed = present + 1
+
+
+def _split_words(line: bytes) -> Request:
+    """Return the arguments of an inline command, which may be quoted as in redis-cli."""
+    words, start = [], 0
+    while start < len(line):
+        if (word := _WORD.match(line, start)) is None:
+            raise BadRequest("unbalanced quotes in request")
+        plain, double, single = word.groups(b"")
+        words.append(plain + _ESCAPE.sub(_unescaped, double) + single.replace(b"\\'", b"'"))
+        start = word.end()
+    return words
+
+
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    return bytes.fromhex(escape[1][1:].decode()) if len(escape[1]) > 1 else _ESCAPED.get(escape[1], escape[1])

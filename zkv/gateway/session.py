@@ -1,0 +1,179 @@
+"""The state of one client, and the execution of its commands in the order in which it has sent them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from zkv.errors import ZkvError
+from zkv.gateway import limits, table
+from zkv.gateway.accounts import Account
+from zkv.gateway.data import Name
+from zkv.gateway.database import Database, is_final
+from zkv.gateway.failures import reply_to
+from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
+from zkv.gateway.replies import CommandError, Reply, Status
+from zkv.gateway.requests import Request
+
+_LOG: Final = logging.getLogger("zkv.gateway")
+_QUEUED: Final = Status("QUEUED")
+_NOTHING: Final = object()
+SHORTEST_BATCH: Final = 3
+"""Fewer calls are faster one by one than as a transaction."""
+
+
+class Peer(Protocol):
+    """What a session needs of its connection."""
+
+    request_bytes: int
+    """The size of the last request."""
+    ended: asyncio.Future[None]
+    """Done once the client can send nothing more."""
+
+    def next_request(self) -> Request | None: ...
+    def send(self, reply: Reply) -> None: ...
+    def close(self) -> None: ...
+
+
+class Host(Protocol):
+    """What a session needs of its gateway."""
+
+    orders_by_key: bool
+    anonymous: Account | None
+    """The account of a connection that has not authenticated, if the cluster has no secret."""
+
+
+@dataclass
+class Queued:
+    """The commands since MULTI."""
+
+    requests: list[tuple[table.Command, Request]] = field(default_factory=list)
+    size: int = 0
+    refusal: CommandError | None = None
+    """The first error in queueing, after which EXEC executes nothing."""
+
+
+class Session:
+    """One client. The functions of commands read its attributes, and only their actions change them."""
+
+    def __init__(self, host: Host, peer: Peer, number: int) -> None:
+        self.host, self.peer, self.id = host, peer, number
+        self.account = host.anonymous
+        self.protocol = 2
+        self.database_number = 0
+        self.name = b""
+        self.queued: Queued | None = None
+        self.watched: dict[tuple[int, Name], int] = {}
+        """(database, key) -> the version that WATCH has seen."""
+        self.subscriptions = 0
+        self.after_commit: list[Callable[[], Awaitable[object]]] = []
+        """What the current run of a transaction wants to do once it has committed."""
+
+    @property
+    def database(self) -> Database:
+        """The selected database."""
+        assert self.account is not None
+        return self.account.database(self.database_number)
+
+    async def serve(self) -> None:
+        """Execute the requests that have arrived, and send their replies."""
+        plan = self._next_plan()
+        while plan is not _NOTHING:
+            run, following = self._gather_run(plan) if type(plan) is Call else ([plan], _NOTHING)
+            if len(run) > 1 and (replies := await self._execute_together(run)) is not None:
+                for reply in replies:
+                    self.peer.send(reply)
+            else:
+                for single in run:
+                    self.peer.send(await self.execute(single))
+            plan = self._next_plan() if following is _NOTHING else following
+
+    async def execute(self, plan: Plan) -> Reply:
+        """Execute one plan outside a transaction, and return its reply."""
+        kind = type(plan)
+        if kind is Call or kind is Calls or kind is Steps:
+            self.after_commit.clear()
+            reply = await self.database.execute(plan)
+            if self.after_commit:
+                await self.finish_commit()
+            return reply
+        if kind is not Action:
+            return plan
+        try:
+            return await plan.run()
+        except CommandError as error:
+            return error
+        except ZkvError as error:
+            return reply_to(error)
+
+    async def finish_commit(self) -> None:
+        """Do what a transaction that has committed has left in `after_commit`."""
+        effects, self.after_commit = self.after_commit, []
+        try:
+            for effect in effects:
+                await effect()
+        except ZkvError as error:
+            _LOG.warning("a transaction was committed, but its messages may not have been published: %s", error)
+
+    def _next_plan(self) -> Plan:
+        """Return the plan of the next request that has arrived, or `_NOTHING`."""
+        if (request := self.peer.next_request()) is None:
+            return _NOTHING
+        try:
+            command = table.find(request)
+            self._check_allowed(command)
+            if self.queued is not None and "unqueued" not in command.flags:
+                return self._enqueue(self.queued, command, request)
+        except CommandError as error:
+            if self.queued is not None:
+                self.queued.refusal = self.queued.refusal or error
+            return error
+        plan = command.plan(self, request)
+        if type(plan) is Call and (
+            len(request) > limits.DIRECT_ARGUMENTS or self.peer.request_bytes > limits.DIRECT_BYTES
+        ):
+            plan.is_direct = False
+        return plan
+
+    def _check_allowed(self, command: table.Command) -> None:
+        if self.account is None and "no_auth" not in command.flags:
+            raise CommandError("NOAUTH Authentication required.")
+        if self.subscriptions and self.protocol == 2 and "subscribed" not in command.flags:
+            raise CommandError(
+                f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
+                "allowed in this context"
+            )
+
+    def _enqueue(self, queued: Queued, command: table.Command, request: Request) -> Reply:
+        if "no_multi" in command.flags:
+            raise CommandError(f"ERR '{command.name}' is not allowed inside a transaction of the zkv gateway")
+        queued.size += self.peer.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(request)
+        if queued.size > limits.QUEUED_BYTES:
+            queued.requests.clear()
+            raise CommandError(
+                "ERR the transaction is too large (for a bulk load with redis-py, use pipeline(transaction=False))"
+            )
+        queued.requests.append((command, request))
+        return _QUEUED
+
+    def _gather_run(self, first: Call) -> tuple[list[Call], Plan]:
+        """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
+        run, by_key = [first], self.host.orders_by_key
+        closed = set() if is_final(first) else {first.key}
+        while len(run) < limits.RUN_COMMANDS:
+            plan = self._next_plan()
+            if type(plan) is not Call or (plan.key in closed if by_key else plan.writes != first.writes):
+                return run, plan
+            run.append(plan)
+            if by_key and not is_final(plan):
+                closed.add(plan.key)
+        return run, _NOTHING
+
+    async def _execute_together(self, run: list[Call]) -> list[Reply] | None:
+        """Return the replies to a run of calls, or None if they must be executed one by one."""
+        if self.host.orders_by_key:
+            return await self.database.execute_by_key(run)
+        return await self.database.execute_in_order(run) if len(run) >= SHORTEST_BATCH else None

@@ -1,0 +1,85 @@
+"""The table of commands. The modules of `zkv.gateway.commands` fill it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Final, Literal, NamedTuple, TypeVar
+
+from zkv.gateway.failures import quoted, wrong_arity
+from zkv.gateway.plans import Plan
+from zkv.gateway.replies import CommandError
+
+Flag = Literal["write", "blocking", "noscript", "no_multi", "no_auth", "unqueued", "subscribed"]
+"""Most are the flags of Redis. An "unqueued" command is executed at once after MULTI, and a "subscribed" one is allowed
+on a RESP2 connection that has subscriptions."""
+F = TypeVar("F", bound=Callable[..., Plan])
+
+
+class Command(NamedTuple):
+    """A row of the table."""
+
+    name: str
+    """In lower case. That of a subcommand is like "client|id"."""
+    function: Callable[..., Plan]
+    """Takes the session and the arguments, and returns a plan or raises CommandError. It has no other effect."""
+    least: int
+    most: int | None
+    """The bounds on the length of a request, including the name. They follow from the function's signature."""
+    flags: frozenset[Flag]
+    keys: tuple[int, int, int]
+    """The positions of the first and the last key, and the step between keys, as COMMAND reports them."""
+
+    @property
+    def group(self) -> str:
+        """The name of the module that defines the command."""
+        return self.function.__module__.rpartition(".")[2]
+
+    def plan(self, session: object, request: Sequence[bytes]) -> Plan:
+        """Return the plan for a request that `find` has accepted, or the error in its arguments."""
+        try:
+            return self.function(session, *request[2 if "|" in self.name else 1 :])
+        except CommandError as error:
+            return error
+
+
+COMMANDS: Final[dict[bytes, Command]] = {}
+CONTAINERS: Final[set[bytes]] = set()
+"""The commands whose first argument names a subcommand."""
+NO_KEYS: Final = 0, 0, 0
+ONE_KEY: Final = 1, 1, 1
+TWO_KEYS: Final = 1, 2, 1
+ALL_KEYS: Final = 1, -1, 1
+
+
+def command(name: str, *flags: Flag, keys: tuple[int, int, int] = ONE_KEY) -> Callable[[F], F]:
+    """Return a decorator that adds a function to the table."""
+
+    def add(function: F) -> F:
+        words = name.encode().split(b"|")
+        _, *parameters = inspect.signature(function).parameters.values()
+        named = [parameter for parameter in parameters if parameter.kind != parameter.VAR_POSITIONAL]
+        least = len(words) + sum(parameter.default is parameter.empty for parameter in named)
+        most = len(words) + len(named) if len(named) == len(parameters) else None
+        assert name.encode() not in COMMANDS, name
+        COMMANDS[name.encode()] = Command(name, function, least, most, frozenset(flags), keys)
+        CONTAINERS.update(words[:-1])
+        return function
+
+    return add
+
+
+def find(request: Sequence[bytes]) -> Command:
+    """Return the command of a request. Raises CommandError if there is none, or if the arity is wrong."""
+    name = request[0].lower()
+    if name in CONTAINERS and len(request) > 1:
+        if (found := COMMANDS.get(name + b"|" + request[1].lower())) is None:
+            names = f"'{quoted(request[1])}' of '{name.decode()}'"
+            raise CommandError(f"ERR unknown subcommand {names}: the zkv gateway does not offer it")
+    elif (found := COMMANDS.get(name)) is None or b"|" in name:
+        if name in CONTAINERS:
+            raise wrong_arity(name.decode())
+        raise CommandError(f"ERR unknown command '{quoted(request[0])}': the zkv gateway does not offer it")
+    if len(request) < found.least or (found.most is not None and len(request) > found.most):
+        raise wrong_arity(found.name)
+    return found
