@@ -1,4 +1,4 @@
-"""Provides the pytest fixtures `zkv_cluster` and `zkv_client`, for testing programs against a real cluster.
+"""Provides the pytest fixtures `zkv_cluster`, `zkv_client` and `zkv_gateway_url`, for tests with a real cluster.
 
     def test_my_cache_survives_a_crash(zkv_cluster, zkv_client):
         zkv_client.put("key1", "value1")
@@ -117,6 +117,14 @@ def zkv_client(
         yield client
 
 
+@pytest.fixture
+def zkv_gateway_url(zkv_cluster: LocalCluster) -> str:
+    """The URL at which Redis clients reach `zkv_cluster`. A test that uses this fixture gets a gateway."""
+    if zkv_cluster.gateway_url is None:
+        raise pytest.UsageError("zkv_gateway_url needs a gateway: give zkv_cluster the option gateway=True")
+    return zkv_cluster.gateway_url
+
+
 @pytest.fixture(scope="session")
 def _zkv_shared() -> Iterator[_SharedClusters]:
     shared = _SharedClusters()
@@ -128,7 +136,8 @@ def _zkv_shared() -> Iterator[_SharedClusters]:
 
 
 def _collect_options(request: pytest.FixtureRequest, fixture_options: Mapping[str, Any]) -> _Options:
-    options = _ini_options(request.config)
+    options: dict[str, Any] = {"gateway": True} if "zkv_gateway_url" in request.fixturenames else {}
+    options |= _ini_options(request.config)
     options |= fixture_options
     client: dict[str, Any] = {}
     for mark in reversed(list(request.node.iter_markers("zkv"))):  # the closest marker comes last and overrides
@@ -234,7 +243,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     used = item.stash.get(_TEST_CLUSTER, None)
     if report.when == "call" and report.failed and used is not None:
-        for name in ("launcher", "manager"):
+        for name in ("launcher", "manager", "gateway"):
             text = _tail(used.cluster.run_dir / f"{name}.log")
             if text:
                 report.sections.append((f"zkv {name}.log", text))

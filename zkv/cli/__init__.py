@@ -4,6 +4,7 @@
     admin       zkv-admin: inspect and administer a cluster
     bench       zkv-bench: measure throughput and latency, and run chaos tests
     client      zkv-client: read and write keys from a shell
+    gateway     zkv-gateway: serve Redis clients
     launch      zkv-launch: start, control and stop the processes of a cluster
     manager     zkv-manager: run the manager
     node        zkv-node: run a storage node

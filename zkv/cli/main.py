@@ -39,6 +39,7 @@ _PROGRAMS: Final = {
     "client": "The commands for keys, with more examples.",
     "bench": "Measure throughput and latency, or run a chaos test.",
     "web": "Serve a live page of the cluster, and Prometheus metrics.",
+    "gateway": "Serve Redis clients.",
     "node": "Run one storage node.",
     "manager": "Run the manager.",
 }

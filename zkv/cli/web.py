@@ -11,15 +11,15 @@ from pathlib import Path
 import click
 
 from zkv import __version__
+from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
 from zkv.cli.common.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
-from zkv.launcher.dashboard import PORT, derive_token, page_url
+from zkv.launcher.services import WEB_PORT, derive_token, page_url
 from zkv.launcher.spec import check_web_installed
 from zkv.runtime.client.discovery import default_run_dir, find_secret, is_launched
 from zkv.runtime.signals import hangup_means_exit
-from zkv.runtime.transport.resolver import wait_for_addresses
 
 EPILOG = """\
 Examples:
@@ -42,7 +42,7 @@ Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is
 @click.option(
     "--port",
     type=click.IntRange(0, 65535),
-    default=PORT,
+    default=WEB_PORT,
     show_default=True,
     help="The port to listen on; 0 picks a free port.",
 )
@@ -81,7 +81,7 @@ def main(
         raise SettingError(
             f"--allow-faults needs this cluster's launcher, which was not found in {run_dir}: set ZKV_RUN_DIR"
         )
-    listener = _listen(host, port) if listen_fd is None else socket.socket(fileno=listen_fd)
+    listener = listen(host, port, "--host or --port") if listen_fd is None else socket.socket(fileno=listen_fd)
     address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
     echo(f"Serving the page of the cluster at {manager} on {address}")
     if location.namespace is not None:
@@ -117,15 +117,6 @@ def main(
             any_name=insecure or bool(token),
             allow_changes=allow_changes,
         )
-
-
-def _listen(host: str, port: int) -> socket.socket:
-    try:
-        address = host and wait_for_addresses(host, 30.0)[0]
-        return socket.create_server((address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
-    except OSError as error:
-        why = str(error.strerror).partition(" (while")[0]
-        raise SettingError(f"cannot listen on {host}:{port} ({why}): choose another --host or --port") from None
 
 
 if __name__ == "__main__":

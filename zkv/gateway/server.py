@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import socket
 from itertools import count
-from typing import Self
+from typing import Any, Self
 
 from zkv.gateway.accounts import Account
 from zkv.gateway.commands import MODULES
@@ -25,6 +26,7 @@ class Gateway:
         port: int = 6379,
         namespace: str = "redis",
         *,
+        listener: socket.socket | None = None,
         orders_by_key: bool = False,
     ) -> None:
         """`orders_by_key` keeps the order of a pipeline only for each key. Port 0 is replaced by a free one."""
@@ -32,10 +34,13 @@ class Gateway:
         self.anonymous: Account | None = Account(manager, namespace, None)
         self.connections: set[Connection] = set()
         self._numbers = count(1)
+        self._listener = listener
+        """A socket that is already bound to `host` and `port`."""
 
     async def __aenter__(self) -> Self:
+        address: dict[str, Any] = {"sock": self._listener} if self._listener else {"host": self.host, "port": self.port}
         self._server = await asyncio.get_running_loop().create_server(
-            lambda: Connection(self, self.connections, next(self._numbers)), self.host, self.port, backlog=511
+            lambda: Connection(self, self.connections, next(self._numbers)), **address, backlog=511
         )
         self.port = self._server.sockets[0].getsockname()[1]
         return self

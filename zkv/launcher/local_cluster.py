@@ -73,6 +73,7 @@ class LocalCluster:
         web: bool | None = None,
         allow_changes: bool = False,
         allow_faults: bool = False,
+        gateway: bool | None = None,
         restore: bool = False,
         fresh: bool = False,
         **settings: int | Duration | str,
@@ -93,14 +94,15 @@ class LocalCluster:
 
         `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
         only. If it already holds data, every option that is not given keeps its previous value, and False turns off
-        `respawn`, `autoscale`, `shard_map` and `web`. With a `data_dir`, `durability` says what an acknowledged write
-        survives: a crash of all processes ("process", the default) or a power failure ("disk"). `restore` confirms that
-        `data_dir` is a copy or backup that this cluster should use. `fresh` deletes the data in it.
+        `respawn`, `autoscale`, `shard_map`, `web` and `gateway`. With a `data_dir`, `durability` says what an
+        acknowledged write survives: a crash of all processes ("process", the default) or a power failure ("disk").
+        `restore` confirms that `data_dir` is a copy or backup that this cluster should use. `fresh` deletes the data in
+        it.
 
         `secure` encrypts all connections and admits only peers that have the cluster's secret
         (docs/operating/security.md). A secret is generated unless `secret` names a file. `web` serves a live page at
         `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
-        (docs/operating/monitoring.md).
+        (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url` (docs/guide/gateway.md).
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
@@ -137,6 +139,7 @@ class LocalCluster:
                 autoscale=Autoscale(*autoscale) if isinstance(autoscale, tuple) else autoscale,
                 shard_map=os.fspath(shard_map) if isinstance(shard_map, os.PathLike) else shard_map,
                 web=False if flags is None and web is not None else flags,
+                gateway=gateway,
                 zones=zones,
                 weights=weights,
                 durability=durability,
@@ -174,6 +177,8 @@ class LocalCluster:
         """Path of the cluster's secret file; "" if it has none."""
         self.dashboard: str | None = launcher.status.get("web", {}).get("address")
         """Address of the web page; None without `web`."""
+        self.gateway_url: str | None = launcher.status.get("gateway", {}).get("address")
+        """URL for Redis clients; None without `gateway`."""
         self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
         notes = [*built.notes, *(f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items())]
         try:

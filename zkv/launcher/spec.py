@@ -142,6 +142,10 @@ class ClusterSpec:
     """If set, the cluster runs on other machines, and `data_dir` holds only the launcher's own files."""
     web: Sequence[str] | None = None
     """The flags for `zkv-web`; None to run without it."""
+    gateway: bool = False
+    """Whether to run `zkv-gateway`."""
+    gateway_port: int | None = None
+    """Its port, or 0 for any free one. None stands for the usual port, if that is free and `port` is not 0."""
     fresh: bool = False
     """Whether to delete existing data instead of resuming from it."""
     restore: bool = False
@@ -160,6 +164,8 @@ class ClusterSpec:
             check_web_installed()
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
+        if not isinstance(self.gateway, bool):
+            raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
         for name, path in (("run_dir", self.run_dir), ("shard_map", self.shard_map), ("data_dir", self.data_dir)):
             if path is not None and not Path(path).is_absolute():
                 raise SettingError(f"{name} must be an absolute path, not {path}")

@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -24,7 +26,6 @@ from zkv.launcher.autoscale import AutoscaleLoop
 from zkv.launcher.control.channel import ControlReply, ControlServer
 from zkv.launcher.control.handlers import SIGNALS, handle
 from zkv.launcher.control.manager_link import ManagerRequests
-from zkv.launcher.dashboard import Dashboard
 from zkv.launcher.files.data_check import recovery_advice
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
@@ -34,6 +35,7 @@ from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
 from zkv.launcher.processes import Child, Process
+from zkv.launcher.services import WEB_PORT, Service, describe_gateway, describe_web, reserve_for_gateway, reserve_usual
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
@@ -80,7 +82,8 @@ class Supervisor(ABC):
         self.nodes = Nodes(spec, start=self._start_node, call_later=self.call_later, announce=self.announce)
         self._stop_replies: list[ControlReply] = []
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
-        self._dashboard: Dashboard | None = None
+        self._services: dict[str, Service] = {}
+        self._gateway_listener: socket.socket | None = None
         self._changed = False
         """Whether `cluster.json` must be written again."""
         self._unrecorded = False
@@ -175,6 +178,7 @@ class Supervisor(ABC):
             # launcher that inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
             self._watch_parent(parent_fd, parent_pid)
+            self._reserve_gateway_port(cleanup)
             previous = self._prepare(cleanup)
             self._previous_nodes = previous
             if full := full_disk(self.spec.data_dir, self.spec.run_dir):
@@ -198,8 +202,8 @@ class Supervisor(ABC):
             for child in self.children():
                 if isinstance(child, Child):
                     child.wait_for_death()
-            if self._dashboard is not None:
-                self._dashboard.close()
+            for service in self._services.values():
+                service.close()
             if manager_link is not None:
                 manager_link.close()
             if control is not None:
@@ -325,15 +329,34 @@ class Supervisor(ABC):
         self._changed = self._has_run = True
         self._write_cluster_file()
         self._files.flush()
-        if self.spec.web is not None:
-            self._dashboard = Dashboard(
-                self.spec, self._loop, self.run_dir, lambda: self._manager_endpoint, self.announce
-            )
+        self._start_services()
         self._on_ready(self.status())
         if self.spec.autoscale is not None:
             AutoscaleLoop(
                 self.spec.autoscale, self.nodes, self.manager_link, call_later=self.call_later, announce=self.announce
             ).schedule_poll()
+
+    def _reserve_gateway_port(self, cleanup: ExitStack) -> None:
+        """Take the port first, so that a start that cannot have it changes nothing."""
+        if self.spec.gateway:
+            listener, warning = reserve_for_gateway(self.spec)
+            self._gateway_listener = cleanup.enter_context(listener)
+            if warning:
+                self._warnings["gateway"] = warning
+
+    def _start_services(self) -> None:
+        start = partial(Service, loop=self._loop, run_dir=self.run_dir, announce=self.announce)
+        if self.spec.web is not None:
+            listener = reserve_usual(self.spec, WEB_PORT)
+            self._services["web"] = start(
+                "web", listener, lambda host, port: describe_web(self.spec, self._manager_endpoint, host, port)
+            )
+        if self._gateway_listener is not None:
+            self._services["gateway"] = start(
+                "gateway",
+                self._gateway_listener,
+                lambda host, port: describe_gateway(self.spec, self._manager_endpoint, host, port),
+            )
 
     def _on_start_timeout(self) -> None:
         if self.phase != "starting":
@@ -498,7 +521,7 @@ class Supervisor(ABC):
                 },
                 "nodes": self.nodes.rows(),
             }
-            | ({"web": self._dashboard.status()} if self._dashboard else {})
+            | {name: service.status() for name, service in self._services.items()}
             | ({"lacks_data": True} if self.lacks_data else {})
             | ({"warnings": self._warnings} if self._warnings else {})
         )

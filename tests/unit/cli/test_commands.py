@@ -29,7 +29,7 @@ from zkv.text.opaque_values import DISPLAY_ENCODING
 from zkv.text.render import as_json, as_text, byte_count, table
 from zkv.values import TYPED, Typed
 
-COMMANDS = ("manager", "node", "client", "admin", "launch", "bench", "web")
+COMMANDS = ("manager", "node", "client", "admin", "launch", "bench", "web", "gateway")
 
 
 def command(name: str) -> click.Command:

@@ -55,6 +55,7 @@ Examples:
   zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                add and drain nodes as the load changes
   zkv-launch start --shard-map launch/shardmaps/three.json          place the shards as the file says
   zkv-launch start --web --allow-faults                             serve a web page that can inject faults
+  zkv-launch start --gateway                                        also serve Redis clients
   zkv-launch start --restore --run-dir copy --port 0                start from a copy of a run directory
   zkv-launch start --secure                                         keep out other users of this machine
   zkv-launch start --on-loss reset --loss-grace 5                   recreate lost shards, for a cache
@@ -216,6 +217,13 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option(
     "--allow-faults", is_flag=True, help="Like --web, and allow the page to kill, pause, add and drain nodes."
 )
+@click.option("--gateway/--no-gateway", default=None, help="Also start zkv-gateway, which serves Redis clients.")
+@click.option(
+    "--gateway-port",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help="Like --gateway, on this port; 0 picks a free one.  [default: 6379 if it is free and --port is not 0]",
+)
 @remote_options
 @run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
@@ -247,6 +255,8 @@ def start(
     web: bool | None,
     allow_changes: bool,
     allow_faults: bool,
+    gateway: bool | None,
+    gateway_port: int | None,
     run_dir: Path | None,
     **settings: Any,
 ) -> None:
@@ -260,6 +270,7 @@ def start(
         ("shard-map", shard_map, no_shard_map),
         ("autoscale", autoscale, no_autoscale),
         ("web", allow_changes or allow_faults, web is False),
+        ("gateway", gateway_port is not None, gateway is False),
     ):
         if is_on and is_off:
             raise click.UsageError(f"--no-{name} conflicts with another option: remove one of them")
@@ -295,6 +306,8 @@ def start(
         autoscale_times={name: seconds for name, seconds in times.items() if was_given(context, name)},
         shard_map=False if no_shard_map else shard_map,
         web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
+        gateway=gateway,
+        gateway_port=gateway_port,
         zones=zones.split(",") if zones else (),
         weights=_parse_weights(weights),
         durability=durability if durability != "none" and was_given(context, "durability") else None,

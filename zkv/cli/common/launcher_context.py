@@ -64,12 +64,13 @@ def export_lines(manager: str, secret: str) -> list[str]:
 
 
 def process_table(status: dict[str, Any], *, with_state: bool) -> str:
-    """Format the launcher's processes as a table, followed by the URL of the web page if there is one."""
+    """Format the launcher's processes as a table, followed by the URLs of the web page and the gateway."""
     from zkv.text.render import table
 
     rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
     rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
     where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
     head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
-    page = f"\n\nWeb page: {status['web']['address']}" if "web" in status else ""
-    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + page
+    labels = {"web": "Web page", "gateway": "Redis clients"}
+    urls = "".join(f"\n{label}: {status[name]['address']}" for name, label in labels.items() if name in status)
+    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + (urls and f"\n{urls}")

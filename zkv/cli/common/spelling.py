@@ -17,7 +17,7 @@ PROGRAM: Final = "zkv.program"
 SHORTCUTS: Final = {"start": "launch", "stop": "launch", "status": "admin"}
 """The commands that `zkv` has at the top level besides those of `zkv-client`, and their programs."""
 
-_COMMAND: Final = r"(?<![\w/.-])zkv-(admin|bench|client|launch|manager|node|web)(?![\w:@/'-]|\.\w)( [a-z-]+)?"
+_COMMAND: Final = r"(?<![\w/.-])zkv-(admin|bench|client|gateway|launch|manager|node|web)(?![\w:@/'-]|\.\w)( [a-z-]+)?"
 _HINT: Final = r"(?m)(?:(?<=`)|(?<=^  ))zkv(?= )|(?<![\w/.-])(?<!-m )zkv(?= (?:admin|launch|start|status|stop)\b)"
 """`zkv` as the first word of a command, and not as the name of the product."""
 

@@ -44,6 +44,8 @@ STORED_FIELDS: Final = ("replicas", "settings", "durability", "zones", "weights"
 """Fields of the spec that keep their values unless the next start sets them."""
 _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
 """Further stored fields, which the next start inherits by the rules of `zkv.launcher.files.resume`."""
+_GATEWAY_OPTIONS: Final = ("gateway", "gateway_port")
+"""Options that are stored only if there is a gateway. A release without gateways ignores them."""
 
 
 def _read_spec_file(data_dir: Path) -> dict[str, Any]:
@@ -84,6 +86,7 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # even if lost on disk
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
+            options |= {name: stored["options"][name] for name in _GATEWAY_OPTIONS if name in stored["options"]}
             options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
             options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], stored, directory)
             previous["secret"] = previous["secret"] and _relocated(stored["secret"], stored, directory)
@@ -146,7 +149,7 @@ def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: 
         "version": SPEC_VERSION,
         **{name: fields[name] for name in STORED_FIELDS},
         "members": members,
-        "options": {name: fields[name] for name in _OPTIONS},
+        "options": {name: fields[name] for name in _OPTIONS + _GATEWAY_OPTIONS * spec.gateway},
         "origin": origin_of(spec.data_dir),
         "run_dir": str(Path(spec.run_dir).resolve()),
         "formed": formed,

@@ -35,6 +35,8 @@ class Options:
     """If set, `hold_s` and `cooldown_s` are separate options, which are inherited unless they are in this mapping."""
     shard_map: str | Literal[False] | None = None
     web: Sequence[str] | Literal[False] | None = None
+    gateway: bool | None = None
+    gateway_port: int | None = None
     zones: Sequence[str] = ()
     weights: Sequence[float] = ()
     durability: str | None = None
@@ -77,6 +79,7 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
         "shard_map": _shard_map(given, last.get("shard_map"), previous["nodes"] if previous else 0, data_dir, result),
         "autoscale": _autoscale(given, last.get("autoscale"), result),
         "web": _web(given, last.get("web"), result),
+        **_gateway(given, last, result, is_copy=is_copy),
     }
     return result
 
@@ -150,6 +153,22 @@ def _web(given: Options, last: Sequence[str] | None, result: Resumed) -> Sequenc
         return None
     result.kept += ["--web", *last]
     return last
+
+
+def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_copy: bool) -> dict[str, Any]:
+    if given.gateway_port is not None:
+        return {"gateway": True, "gateway_port": given.gateway_port}
+    is_on, port = last.get("gateway", False) if given.gateway is None else given.gateway, last.get("gateway_port")
+    if not is_on:
+        return {}
+    if is_copy and port:
+        result.notes.append(f"--gateway-port {port} is not kept, because clients of the original cluster use that port")
+        port = 0
+    elif port is not None:
+        result.kept.append(f"--gateway-port {port}")
+    elif given.gateway is None:
+        result.kept.append("--gateway")
+    return {"gateway": is_on, "gateway_port": port}
 
 
 def _export_placement(data_dir: Path) -> str | None:

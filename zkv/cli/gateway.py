@@ -1,0 +1,127 @@
+"""`zkv-gateway`: serve a cluster's data to Redis clients."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from zkv import __version__
+from zkv.cli.common.listener import listen
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, resolve_location
+from zkv.cli.common.output import echo
+from zkv.errors import SettingError
+from zkv.launcher.services import GATEWAY_PORT, gateway_url
+from zkv.runtime.signals import hangup_means_exit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from zkv.gateway.server import Gateway
+
+EPILOG = """\
+Examples:
+
+  zkv-gateway                              serve the cluster of zkv-launch at redis://127.0.0.1:6379
+  zkv-gateway --bind 127.0.0.1:0           take a free port, and print its URL
+  zkv-gateway --manager tcp://m1:5550 --bind 0.0.0.0:6379 --tls-cert cert.pem --tls-key key.pem
+
+If the cluster has a secret, clients log in with the credential of a zkv user as their password. To listen beyond
+loopback, the gateway needs such a cluster and TLS, or --insecure. Lua scripts need the extra `gateway`.
+
+Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use.
+"""
+
+
+@click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
+@click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
+@click.option(
+    "--bind",
+    metavar="HOST:PORT",
+    default=f"127.0.0.1:{GATEWAY_PORT}",
+    show_default=True,
+    envvar="ZKV_GATEWAY_BIND",
+    show_envvar=True,
+    help="The address to listen on; port 0 picks a free port.",
+)
+@click.option(
+    "--namespace",
+    metavar="NAME",
+    default="redis",
+    show_default=True,
+    envvar="ZKV_GATEWAY_NAMESPACE",
+    show_envvar=True,
+    help="The namespace of database 0. Database N is NAME.N.",
+)
+@click.option(
+    "--order",
+    type=click.Choice(("all", "key")),
+    default="all",
+    show_default=True,
+    envvar="ZKV_GATEWAY_ORDER",
+    show_envvar=True,
+    help="Keep the order of all commands in a pipeline, or only of those on the same key, which is faster.",
+)
+@click.option("--listen-fd", type=int, hidden=True)
+@click.option("--ready-fd", type=int, hidden=True)
+@click.version_option(__version__, prog_name="zkv-gateway")
+def main(
+    manager: str | None, bind: str, namespace: str, order: str, listen_fd: int | None, ready_fd: int | None
+) -> None:
+    """Serve a cluster's data to Redis clients."""
+    host, port = _split_address(bind)
+    location = resolve_location(manager)
+    if location.namespace not in (None, namespace):
+        # The URL is often set for all programs on a machine, whose keys FLUSHALL must not delete by accident.
+        ignored = f"the namespace {location.namespace!r} in the manager's URL is ignored"
+        echo(f"Warning: {ignored}: pass --namespace to serve it", err=True)
+
+    import asyncio
+
+    from zkv.gateway.server import Gateway
+
+    with listen(host, port, "--bind") if listen_fd is None else socket.socket(fileno=listen_fd) as listener:
+        gateway = Gateway(location.managers, host, port, namespace, orders_by_key=order == "key", listener=listener)
+        url = gateway_url(host, listener.getsockname()[1])
+
+        def announce() -> None:
+            echo(f"Serving the namespace {namespace} of the cluster at {location.managers} on {url}")
+            if ready_fd is not None:
+                os.write(ready_fd, f"{url}\n".encode())
+
+        new_loop = asyncio.new_event_loop
+        with suppress(ImportError):
+            from uvloop import new_event_loop as new_loop
+        with asyncio.Runner(loop_factory=new_loop) as runner:
+            runner.run(_serve(gateway, announce))
+
+
+def _split_address(bind: str) -> tuple[str, int]:
+    host, _, port = bind.rpartition(":")
+    is_bracketed = host.startswith("[") and host.endswith("]")
+    host = host[1:-1] if is_bracketed else host
+    is_port = port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 65535
+    if not host or not is_port or (":" in host and not is_bracketed):
+        raise SettingError(f"invalid --bind {bind!r}: use HOST:PORT, such as 127.0.0.1:6379 or [::1]:6379")
+    return host, int(port)
+
+
+async def _serve(gateway: Gateway, announce: Callable[[], None]) -> None:
+    """Run the gateway until a signal arrives."""
+    import asyncio
+
+    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGHUP, stop.set if hangup_means_exit() else lambda: None)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    async with gateway:
+        announce()
+        await stop.wait()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,132 @@
+"""Runs `zkv-web` and `zkv-gateway` with a cluster, and restarts them when they exit.
+
+The launcher owns the listening sockets, so their addresses accept connections immediately and during restarts.
+The two programs use the functions here too, so that they print the same URLs as the launcher.
+"""
+
+from __future__ import annotations
+
+import hmac
+import signal
+import socket
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zkv.core.settings import join_endpoint
+from zkv.errors import LaunchError
+from zkv.launcher.backoff import Backoff
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.loop import Loop
+from zkv.launcher.ports import reserve
+from zkv.launcher.processes import Child, python_command
+from zkv.launcher.spec import ClusterSpec
+
+if TYPE_CHECKING:
+    from zkv.runtime.transport.secret import SecretSource
+
+WEB_PORT: Final = 8550
+GATEWAY_PORT: Final = 6379
+
+
+def derive_token(secret: SecretSource) -> str:
+    """Return the access token for a member secret, or "" without a secret. Raises SettingError."""
+    from zkv.runtime.transport.secret import read_secrets
+
+    if not secret:
+        return ""
+    return hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
+
+
+def page_url(host: str, port: int, token: str) -> str:
+    """Return the URL of the page, with the access token if there is one."""
+    return join_endpoint(host, port).replace("tcp", "http", 1) + "/" + f"?token={token}" * bool(token)
+
+
+def gateway_url(host: str, port: int, *, has_tls: bool = False) -> str:
+    """Return the URL by which Redis clients reach a gateway."""
+    return join_endpoint(host, port).replace("tcp", "rediss" if has_tls else "redis", 1)
+
+
+def reserve_usual(spec: ClusterSpec, port: int) -> socket.socket:
+    """Listen on a service's usual port, or on any free one if that is in use or the manager's port is arbitrary."""
+    try:
+        return reserve(port if spec.port else 0)
+    except LaunchError:
+        return reserve(0)
+
+
+def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
+    """Return the gateway's listening socket, and a warning or "". Raises LaunchError if a chosen port is in use."""
+    if spec.gateway_port is not None:
+        return reserve(spec.gateway_port, "choose another with --gateway-port, or 0 for any free one"), ""
+    listener = reserve_usual(spec, GATEWAY_PORT)
+    port = listener.getsockname()[1]
+    is_displaced = spec.port and port != GATEWAY_PORT
+    return listener, f"another program uses port {GATEWAY_PORT}, so it listens on {port}" if is_displaced else ""
+
+
+def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
+    """Return the URL and the flags of `zkv-web`. Raises SettingError if the secret is unreadable."""
+    flags = [f"--manager={manager}", f"--secret={spec.secret_file}", *(spec.web or ())]
+    return page_url(host, port, derive_token(spec.secret_file)), flags
+
+
+def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
+    """Return the URL and the flags of `zkv-gateway`."""
+    url = gateway_url(host, port)
+    return url, [f"--manager={manager}", f"--bind={url.partition('//')[2]}"]
+
+
+class Service:
+    """The process `zkv-NAME` of a cluster, which serves on a socket that this object owns."""
+
+    def __init__(
+        self,
+        name: str,
+        listener: socket.socket,
+        describe: Callable[[str, int], tuple[str, Sequence[str]]],
+        *,
+        loop: Loop,
+        run_dir: RunDir,
+        announce: Callable[[str], None],
+    ) -> None:
+        """`describe(host, port)` returns the URL and the flags. It is called at each start, since they may change."""
+        self._name, self._listener, self._describe = name, listener, describe
+        self._loop, self._run_dir, self._announce = loop, run_dir, announce
+        self._backoff = Backoff(0.5, 30.0, 30.0)
+        self._child: Child | None = None
+        self._address = ""
+        self._start()
+
+    def status(self) -> dict[str, object]:
+        return {"address": self._address, "pid": self._child.pid if self._child and self._child.up else None}
+
+    def _start(self) -> None:
+        fd = self._listener.fileno()
+        self._backoff.record_start(time.monotonic())
+        try:
+            self._address, flags = self._describe(*self._listener.getsockname()[:2])
+            self._child = Child(
+                self._loop,
+                self._name,
+                python_command(f"zkv.cli.{self._name}", f"--listen-fd={fd}", *flags),
+                log=self._run_dir.log(self._name),
+                on_ready=lambda _: None,
+                on_exit=lambda child: self._restart_later(child.describe_exit()),
+                pass_fds=(fd,),
+                environment={"ZKV_RUN_DIR": str(self._run_dir.path)},
+            )
+        except (OSError, ValueError) as error:
+            self._restart_later(f"could not be started ({error})")
+
+    def _restart_later(self, why: str) -> None:
+        self._announce(f"zkv {self._name} {why}; restarting it")
+        self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
+
+    def close(self) -> None:
+        if self._child is not None:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                self._child.signal(number)
+                self._child.wait_for_death()
+        self._listener.close()
