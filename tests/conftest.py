@@ -50,6 +50,7 @@ EXTENDED = (
     "tests/process/client/test_tuple_keys.py",
     "tests/process/client/test_watch.py",
     "tests/process/dump/",
+    "tests/process/gateway/",
     "tests/process/integrations/",
     "tests/process/launcher/",
     "tests/process/runtime/",
@@ -67,6 +68,8 @@ EXTENDED = (
     "tests/unit/core/manager/shards/test_memory_pressure.py",
 )
 """Longer tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
+QUICK = ("tests/process/gateway/test_strings.py",)
+"""Files that stay in `make test`, although `EXTENDED` lists their folder."""
 FIRST = (
     "tests/docs/test_documentation.py",
     "tests/process/client/interruptions/",
@@ -129,7 +132,7 @@ def pytest_ignore_collect(collection_path, config):
     if not collection_path.match("test_*.py") or not collection_path.is_relative_to(config.rootpath):
         return None
     file = collection_path.relative_to(config.rootpath).as_posix()
-    possible = {"slow", "extended" if file.startswith(EXTENDED) else "default"}
+    possible = {"slow", "extended" if is_extended(file) else "default"}
     if any(test.startswith(f"{file}::") for test in EXTENDED):
         possible.add("extended")
     return possible.isdisjoint(selected_tiers()) or None
@@ -143,6 +146,10 @@ def pytest_collection_modifyitems(config, items):
     items[:] = sorted((item for item in items if tier_of(item) in tiers), key=rank_of)
 
 
+def is_extended(test):
+    return test.startswith(EXTENDED) and not test.startswith(QUICK)
+
+
 def rank_of(item):
     return next((rank for rank, path in enumerate(FIRST) if item.nodeid.startswith(path)), len(FIRST))
 
@@ -150,4 +157,4 @@ def rank_of(item):
 def tier_of(item):
     if item.get_closest_marker("slow"):
         return "slow"
-    return "extended" if item.nodeid.startswith(EXTENDED) else "default"
+    return "extended" if is_extended(item.nodeid) else "default"
