@@ -78,6 +78,7 @@ zkv-client flush key --yes --json
 zkv-bench --operations 20 --keys 10 --json
 zkv-manager --replicas 0
 zkv-node --name server9 --weight -1
+zkv-gateway --bind 6379
 zkv-launch status --json
 zkv-launch status --run-dir absent
 zkv-launch start --port 0
@@ -236,9 +237,9 @@ class Probe(ExitStack):
 
         # Long timeouts keep a busy machine from causing a failover, which would change the output.
         timing = {"suspect_ms": 10_000, "dead_ms": 20_000}
-        web = {"web": True} if "zkv-web" in self.commands else {}
+        services = {name: True for name in ("web", "gateway") if f"zkv-{name}" in self.commands}
         run_dir = Path("run").absolute()
-        self.cluster = self.enter_context(LocalCluster(2, 2, shards=8, run_dir=run_dir, **timing, **web))
+        self.cluster = self.enter_context(LocalCluster(2, 2, shards=8, run_dir=run_dir, **timing, **services))
         self.kv = self.enter_context(self.cluster.client())
         os.environ.update(ZKV_MANAGER=self.cluster.manager, ZKV_RUN_DIR=str(self.cluster.run_dir))
         return self

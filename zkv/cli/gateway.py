@@ -14,6 +14,7 @@ from zkv import __version__
 from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, resolve_location
 from zkv.cli.common.output import echo
+from zkv.core.locations import checked_namespace
 from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
 from zkv.runtime.signals import hangup_means_exit
@@ -82,8 +83,11 @@ def main(
 
     import asyncio
 
+    from zkv.gateway.accounts import namespace_of
+    from zkv.gateway.limits import DATABASES
     from zkv.gateway.server import Gateway
 
+    checked_namespace(namespace_of(checked_namespace(namespace), DATABASES - 1))
     with listen(host, port, "--bind") if listen_fd is None else socket.socket(fileno=listen_fd) as listener:
         gateway = Gateway(location.managers, host, port, namespace, orders_by_key=order == "key", listener=listener)
         url = gateway_url(host, listener.getsockname()[1])

@@ -79,6 +79,22 @@ def test_new(zkv_cluster, zkv_client, number):
     assert len(set(clusters(run))) == 2
 
 
+def test_gateway_runs_only_for_a_test_that_asks_for_its_url(run: pytest.Pytester) -> None:
+    text = """
+pytestmark = pytest.mark.zkv(nodes=1, client={"namespace": "redis"}, **STEADY)
+
+def test_with(zkv_gateway_url, zkv_client):
+    import redis
+    with redis.Redis.from_url(zkv_gateway_url, socket_timeout=60) as client:
+        client.set("key", "value")
+    assert zkv_client.get("key") == "value"
+
+def test_without(zkv_cluster):
+    assert zkv_cluster.gateway_url is None
+"""
+    passed(run, text, 2)
+
+
 def test_failed_test_reports_logs_and_leaves_no_process(run: pytest.Pytester) -> None:
     run.makepyfile(
         HELPERS

@@ -7,10 +7,12 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
 
 from tests.process.support import NO_FAILOVER, WAIT_S, as_flags, eventually, gone, invoke, run, succeed
+from tests.support.gateway import OK, RawClient
 from tests.support.wording import check_wording
 from zkv import Client, OutOfMemory, ShardUnavailable, TooLarge
 from zkv.cli.commands.start import start
@@ -101,6 +103,11 @@ def serves_page(*flags):
     return check
 
 
+def serves_redis_clients(cluster):
+    with RawClient(urlsplit(cluster.processes()["gateway"]["address"]).port) as ask:
+        return ask("SET", "key", "value") == OK
+
+
 def resets_lost_shards(cluster):
     """The nodes have a WAL, as they do by default."""
     shard_map = cluster.link.map()
@@ -154,6 +161,9 @@ ROWS = {
     "--web": serves_page(),
     "--allow-changes": serves_page("--allow-changes"),
     "--allow-faults": serves_page("--allow-faults"),
+    "--gateway": serves_redis_clients,
+    "--gateway-port 0": serves_redis_clients,
+    "--no-gateway --gateway-port 0": REFUSED,
     "--on ssh:{tmp}/no-such-file": REFUSED,
     "--python python3": REFUSED,
     "--state etcd://127.0.0.1:1/name": REFUSED,

@@ -141,6 +141,20 @@ def test_resume_keeps_autoscale_and_web_until_they_are_turned_off(tmp_path):
     assert (off["autoscale"], off["web"]) == (None, None)
 
 
+def test_resume_keeps_the_gateway_until_it_is_turned_off_but_not_its_port_in_a_copy(tmp_path):
+    data = str(store(tmp_path, gateway=True, gateway_port=7000))
+
+    def resumed(previous=None, **given):
+        fields = resume(Options(**given), previous or previous_cluster(data), data, 0).fields
+        spec = ClusterSpec(run_dir="/run", nodes=1, replicas=1, **fields)
+        return spec.gateway, spec.gateway_port
+
+    assert resumed() == resumed(gateway=True) == (True, 7000)
+    assert resumed(gateway_port=7001) == (True, 7001)
+    assert resumed(gateway=False) == (False, None)
+    assert resumed(previous_cluster(data) | {"is_copy": True}) == (True, 0)
+
+
 def test_resume_refuses_missing_shard_map_only_without_manager_state(tmp_path):
     data = store(tmp_path, shard_map=str(tmp_path / "gone.json"))
     with pytest.raises(SettingError, match="--no-shard-map"):

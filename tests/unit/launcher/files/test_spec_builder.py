@@ -23,6 +23,8 @@ SAME_OPTIONS = [
     ("--no-respawn --no-manager-restart", {"respawn": False, "manager_restart": False}),
     ("--autoscale 2:7 --autoscale-hold 1 --autoscale-cooldown 2", {"autoscale": Autoscale(2, 7, 1.0, 2.0)}),
     ("--no-autoscale --no-web --no-shard-map", {"autoscale": False, "web": False, "shard_map": False}),
+    ("--gateway", {"gateway": True}),
+    ("--no-gateway", {"gateway": False}),
     ("--durability disk", {"durability": "disk"}),
     ("--secure", {"secure": True}),
     ("--no-secure", {"secure": False}),
