@@ -115,9 +115,10 @@ lint: ruff ## Run ruff and mypy
 settings: $(STAMP) ## Write docs/reference/settings.md from the settings' definitions
 	@$(PY) docs/settings.py > docs/reference/settings.md
 
-reference: $(STAMP) ## Write docs/reference/api.md from the docstrings
+reference: $(STAMP) ## Write docs/reference/api.md, and the tables of the protocol and the gateway
 	@$(PY) docs/reference.py > docs/reference/api.md
 	@$(PY) docs/protocol_tables.py
+	@$(PY) docs/gateway_table.py
 
 site: $(VENV)/.docs ## Make the documentation's site from README.md, docs/, examples/ and results/: build/site/index.html
 	@rm -rf build/site

@@ -26,6 +26,7 @@ NAVIGATION: Final = {
             "docs/guide/recipes",
             "docs/guide/celery",
             "docs/guide/web-servers",
+            "docs/guide/gateway",
             "docs/guide/testing",
             "docs/guide/commands",
             "docs/guide/import-export",

@@ -53,7 +53,7 @@ from zkv.client.scan import ScanOperations
 HEAD: Final = """\
 # Python reference
 
-<!-- Made by `python docs/reference.py > docs/reference/api.md` (`make reference`); do not edit. -->
+<!-- Made by `make reference`; do not edit. -->
 
 This page summarizes the public names of `zkv`; [the client guide](../guide/client.md) introduces them. `help()`, as in
 `help(zkv.Client.put)`, shows the full description of each, with the types of the arguments, the errors and examples.
@@ -91,8 +91,17 @@ LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
 TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's, without the keyword-only arguments."
 
 COLLECTIONS: Final = "`Hash`, `Deque`, `Set`, `SortedSet` and `Stream` have these methods, in addition to their own:"
+AS_IN_PYTHON: Final = "A method without a description works as in Python's own types, and `contains` as `in`."
 
 IN_EVERY_COLLECTION: Final = ["length", "clear"]
+
+LIKE_BUILT_IN: Final = {
+    Hash: ("get", "contains", "setdefault", "pop", "popitem"),
+    Deque: ("index", "count", "remove"),
+    Set: ("remove", "contains", "copy"),
+    SortedSet: ("contains",),
+}
+"""The methods that do what Python's own types do. The page lists them without a description."""
 
 TRANSACTION_QUEUE: Final = """\
 `put`, `put_many`, `add`, `get`, `cancel` and `done` take the same arguments as those of [`WorkQueue`](#workqueue).
@@ -104,8 +113,8 @@ The arguments work like the [flags of `zkv start`](settings.md), but the default
 in memory only unless `data_dir` is given. `settings` are cluster settings by name, such as `shards=64` or
 `eviction="lru"`.
 
-The attribute `manager` is the manager's endpoint, which stays the same after a restart. For the pytest fixtures, see
-[the testing guide](../guide/testing.md).
+The attribute `manager` is the manager's endpoint, which stays the same after a restart, and `gateway_url` that of the
+gateway. For the pytest fixtures, see [the testing guide](../guide/testing.md).
 """
 
 OPTIONS: Final = """\
@@ -166,7 +175,7 @@ def to_markdown() -> str:
                 [name for name in _public(Transaction) if name not in (*vars(BlockingCollections), *LIKE_CLIENT)],
             ),
         ],
-        "Collections": ["## Collections", COLLECTIONS, *_methods(Hash, IN_EVERY_COLLECTION)],
+        "Collections": ["## Collections", COLLECTIONS, *_methods(Hash, IN_EVERY_COLLECTION), AS_IN_PYTHON],
         **{cls.__name__: _collection(cls) for cls in (Hash, Deque, Set, SortedSet, Stream)},
         **{
             cls.__name__: [*_class(cls, _summary(cls), signature=False), *_methods(cls, _public(cls))]
@@ -270,8 +279,10 @@ def _methods(cls: type, names: list[str], shared: Collection[str] = ()) -> Secti
         if isinstance(thing, property):
             signature = f"{name}: {thing.fget.__annotations__['return']}"
         else:
-            signature = f"{_signature(name, inspect.signature(thing), shared)} -> {_result_type(cls, name)}"
-        items.append(f"- `{signature}`\\\n  {' '.join(_doc(thing)[0].split())}")
+            signature = _signature(name, inspect.signature(thing), shared)
+            signature += "" if (result := _result_type(cls, name)) in ("None", "Any") else f" -> {result}"
+        about = "" if name in LIKE_BUILT_IN.get(cls, ()) else f": {' '.join(_doc(thing)[0].split())}"
+        items.append(f"- `{signature}`{about}")
     return ["\n".join(items)]
 
 

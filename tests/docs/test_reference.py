@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import zkv
-from docs import reference, settings
+from docs import gateway_table, reference, settings
 from zkv.cli.commands.start import start
 from zkv.cli.common import options
 
@@ -25,6 +25,11 @@ def test_page_is_current_and_short(name, generator, limit):
     text = generator.to_markdown()
     assert (PAGES / name).read_text(encoding="utf-8") == text, "run `make reference settings`"
     assert len(text.encode()) <= limit
+
+
+def test_table_of_gateway_commands_is_current():
+    page = gateway_table.PAGE.read_text(encoding="utf-8")
+    assert page == gateway_table.updated(page), "run `make reference`"
 
 
 def test_every_exported_name_is_described():
@@ -75,4 +80,5 @@ def test_methods_take_the_arguments_that_their_section_names_once():
     one_key, many_keys = (re.findall(r"(?m)^- `(\w+)", part) for part in section_of("Client").split("\n### ")[1:3])
     parameters = {name: inspect.signature(getattr(zkv.Client, name)).parameters for name in one_key + many_keys}
     assert all("timeout_s" in names for names in parameters.values())
-    assert [name for name in one_key if "ack" not in parameters[name]] == ["get", "entry", "exists", "kind", "ttl"]
+    reads = ["get", "entry", "exists", "version", "kind", "ttl"]
+    assert [name for name in one_key if "ack" not in parameters[name]] == reads

@@ -19,7 +19,7 @@ def string_literals():
 
 def test_quoted_messages_occur_in_the_source():
     page = (ROOT / "docs/operating/troubleshooting.md").read_text(encoding="utf-8")
-    first_cells = re.findall(r"(?m)^\| (`.*?`) \|", page)
+    first_cells = re.findall(r"(?m)^\|(`.*?`)\|", page)
     messages = [message for cell in first_cells for message in re.findall(r"`(.*?)`", cell)]
     assert len(messages) > 30
     source = string_literals()
