@@ -8,6 +8,7 @@ session     one client's state, and the order in which its commands are executed
 accounts    the clients of the cluster, by credential and database
 table       the table of commands
 commands/   their functions, each of which turns arguments into a plan
+lua/        runs scripts in child processes
 plans       what a command does, independent of whether it runs alone, in a batch or in a transaction
 database    executes plans
 data        converts between the bytes of Redis and the values of zkv

@@ -29,3 +29,24 @@ QUEUED_BYTES: Final = 16 * MIB
 """The commands between MULTI and EXEC. The limits of a transaction are lower, but are checked only by EXEC."""
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 """What an argument costs in memory, besides its bytes."""
+SCRIPT_S: Final = 1.0
+"""The processor time for one run of a script, without the commands that it calls."""
+SCRIPT_MEMORY_BYTES: Final = 64 * MIB
+SCRIPT_BYTES: Final = 512 * KIB
+"""The source of a script."""
+SCRIPT_MESSAGE_BYTES: Final = 16 * MIB
+"""The reply of a script, and each command that it calls."""
+SCRIPT_REPLY_DEPTH: Final = 100
+SCRIPT_LOG_LINES: Final = 100
+SCRIPT_LOG_BYTES: Final = 1 * KIB
+"""What one run of a script may log, and the length of each line."""
+SCRIPT_PROCESSES: Final = 8
+PROCESSES_FOR_ONE_SCRIPT: Final = 6
+SCRIPTS_IN_EXISTS: Final = 1000
+SCRIPT_TRUST_S: Final = 1.0
+"""How long a gateway runs a script without checking that it is still stored."""
+CACHED_SCRIPTS_BYTES: Final = 32 * MIB
+COMPILED_SCRIPTS_BYTES: Final = 2 * MIB
+"""The sources that a gateway keeps, and those that each of its children keeps compiled."""
+SCRIPT_OVERHEAD_BYTES: Final = 1 * KIB
+"""What a script costs in those caches, besides its source."""

@@ -9,6 +9,8 @@ from itertools import count
 from typing import Any, Self
 
 from zkv.gateway.accounts import Account
+from zkv.gateway.lua.pool import Pool
+from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
 
@@ -33,6 +35,7 @@ class Gateway:
         self.host, self.port, self.orders_by_key = host, port, orders_by_key
         self.anonymous: Account | None = Account(manager, namespace, None)
         self.connections: set[Connection] = set()
+        self.scripts, self.interpreters = ScriptStore(), Pool()
         self._numbers = count(1)
         self._listener = listener
         """A socket that is already bound to `host` and `port`."""

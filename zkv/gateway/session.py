@@ -14,6 +14,8 @@ from zkv.gateway.accounts import Account
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, is_final
 from zkv.gateway.failures import reply_to
+from zkv.gateway.lua.pool import Pool
+from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
 from zkv.gateway.replies import CommandError, Reply, Status
 from zkv.gateway.requests import Request
@@ -42,6 +44,8 @@ class Host(Protocol):
     """What a session needs of its gateway."""
 
     orders_by_key: bool
+    scripts: ScriptStore
+    interpreters: Pool
     anonymous: Account | None
     """The account of a connection that has not authenticated, if the cluster has no secret."""
 

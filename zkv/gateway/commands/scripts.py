@@ -1,1 +1,190 @@
-"""The commands of the group scripts."""
+"""EVAL and SCRIPT. A script is part of a transaction, and so is every command that it calls."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from zkv import AsyncClient, AsyncTransaction
+from zkv.gateway import limits, table
+from zkv.gateway.data import all_stored, integer
+from zkv.gateway.database import execute_inside
+from zkv.gateway.failures import quoted
+from zkv.gateway.lua.store import digest_of
+from zkv.gateway.lua.values import to_lua
+from zkv.gateway.plans import Action, Plan, Steps
+from zkv.gateway.replies import OK, CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, command
+
+_LOG: Final = logging.getLogger("zkv.gateway.scripts")
+_LOG_LEVELS: Final = logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING
+_DIGEST: Final = re.compile(rb"[0-9a-f]{40}")
+_FLAGS: Final = frozenset((b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"))
+_NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
+
+
+@command("eval", "write", "noscript", keys=NO_KEYS)
+def evaluate(session: Session, source: bytes, key_count: bytes, *rest: bytes) -> Plan:
+    return _plan(session, digest_of(source), source, key_count, rest, may_write=True)
+
+
+@command("eval_ro", "noscript", keys=NO_KEYS)
+def evaluate_read_only(session: Session, source: bytes, key_count: bytes, *rest: bytes) -> Plan:
+    return _plan(session, digest_of(source), source, key_count, rest, may_write=False)
+
+
+@command("evalsha", "write", "noscript", keys=NO_KEYS)
+def evaluate_stored(session: Session, digest: bytes, key_count: bytes, *rest: bytes) -> Plan:
+    return _plan(session, digest.lower(), None, key_count, rest, may_write=True)
+
+
+@command("evalsha_ro", "noscript", keys=NO_KEYS)
+def evaluate_stored_read_only(session: Session, digest: bytes, key_count: bytes, *rest: bytes) -> Plan:
+    return _plan(session, digest.lower(), None, key_count, rest, may_write=False)
+
+
+@command("script|load", "noscript", keys=NO_KEYS)
+def load(session: Session, source: bytes) -> Plan:
+    return _repeatable(lambda: _load(session, source))
+
+
+@command("script|exists", "noscript", keys=NO_KEYS)
+def exists(session: Session, digest: bytes, *digests: bytes) -> Plan:
+    if len(digests) >= limits.SCRIPTS_IN_EXISTS:
+        raise CommandError(f"ERR SCRIPT EXISTS accepts at most {limits.SCRIPTS_IN_EXISTS:,} hashes")
+
+    async def run() -> Reply:
+        return [int(await _find(session, name.lower(), trusts_cache=False) is not None) for name in (digest, *digests)]
+
+    return _repeatable(run)
+
+
+@command("script|flush", "write", "noscript", "no_multi", keys=NO_KEYS)
+def flush(session: Session, *options: bytes) -> Plan:
+    if [option.lower() for option in options] not in ([], [b"sync"], [b"async"]):
+        raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+
+    async def run() -> Reply:
+        await session.host.scripts.flush(_home(session))
+        return OK
+
+    return Action(run)
+
+
+def _repeatable(run: Callable[[], Awaitable[Reply]]) -> Action:
+    """Return an action that keeps its place among the commands of an EXEC, without being part of the transaction."""
+    return Action(run, Steps((), lambda _: run()))
+
+
+def _home(session: Session) -> AsyncClient:
+    assert session.account is not None
+    return session.account.database(0).client
+
+
+async def _find(session: Session, digest: bytes, *, trusts_cache: bool) -> bytes | None:
+    if not _DIGEST.fullmatch(digest):
+        return None
+    return await session.host.scripts.find(_home(session), digest, trusts_cache=trusts_cache)
+
+
+async def _load(session: Session, source: bytes) -> bytes:
+    if len(source) > limits.SCRIPT_BYTES:
+        raise CommandError(f"ERR a script may have at most {limits.SCRIPT_BYTES:,} bytes")
+    async with session.host.interpreters.lend(digest := digest_of(source), _parse(source)[0]):
+        pass  # only a script that compiles is stored
+    await session.host.scripts.add(_home(session), digest, source)
+    return digest
+
+
+def _parse(source: bytes) -> tuple[bytes, set[bytes] | None]:
+    """Return the code of a script, and the flags in its first line if that begins with `#!`."""
+    if not source.startswith(b"#!"):
+        return source, None
+    line, newline, code = source.partition(b"\n")
+    if not newline:
+        raise CommandError("ERR Invalid script shebang")
+    engine, *options = line.split()
+    if engine != b"#!lua":
+        raise CommandError(f"ERR Unexpected engine in script shebang: {quoted(engine)}")
+    flags: set[bytes] = set()
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise CommandError(f"ERR Unknown lua shebang option: {quoted(option)}")
+        flags.update(filter(None, option.removeprefix(b"flags=").split(b",")))
+    if unknown := flags - _FLAGS:
+        raise CommandError(f"ERR Unexpected flag in script shebang: {quoted(min(unknown))}")
+    return newline + code, flags
+
+
+def _plan(
+    session: Session, digest: bytes, given: bytes | None, key_count: bytes, rest: Sequence[bytes], *, may_write: bool
+) -> Plan:
+    if len(digest) != len(digest_of(b"")):
+        raise CommandError(_NO_SCRIPT)
+    if (count := integer(key_count)) > len(rest):
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        if given is not None and not session.host.scripts.is_recent(digest):
+            await _load(session, given)
+        if (source := await _find(session, digest, trusts_cache=True) if given is None else given) is None:
+            raise CommandError(_NO_SCRIPT)
+        code, flags = _parse(source)
+        if flags is not None and b"no-writes" not in flags and not may_write:
+            raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
+        run = _Run(session, tx, may_write and b"no-writes" not in (flags or ()))
+        async with session.host.interpreters.lend(digest, code) as interpreter:
+            return await interpreter.run(digest, rest[:count], rest[count:], run.serve)
+
+    return Steps(all_stored(rest[:count]), procedure)
+
+
+class _Run:
+    """Answers the requests of one run of a script. A failure of the transaction passes through, and ends the script."""
+
+    def __init__(self, session: Session, tx: AsyncTransaction, may_write: bool) -> None:
+        self._session, self._tx, self._may_write = session, tx, may_write
+        self._logged = 0
+
+    async def serve(self, kind: bytes, number: int, *words: bytes) -> Any:
+        """`number` is the level of a line for the log, or the version of RESP for a command."""
+        if kind == b"log":
+            self._logged += 1
+            if self._logged <= limits.SCRIPT_LOG_LINES:
+                text = words[0][: limits.SCRIPT_LOG_BYTES].decode(errors="replace")
+                _LOG.log(_LOG_LEVELS[number], "a script says %r", text)
+            return None
+        try:
+            plan = self._plan_of(words)
+        except CommandError as error:
+            return to_lua(error, number)
+        return to_lua(await execute_inside(plan, self._tx), number)
+
+    def _plan_of(self, request: Sequence[bytes]) -> Plan:
+        try:
+            found = table.find(request)
+        except CommandError as error:
+            raise _as_from_script(error, request) from None
+        if "noscript" not in found.flags:
+            if "write" in found.flags and not self._may_write:
+                raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+            if type(plan := found.plan(self._session, request)) is not Action:
+                return plan
+            if plan.inside is not None:
+                return plan.inside
+        raise CommandError(f"ERR This Redis command is not allowed from script: '{found.name}'")
+
+
+def _as_from_script(error: CommandError, request: Sequence[bytes]) -> CommandError:
+    """Return what a script is told about a request that `table.find` has refused."""
+    if str(error).startswith("ERR unknown"):
+        return CommandError(f"ERR Unknown Redis command called from script: {str(error).removeprefix('ERR ')}")
+    found = table.COMMANDS.get(request[0].lower())
+    if found is not None and found.least != found.most and len(request) > found.least:
+        return error  # in Redis, the command itself refuses too many optional arguments
+    return CommandError("ERR Wrong number of args calling Redis command from script")

@@ -1,0 +1,180 @@
+"""The child processes that run scripts. They are started when they are needed, and are killed after any failure."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import msgpack
+
+from zkv.core.limits import MIB
+from zkv.errors import TimedOut, ZkvError
+from zkv.gateway import limits
+from zkv.gateway.lua import child
+from zkv.gateway.lua.values import from_lua
+from zkv.gateway.replies import CommandError, Reply
+from zkv.runtime.clock import now_s
+
+_INHERITED: Final = "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"
+"""The variables that Python may need in order to start. A child gets no others, because they may hold secrets."""
+
+
+class ScriptStopped(ZkvError):
+    """A script could not finish. Unlike an error of the script, this ends its transaction without a commit."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"the script was stopped, and nothing was written: {reason}", outcome_unknown=False)
+
+
+def _start_child(connection: socket.socket) -> subprocess.Popen[bytes]:
+    if (lupa := find_spec("lupa")) is None or lupa.origin is None:
+        raise CommandError("ERR scripts need the package lupa: install zkv[gateway] where the gateway runs")
+    arguments = [child.__file__, str(Path(lupa.origin).parents[1]), str(limits.SCRIPT_MEMORY_BYTES)]
+    return subprocess.Popen(
+        [sys.executable, "-I", "-S", *arguments],
+        stdin=connection,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        env={name: os.environ[name] for name in _INHERITED if name in os.environ},
+        start_new_session=True,  # Ctrl-C is for the gateway, which lets running scripts finish
+    )
+
+
+class Interpreter:
+    """One child."""
+
+    def __init__(
+        self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.process, self._reader, self._writer = process, reader, writer
+        self._compiled: set[bytes] = set()
+        self._compiled_bytes = 0
+        self.until_s = 0.0
+        self.is_busy = False
+        """Whether it is in the middle of a request, so that it cannot accept another."""
+
+    @classmethod
+    async def start(cls) -> Interpreter:
+        """Start a child."""
+        ours, theirs = socket.socketpair()
+        with theirs:
+            reader, writer = await asyncio.open_connection(sock=ours)
+            try:
+                return cls(_start_child(theirs), reader, writer)
+            except BaseException:
+                writer.close()
+                raise
+
+    async def compile(self, digest: bytes, code: bytes) -> None:
+        """Compile a script unless the child still has it. Raises CommandError if it is not valid."""
+        if digest in self._compiled:
+            return
+        size = len(code) + limits.SCRIPT_OVERHEAD_BYTES
+        if is_full := self._compiled_bytes + size > limits.COMPILED_SCRIPTS_BYTES:
+            self._compiled, self._compiled_bytes = set(), 0
+        _, problem = await self._exchange(["compile", digest, code, is_full], limits.SCRIPT_S)
+        if problem:
+            raise from_lua(problem)
+        self._compiled.add(digest)
+        self._compiled_bytes += size
+
+    async def run(
+        self, digest: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], serve: Callable[..., Awaitable[Any]]
+    ) -> Reply:
+        """Run a script that has been compiled, and return its reply. `serve` answers its requests."""
+        start = ["run", digest, keys, arguments, random.getrandbits(31), limits.SCRIPT_REPLY_DEPTH]
+        message = await self._exchange(start, limits.SCRIPT_S)
+        while self.is_busy:
+            message = await self._exchange(await serve(*message))
+        return from_lua(message[1])
+
+    def kill(self) -> int:
+        """End the child, and return its exit status."""
+        self.process.kill()
+        self._writer.transport.abort()
+        return self.process.wait()
+
+    async def _exchange(self, message: Any, limit_s: float = 0.0) -> list[Any]:
+        data = msgpack.packb(message, use_bin_type=False)
+        self.is_busy = True
+        try:
+            async with asyncio.timeout(self.until_s - now_s()):
+                self._writer.write(child.HEADER.pack(len(data), limit_s) + data)
+                length, _ = child.HEADER.unpack(await self._reader.readexactly(child.HEADER.size))
+                if length > limits.SCRIPT_MESSAGE_BYTES:
+                    size = f"{limits.SCRIPT_MESSAGE_BYTES // MIB} MiB"
+                    raise ScriptStopped(f"its reply or one of its commands is larger than {size}")
+                answer: list[Any] = msgpack.unpackb(await self._reader.readexactly(length), raw=True)
+        except TimeoutError:
+            raise ScriptStopped(f"it did not finish within {limits.DEADLINE_S:g} s") from None
+        except (EOFError, OSError):
+            raise ScriptStopped(_reason_for(self.kill())) from None
+        self.is_busy = answer[0] != b"done"
+        return answer
+
+
+def _reason_for(status: int) -> str:
+    if status == -child.OUT_OF_TIME:
+        return f"it used more than {limits.SCRIPT_S:g} s of processor time"
+    if status == child.OUT_OF_MEMORY:
+        return f"it used more than {limits.SCRIPT_MEMORY_BYTES // MIB} MiB of memory"
+    return f"its process ended with status {status}"
+
+
+class Pool:
+    """The children of one gateway."""
+
+    def __init__(self) -> None:
+        self.idle: list[Interpreter] = []
+        self._places = asyncio.Semaphore(limits.SCRIPT_PROCESSES)
+        self._shares: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()
+        """The places that each script may take, so that a slow one leaves some to the others."""
+
+    @asynccontextmanager
+    async def lend(self, digest: bytes, code: bytes) -> AsyncIterator[Interpreter]:
+        """Yield a child that has compiled a script."""
+        until_s = now_s() + limits.DEADLINE_S
+        share = self._shares.setdefault(digest, asyncio.Semaphore(limits.PROCESSES_FOR_ONE_SCRIPT))
+        async with AsyncExitStack() as stack:
+            try:
+                async with asyncio.timeout(limits.DEADLINE_S):
+                    await stack.enter_async_context(share)
+                    await stack.enter_async_context(self._places)
+            except TimeoutError:
+                raise TimedOut("other scripts kept all interpreters busy", outcome_unknown=False) from None
+            interpreter = await self._take()
+            stack.callback(self._take_back, interpreter)
+            interpreter.until_s = until_s
+            await interpreter.compile(digest, code)
+            yield interpreter
+
+    def close(self) -> None:
+        """End the children. No script may be running."""
+        while self.idle:
+            self.idle.pop().kill()
+
+    async def _take(self) -> Interpreter:
+        while self.idle:
+            if (interpreter := self.idle.pop()).process.poll() is None:
+                return interpreter
+            interpreter.kill()
+        try:
+            return await Interpreter.start()
+        except OSError as error:
+            raise ScriptStopped(f"no process could be started for it ({error.strerror})") from None
+
+    def _take_back(self, interpreter: Interpreter) -> None:
+        if interpreter.is_busy:
+            interpreter.kill()
+        else:
+            self.idle.append(interpreter)

@@ -1,0 +1,97 @@
+"""The sources of scripts. They are stored in the cluster by their hash, so that EVALSHA works on every gateway.
+
+A gateway trusts its cache for `limits.SCRIPT_TRUST_S`. For that long, it may still run a script that SCRIPT FLUSH has
+removed through another gateway. It never runs the wrong one, because the hash determines the source.
+
+A script that its user may not store, or for which the cluster has no room, is known only to this gateway.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from contextlib import suppress
+from hashlib import sha1
+from typing import Final, NamedTuple
+
+from zkv import AsyncClient
+from zkv.errors import AccessDenied, OutOfMemory
+from zkv.gateway import limits
+from zkv.runtime.clock import now_s
+
+PARTITION: Final = "zkv:gateway:scripts"
+_PAGE: Final = 256
+
+
+def digest_of(source: bytes) -> bytes:
+    """Return the name of a script."""
+    return sha1(source, usedforsecurity=False).hexdigest().encode()
+
+
+class _Cached(NamedTuple):
+    source: bytes
+    is_stored: bool
+    trusted_until_s: float
+
+
+class ScriptStore:
+    """The scripts of one gateway, which all users share as in Redis. The methods take a client of database 0."""
+
+    def __init__(self) -> None:
+        self._cache: OrderedDict[bytes, _Cached] = OrderedDict()
+        self._cached_bytes = 0
+
+    def is_recent(self, digest: bytes) -> bool:
+        """Return whether a script was added or found a moment ago."""
+        return digest in self._cache and now_s() < self._cache[digest].trusted_until_s
+
+    async def add(self, kv: AsyncClient, digest: bytes, source: bytes) -> None:
+        """Store a script."""
+        is_stored = False
+        with suppress(AccessDenied, OutOfMemory):
+            is_stored = await self._read(kv, digest) is not None
+            if not is_stored:
+                await kv.put((PARTITION, digest.decode()), source)
+                is_stored = True
+        self._remember(digest, source, is_stored)
+
+    async def find(self, kv: AsyncClient, digest: bytes, *, trusts_cache: bool) -> bytes | None:
+        """Return the source of a script, or None."""
+        cached = self._cache.get(digest)
+        if cached is not None and (not cached.is_stored or (trusts_cache and self.is_recent(digest))):
+            self._cache.move_to_end(digest)
+            return cached.source
+        try:
+            source = await self._read(kv, digest)
+        except AccessDenied:
+            return None if cached is None else cached.source
+        if source is None:
+            self._forget(digest)
+        else:
+            self._remember(digest, source, True)
+        return source
+
+    async def flush(self, kv: AsyncClient) -> None:
+        """Remove all scripts. Those that are added meanwhile may remain."""
+        while True:
+            entries = await kv.range((PARTITION,), limit=_PAGE)
+            await kv.mdelete([entry.key for entry in entries])
+            if len(entries) < _PAGE:
+                break
+        self._cache.clear()
+        self._cached_bytes = 0
+
+    async def _read(self, kv: AsyncClient, digest: bytes) -> bytes | None:
+        source = await kv.get((PARTITION, digest.decode()))
+        # Otherwise, whoever may write this key could have code run with the rights of another user.
+        return source if type(source) is bytes and digest_of(source) == digest else None
+
+    def _remember(self, digest: bytes, source: bytes, is_stored: bool) -> None:
+        self._forget(digest)
+        self._cache[digest] = _Cached(source, is_stored, now_s() + limits.SCRIPT_TRUST_S)
+        self._cached_bytes += len(source) + limits.SCRIPT_OVERHEAD_BYTES
+        while self._cached_bytes > limits.CACHED_SCRIPTS_BYTES:
+            self._forget(next(iter(self._cache)))
+
+    def _forget(self, digest: bytes) -> None:
+        if (cached := self._cache.pop(digest, None)) is not None:
+            self._cached_bytes -= len(cached.source) + limits.SCRIPT_OVERHEAD_BYTES
