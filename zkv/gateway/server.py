@@ -9,10 +9,10 @@ from itertools import count
 from typing import Any, Self
 
 from zkv.gateway.accounts import Account
-from zkv.gateway.lua.pool import Pool
-from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
+from zkv.gateway.lua.pool import Pool
+from zkv.gateway.lua.store import ScriptStore
 
 for _module in MODULES:
     importlib.import_module(f"zkv.gateway.commands.{_module}")
@@ -55,5 +55,6 @@ class Gateway:
         for connection in connections:
             connection.close()
         await asyncio.gather(*(connection.task for connection in connections))
+        self.interpreters.close()
         if self.anonymous is not None:
             await self.anonymous.close()

@@ -98,16 +98,16 @@ class Session:
     async def execute(self, plan: Plan) -> Reply:
         """Execute one plan outside a transaction, and return its reply."""
         kind = type(plan)
-        if kind is Call or kind is Calls or kind is Steps:
-            self.after_commit.clear()
-            reply = await self.database.execute(plan)
-            if self.after_commit:
-                await self.finish_commit()
-            return reply
-        if kind is not Action:
+        if kind is Call or kind is Calls:
+            return await self.database.execute(plan)
+        if kind is not Action and kind is not Steps:
             return plan
         try:
-            return await plan.run()
+            if kind is Action:
+                return await plan.run()
+            (reply,) = await self.database.execute_atomically([plan], on_run=self.after_commit.clear)
+            await self.finish_commit()
+            return reply
         except CommandError as error:
             return error
         except ZkvError as error:

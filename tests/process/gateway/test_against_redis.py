@@ -6,6 +6,7 @@ ZKVTEST_SEEDS sets the number of seeds.
 import os
 import random
 
+import msgpack
 import pytest
 
 from tests.process.gateway.grammar import GROUPS, normalized, random_request
@@ -37,7 +38,18 @@ def in_multi(client, requests):
     return (replies, queued) if isinstance(replies, list) else ([], [*queued, replies])
 
 
-MODES = [one_by_one, in_pipeline, in_multi]
+SCRIPT = """
+local replies = {}
+for index, request in ipairs(cmsgpack.unpack(ARGV[1])) do replies[index] = redis.pcall(unpack(request)) end
+return replies
+"""
+
+
+def in_script(client, requests):
+    return client("eval", SCRIPT, 0, msgpack.packb(requests, use_bin_type=False)), []
+
+
+MODES = [one_by_one, in_pipeline, in_multi, in_script]
 
 
 def outcome(client, mode, requests):

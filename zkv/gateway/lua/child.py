@@ -23,7 +23,7 @@ _SOCKET: Final = 0
 
 
 def _source_of(name: str) -> bytes:
-    with open(os.path.join(os.path.dirname(__file__), f"{name}.lua"), "rb") as file:  # noqa: PTH118, PTH120, PTH123
+    with open(os.path.join(os.path.dirname(__file__), f"{name}.lua"), "rb") as file:
         return file.read()
 
 
