@@ -1,8 +1,11 @@
 """Scripts: their results beside those of Redis, their transactions, their storage, and their guards."""
 
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
-from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
+from tests.support.gateway import OK, WAIT_S, RawClient, Typed, error_of, gateway_in_thread
 from zkv.gateway import limits
 from zkv.gateway.lua import pool
 from zkv.gateway.lua.store import PARTITION, digest_of
@@ -112,3 +115,24 @@ def test_script_reaches_nothing_outside_and_leaves_nothing_behind(ask):
 def test_missing_lupa_is_named(ask, monkeypatch):
     monkeypatch.setattr(pool, "find_spec", lambda name: None)
     assert "zkv[gateway]" in error_of(ask("eval", "return 1", 0))
+
+
+def test_scripts_of_two_gateways_lose_no_update(gateway, kv, cluster, namespace):
+    source = "local n = (redis.call('get', 'n') or 0) + 1 redis.call('set', 'n', n) return n"
+
+    def count(port):
+        with RawClient(port) as client:
+            return [client("eval", source, 0) for _ in range(10)]
+
+    with gateway_in_thread(cluster.manager, namespace=namespace) as second, ThreadPoolExecutor(4) as threads:
+        results = [number for numbers in threads.map(count, [gateway.port, second.port] * 2) for number in numbers]
+    assert sorted(results) == list(range(1, 41))
+
+
+def test_child_ends_when_its_socket_closes(gateway, ask):
+    """That is all that a gateway does for it if the gateway is killed."""
+    assert ask("eval", "return 1", 0) == 1
+    (interpreter,) = gateway.interpreters.idle
+    interpreter._writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
+    assert interpreter.process.wait(WAIT_S) == 0
+    assert ask("eval", "return 2", 0) == 2

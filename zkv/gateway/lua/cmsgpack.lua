@@ -123,7 +123,8 @@ end
 
 -- Returns the offset of the rest, or -1, followed by the values.
 local function unpack_some(name, text, limit, offset)
-  text, limit, offset = support.text(text, 1, name), support.number(limit, 2, name), support.number(offset or 0, 3, name)
+  text = support.text(text, 1, name)
+  limit, offset = support.number(limit, 2, name), support.number(offset or 0, 3, name)
   if not (offset >= 0 and limit >= 0) then
     fail("Invalid request to unpack with offset of %d and limit of %d.", offset, #text)
   end

@@ -42,7 +42,7 @@ def _start_child(connection: socket.socket) -> subprocess.Popen[bytes]:
     arguments = [child.__file__, str(Path(lupa.origin).parents[1]), str(limits.SCRIPT_MEMORY_BYTES)]
     return subprocess.Popen(
         [sys.executable, "-I", "-S", *arguments],
-        stdin=connection,
+        stdin=connection.fileno(),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         env={name: os.environ[name] for name in _INHERITED if name in os.environ},

@@ -136,7 +136,9 @@ end
 function struct.size(layout)
   local length = 0
   for letter, size, alignment in fields(layout, "size") do
-    if size == 0 then fail("bad argument #1 to 'size' (option '%s' has no fixed size)", letter == "s" and "s" or "c0") end
+    if size == 0 then
+      fail("bad argument #1 to 'size' (option '%s' has no fixed size)", letter == "s" and "s" or "c0")
+    end
     length = length + -length % alignment + size
   end
   return length
