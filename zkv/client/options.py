@@ -298,6 +298,8 @@ def _encoding(raw: bool, codec: Codec | None) -> Encoding:
         return RAW if raw else TYPED
     if raw:
         raise UsageError("cannot combine raw=True and codec: a raw client stores bytes without encoding them")
+    if isinstance(codec, Encoding):  # the gateway's, which also handles values that cannot be decoded
+        return codec
     if isinstance(codec, type) or not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
         raise UsageError(
             "codec must be an object with the methods encode(value) -> bytes and decode(data) -> value, such as "

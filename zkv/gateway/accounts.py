@@ -8,6 +8,7 @@ from __future__ import annotations
 from zkv import AsyncClient, SecretText
 from zkv.gateway import limits
 from zkv.gateway.database import Database
+from zkv.values.opaque import KEEPING_OPAQUE
 
 
 def namespace_of(base: str, number: int) -> str:
@@ -26,7 +27,9 @@ class Account:
         """Return a database. Number 0 also holds the gateway's own data, under tuple keys, which Redis cannot name."""
         if number not in self._databases:
             namespace = namespace_of(self._namespace, number)
-            client = AsyncClient(self._manager, limits.DEADLINE_S, namespace=namespace, secret=self.secret or "")
+            client = AsyncClient(
+                self._manager, limits.DEADLINE_S, codec=KEEPING_OPAQUE, namespace=namespace, secret=self.secret or ""
+            )
             self._databases[number] = Database(client)
         return self._databases[number]
 

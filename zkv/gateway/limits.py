@@ -50,3 +50,7 @@ COMPILED_SCRIPTS_BYTES: Final = 2 * MIB
 """The sources that a gateway keeps, and those that each of its children keeps compiled."""
 SCRIPT_OVERHEAD_BYTES: Final = 1 * KIB
 """What a script costs in those caches, besides its source."""
+BLOCKING_KEYS: Final = 1024
+"""The keys on which one command waits."""
+TRIMMED_ENTRIES: Final = 1024
+"""What XADD or XTRIM removes at most with `~` and without LIMIT."""

@@ -73,6 +73,8 @@ class Session:
         self.watched: dict[tuple[int, Name], int] = {}
         """(database, key) -> the version that WATCH has seen."""
         self.subscriptions = 0
+        self.is_blocked = False
+        """Whether a command is waiting for an item or an entry."""
         self.after_commit: list[Callable[[], Awaitable[object]]] = []
         """What the current run of a transaction wants to do once it has committed."""
 

@@ -10,6 +10,7 @@ MODULES: Final = (
     "sets",
     "sorted_sets",
     "streams",
+    "blocking",
     "scans",
     "pubsub",
     "transactions",

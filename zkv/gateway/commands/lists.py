@@ -1,1 +1,234 @@
-"""The commands of the group lists."""
+"""The commands on lists, which are zkv's deques. Those that wait are in `blocking`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from zkv import AsyncTransaction
+from zkv.core.protocol.collections import MAX_ITEMS
+from zkv.gateway.commands.pops import ListPop, first_of, items, keys_and_count
+from zkv.gateway.data import Name, all_stored, integer, stored
+from zkv.gateway.failures import SYNTAX, wrong_arity
+from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.replies import NULL_ARRAY, OK, CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, TWO_KEYS, command
+
+
+def is_first_of(word: bytes, first: bytes = b"left", second: bytes = b"right") -> bool:
+    """Return whether an argument is the first of two keywords. Raises CommandError if it is neither."""
+    if word.lower() not in (first, second):
+        raise CommandError(SYNTAX)
+    return word.lower() == first
+
+
+def _natural(text: bytes, error: str) -> int:
+    if (number := integer(text, error)) < 0:
+        raise CommandError(error)
+    return number
+
+
+def _slice(first: int, last: int) -> slice:
+    return slice(first, last + 1 or None)
+
+
+def _length(key: Name, convert: Callable[[int], Reply] = int) -> Call:
+    return Call(key, lambda kv: kv.deque(key).length(), convert, is_direct=True, writes=False)
+
+
+# --- adding -----------------------------------------------------------------------------------------------------------
+
+
+def _push(key: Name, arguments: Iterable[bytes], *, left: bool) -> Call:
+    values = all_stored(arguments)
+    if left:
+        return Call(key, lambda kv: kv.deque(key).extendleft(values), int, is_direct=True)
+    return Call(key, lambda kv: kv.deque(key).extend(values), int, is_direct=True)
+
+
+def _if_present(push: Call) -> Steps:
+    async def run(tx: AsyncTransaction) -> Reply:
+        return await tx.deque(push.key).length() and await push.send(tx)
+
+    return Steps([push.key], run)
+
+
+@command("lpush", "write")
+def lpush(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
+    return _push(stored(key), (value, *values), left=True)
+
+
+@command("rpush", "write")
+def rpush(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
+    return _push(stored(key), (value, *values), left=False)
+
+
+@command("lpushx", "write")
+def lpushx(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
+    return _if_present(lpush(session, key, value, *values))
+
+
+@command("rpushx", "write")
+def rpushx(session: Session, key: bytes, value: bytes, *values: bytes) -> Plan:
+    return _if_present(rpush(session, key, value, *values))
+
+
+@command("linsert", "write")
+def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: bytes) -> Plan:
+    name, is_after = stored(key), is_first_of(where, b"after", b"before")
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        deque = tx.deque(name)
+        try:
+            index = await deque.index(stored(pivot))
+        except ValueError as error:
+            if type(error) is not ValueError:  # some errors of zkv are ValueErrors
+                raise
+            return -1 if await deque.length() else 0
+        return await deque.insert(index + is_after, stored(value))
+
+    return Steps([name], run)
+
+
+@command("lset", "write")
+def lset(session: Session, key: bytes, index: bytes, value: bytes) -> Plan:
+    name = stored(key)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        if not (length := await tx.deque(name).length()):
+            raise CommandError("ERR no such key")
+        if not -length <= (at := integer(index)) < length:
+            raise CommandError("ERR index out of range")
+        await tx.deque(name).put(at, stored(value))
+        return OK
+
+    return Steps([name], run)
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+@command("llen")
+def llen(session: Session, key: bytes) -> Plan:
+    return _length(stored(key))
+
+
+@command("lrange")
+def lrange(session: Session, key: bytes, first: bytes, last: bytes) -> Plan:
+    name, wanted = stored(key), _slice(integer(first), integer(last))
+    return Call(name, lambda kv: kv.deque(name).get(wanted), items, writes=False)
+
+
+@command("lindex")
+def lindex(session: Session, key: bytes, index: bytes) -> Plan:
+    name = stored(key)
+    try:
+        at = integer(index)
+    except CommandError:  # Redis looks at the key first
+        return _length(name, lambda length: integer(index) if length else None)
+    return Call(name, lambda kv: kv.deque(name).get(_slice(at, at)), _only, is_direct=True, writes=False)
+
+
+def _only(values: Sequence[Any]) -> Reply:
+    return items(values)[0] if values else None
+
+
+@command("lpos")
+def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
+    name, wanted, rank, count, most = stored(key), stored(value), 1, None, 0
+    for word, argument in zip(map(bytes.lower, options[::2]), options[1::2], strict=False):
+        if word == b"rank":
+            if not (rank := integer(argument)):
+                raise CommandError(
+                    "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use "
+                    "negative to start from the end of the list"
+                )
+        elif word == b"count":
+            count = _natural(argument, "ERR COUNT can't be negative")
+        elif word == b"maxlen":
+            most = _natural(argument, "ERR MAXLEN can't be negative")
+        else:
+            raise CommandError(SYNTAX)
+    if len(options) % 2:
+        raise CommandError(SYNTAX)
+    skipped = abs(rank) - 1
+    needed = None if count == 0 else skipped + (count or 1)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        deque, found = tx.deque(name), list[int]()
+        indices = range(await deque.length())[:: 1 if rank > 0 else -1][: most or None]
+        while indices and (needed is None or len(found) < needed):
+            page, indices = indices[:MAX_ITEMS], indices[MAX_ITEMS:]
+            values = await deque.get(slice(page.start, None if page.stop < 0 else page.stop, page.step))
+            found += (
+                at for at, item in zip(page, values, strict=True) if type(item) is type(wanted) and item == wanted
+            )
+        return next(iter(found[skipped:]), None) if count is None else found[skipped:needed]
+
+    return Steps([name], run)
+
+
+# --- removing ---------------------------------------------------------------------------------------------------------
+
+
+@command("lrem", "write")
+def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
+    name, most = stored(key), integer(count)
+    return Call(name, lambda kv: kv.deque(name).discard(stored(value), abs(most) or None, reverse=most < 0), int)
+
+
+@command("ltrim", "write")
+def ltrim(session: Session, key: bytes, first: bytes, last: bytes) -> Plan:
+    name, kept = stored(key), _slice(integer(first), integer(last))
+    return Call(name, lambda kv: kv.deque(name).trim(kept.start, kept.stop), lambda _: OK)
+
+
+def _pop(name: str, key: Name, rest: Sequence[bytes], *, left: bool) -> Plan:
+    if len(rest) > 1:
+        raise wrong_arity(name)
+    if not rest:
+        return ListPop(left, 1, lambda _, values: values[0], None).plan(key)
+    if count := _natural(rest[0], "ERR value is out of range, must be positive"):
+        return ListPop(left, count, lambda _, values: values).plan(key)
+    return _length(key, lambda length: [] if length else NULL_ARRAY)
+
+
+@command("lpop", "write")
+def lpop(session: Session, key: bytes, *rest: bytes) -> Plan:
+    return _pop("lpop", stored(key), rest, left=True)
+
+
+@command("rpop", "write")
+def rpop(session: Session, key: bytes, *rest: bytes) -> Plan:
+    return _pop("rpop", stored(key), rest, left=False)
+
+
+@command("lmpop", "write", keys=NO_KEYS)
+def lmpop(session: Session, number: bytes, key: bytes, end: bytes, *rest: bytes) -> Plan:
+    keys, left, count = keys_and_count(number, (key, end, *rest), is_first_of)
+    return first_of(keys, ListPop(left, count, lambda name, values: [name, values]))
+
+
+def move(source: Name, target: Name, from_left: bool, to_left: bool) -> Steps:
+    """Return the plan that moves one item. It pushes first, so that a target of the wrong type changes nothing."""
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        origin, destination = tx.deque(source), tx.deque(target)
+        values = await origin.get(slice(1) if from_left else slice(-1, None))
+        if (reply := _only(values)) is not None:
+            await (destination.extendleft if to_left else destination.extend)(values)
+            await (origin.popleft_many if from_left else origin.pop_many)(1)
+        return reply
+
+    return Steps([source, target], run)
+
+
+@command("lmove", "write", keys=TWO_KEYS)
+def lmove(session: Session, source: bytes, target: bytes, source_end: bytes, target_end: bytes) -> Plan:
+    return move(stored(source), stored(target), is_first_of(source_end), is_first_of(target_end))
+
+
+@command("rpoplpush", "write", keys=TWO_KEYS)
+def rpoplpush(session: Session, source: bytes, target: bytes) -> Plan:
+    return move(stored(source), stored(target), False, True)

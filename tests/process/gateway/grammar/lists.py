@@ -1,0 +1,16 @@
+TEMPLATES = [
+    *["lpush|rpush <key> <value> [<value> <value> <value>]"] * 5,
+    "lpushx|rpushx <key> <value> [<value>]",
+    "linsert <key> before|after <value> <value>",
+    "lset <key> <index> <value>",
+    "llen <key>",
+    "lrange|lrange|ltrim <key> <index> <index>",
+    "lindex <key> <index>",
+    "lpos <key> <value> [rank <index>] [count <count>] [maxlen <count>]",
+    "lrem <key> <index> <value>",
+    "lpop|rpop <key> [<count>]",
+    "lmpop 1 <key> left|right [count <count>]",
+    "lmpop 3 <key> <key> <key> left|right [count <count>]",
+    "lmove <key> <key> left|right left|right",
+    "rpoplpush <key> <key>",
+]

@@ -1,0 +1,112 @@
+"""The commands that wait."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.gateway import RawClient, Typed, error_of, gateway_in_thread
+from tests.support.services import until
+from zkv.gateway.commands.blocking import lines
+from zkv.gateway.database import Database
+
+pytestmark = pytest.mark.process
+NIL = Typed("*", b"-1")
+
+
+def blocked(gateway):
+    return sum(connection.session.is_blocked for connection in list(gateway.connections))
+
+
+@pytest.fixture
+def block(gateway):
+    """Return a function that sends a command on a new connection, and returns that once it is blocked."""
+
+    def start(text):
+        before, client = blocked(gateway), clients.enter_context(RawClient(gateway.port))
+        client.send(*text.split())
+        until(lambda: blocked(gateway) > before, "the gateway has noticed")
+        return client
+
+    with ExitStack() as clients:
+        yield start
+
+
+@pytest.mark.parametrize(
+    ("text", "reply"),
+    [
+        ("blpop a 0", [b"a", b"x"]),
+        ("brpop b a 0", [b"a", b"y"]),
+        ("blmpop 0 2 b a right count 5", [b"a", [b"y", b"x"]]),
+        ("blmove a b left left 0", b"x"),
+        ("brpoplpush a b 0", b"y"),
+        ("bzpopmin z 0", [b"z", b"m", b"1"]),
+        ("bzpopmax b z 0", [b"z", b"n", b"2.5"]),
+        ("bzmpop 0 2 b z max count 5", [b"z", [[b"n", b"2.5"], [b"m", b"1"]]]),
+        ("xread block 0 streams b s $ $", [[b"s", [[b"1-1", [b"f", b"x"]]]]]),
+    ],
+)
+def test_command_times_out_or_is_woken_by_python(ask, block, kv, text, reply):
+    assert ask(*text.replace(" 0", " 1" if "xread" in text else " 0.001").split()) == NIL
+    assert ask.pipeline([["multi"], text.split(), ["exec"]])[-1] == [Typed("$", b"-1") if type(reply) is bytes else NIL]
+    client = block(text)
+    kv.deque("a").extend("xy")
+    kv.sorted_set("z").update({"m": 1, "n": 2.5})
+    kv.stream("s").add({"f": "x"}, id="1-1")
+    assert client.read() == reply
+
+
+def test_waiters_are_served_in_order_with_one_pop_each(block, kv, monkeypatch):
+    clients, plans, execute = [block("blpop a 0") for _ in range(30)], [], Database.execute
+    monkeypatch.setattr(Database, "execute", lambda self, plan: plans.append(plan) or execute(self, plan))
+    for number, client in enumerate(clients[:10]):
+        kv.deque("a").append(number)
+        assert client.read() == [b"a", b"%d" % number]
+    kv.deque("a").extend(range(20))
+    assert [int(client.read()[1]) for client in clients[10:]] == list(range(20))
+    assert (len(plans), lines._LINES) == (30, {})
+
+
+def test_closed_connection_pops_nothing_and_runs_no_later_command(gateway, block, kv):
+    gone, next_in_line = block("blpop a 0"), block("blpop a 0")
+    gone.send("rpush", "later", "x")
+    gone.__exit__()
+    until(lambda: len(gateway.connections) == 1, "the gateway has noticed")
+    kv.deque("a").append("x")
+    assert (next_in_line.read(), len(kv.deque("later"))) == ([b"a", b"x"], 0)
+
+
+@pytest.mark.parametrize("text", ["blpop a 0", "blmpop 0 1 a right count 2", "bzpopmin z 0"])
+def test_items_popped_while_the_connection_ends_are_put_back(gateway, ask, kv, monkeypatch, text):
+    async def execute_and_close(self, plan):
+        reply = await execute(self, plan)
+        for connection in gateway.connections:
+            connection.close()
+        return reply
+
+    kv.deque("a").extend([1, 2, 3])
+    kv.sorted_set("z").update({5: 1})
+    execute = Database.execute
+    monkeypatch.setattr(Database, "execute", execute_and_close)
+    with pytest.raises(EOFError):
+        ask(*text.split())
+    assert (list(kv.deque("a")), kv.sorted_set("z").range_by_rank()) == ([1, 2, 3], [(5, 1)])
+
+
+def test_key_of_another_type_fails_a_new_command_but_not_a_waiting_one(ask, block, kv):
+    client = block("blpop a 0")
+    kv.hash("a").put("f", 1)
+    assert error_of(ask("blpop", "a", 0)).startswith("WRONGTYPE")
+    kv.delete("a")
+    kv.deque("a").append("x")
+    assert client.read() == [b"a", b"x"]
+
+
+@pytest.mark.parametrize("text", ["blpop a 0", "xread block 0 streams a $"])
+def test_gateway_that_stops_closes_blocked_connections(cluster, namespace, text):
+    with ExitStack() as clients:
+        with gateway_in_thread(cluster.manager, namespace=namespace) as gateway:
+            client = clients.enter_context(RawClient(gateway.port))
+            client.send(*text.split())
+            until(lambda: blocked(gateway), "the gateway has noticed")
+        with pytest.raises(EOFError):
+            client.read()

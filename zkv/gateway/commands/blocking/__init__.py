@@ -1,0 +1,66 @@
+"""The pops that wait for an item. In EXEC or a script, they do not wait."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.gateway.commands.blocking.waits import blocking_move, blocking_pop, checked_wait_s
+from zkv.gateway.commands.lists import is_first_of, move
+from zkv.gateway.commands.pops import ListPop, Pop, SortedPop, keys_and_count
+from zkv.gateway.data import all_stored, real, stored
+from zkv.gateway.plans import Plan
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, TWO_KEYS, command
+
+
+def _wait_s(timeout: bytes) -> float:
+    return checked_wait_s(1000 * real(timeout, "ERR timeout is not a float or out of range"))
+
+
+def _pop_one(session: Session, arguments: Sequence[bytes], pop: Pop) -> Plan:
+    return blocking_pop(session, list(dict.fromkeys(all_stored(arguments[:-1]))), pop, _wait_s(arguments[-1]))
+
+
+@command("blpop", "write", "blocking", keys=(1, -2, 1))
+def blpop(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
+    return _pop_one(session, (first, second, *rest), ListPop(True, 1, lambda key, values: [key, *values]))
+
+
+@command("brpop", "write", "blocking", keys=(1, -2, 1))
+def brpop(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
+    return _pop_one(session, (first, second, *rest), ListPop(False, 1, lambda key, values: [key, *values]))
+
+
+@command("bzpopmin", "write", "blocking", keys=(1, -2, 1))
+def bzpopmin(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
+    return _pop_one(session, (first, second, *rest), SortedPop(True, 1, lambda key, pairs: [key, *pairs[0]]))
+
+
+@command("bzpopmax", "write", "blocking", keys=(1, -2, 1))
+def bzpopmax(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
+    return _pop_one(session, (first, second, *rest), SortedPop(False, 1, lambda key, pairs: [key, *pairs[0]]))
+
+
+@command("blmpop", "write", "blocking", keys=NO_KEYS)
+def blmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: bytes, *rest: bytes) -> Plan:
+    keys, left, count = keys_and_count(number, (key, end, *rest), is_first_of)
+    return blocking_pop(session, keys, ListPop(left, count, lambda name, values: [name, values]), _wait_s(timeout))
+
+
+@command("bzmpop", "write", "blocking", keys=NO_KEYS)
+def bzmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: bytes, *rest: bytes) -> Plan:
+    keys, lowest, count = keys_and_count(number, (key, end, *rest), lambda word: is_first_of(word, b"min", b"max"))
+    return blocking_pop(session, keys, SortedPop(lowest, count, lambda name, pairs: [name, pairs]), _wait_s(timeout))
+
+
+@command("blmove", "write", "blocking", keys=TWO_KEYS)
+def blmove(
+    session: Session, source: bytes, target: bytes, source_end: bytes, target_end: bytes, timeout: bytes
+) -> Plan:
+    plan = move(stored(source), stored(target), is_first_of(source_end), is_first_of(target_end))
+    return blocking_move(session, plan, _wait_s(timeout))
+
+
+@command("brpoplpush", "write", "blocking", keys=TWO_KEYS)
+def brpoplpush(session: Session, source: bytes, target: bytes, timeout: bytes) -> Plan:
+    return blmove(session, source, target, b"right", b"left", timeout)

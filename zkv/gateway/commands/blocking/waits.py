@@ -1,0 +1,130 @@
+"""Wait on behalf of a connection, until a timeout or until the connection ends."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final
+
+from zkv.errors import WrongType, ZkvError
+from zkv.gateway import limits
+from zkv.gateway.commands.blocking.lines import Waiter
+from zkv.gateway.commands.pops import Pop, first_of
+from zkv.gateway.data import INT_MAX, Name
+from zkv.gateway.plans import Action, Call, Steps
+from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply, Several
+from zkv.gateway.session import Session
+from zkv.runtime.clock import now_s
+
+_LOG: Final = logging.getLogger("zkv.gateway")
+
+
+def checked_wait_s(timeout_ms: float) -> float:
+    """Return a timeout of Redis in seconds. It is infinite for 0."""
+    if timeout_ms <= -1:
+        raise CommandError("ERR timeout is negative")
+    if timeout_ms > INT_MAX - 2**41:  # Redis adds the present time
+        raise CommandError("ERR timeout is out of range")
+    return timeout_ms / 1000 if timeout_ms > 0 else inf
+
+
+def check_keys(keys: Sequence[Name]) -> None:
+    """Raise CommandError if one command must not wait on so many keys."""
+    if len(keys) > limits.BLOCKING_KEYS:
+        raise CommandError(f"ERR a command may wait on at most {limits.BLOCKING_KEYS:,} keys")
+
+
+def is_transient(reply: Reply) -> bool:
+    """Return whether a reply says that the cluster was not available, and that nothing has happened."""
+    return type(reply) is CommandError and str(reply).startswith("TRYAGAIN")
+
+
+def _is_final(reply: Reply) -> bool:
+    return reply is not None and reply is not NULL_ARRAY and not is_transient(reply)
+
+
+def abandon(session: Session) -> Reply:
+    """End a blocked command without a reply. The commands behind it must not be executed as if it had one."""
+    session.peer.close()
+    return Several()
+
+
+async def sleep(session: Session, event: asyncio.Future[Any], until_s: float) -> None:
+    """Wait until `event` is done, the connection ends, or the time has come."""
+    timeout_s = None if until_s == inf else max(0.0, until_s - now_s())
+    session.is_blocked = True
+    try:
+        await asyncio.wait((event, session.peer.ended), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        session.is_blocked = False
+
+
+def blocking_pop(session: Session, keys: Sequence[Name], pop: Pop, wait_s: float) -> Action:
+    """Return the plan that pops from the first of `keys` that has an item, as soon as one has."""
+    check_keys(keys)
+    whole = first_of(keys, pop)
+    # If the first key has an item, the others do not matter, and no transaction is needed.
+    attempts = [pop.plan(keys[0]), whole] if len(keys) > 1 and pop.count == 1 else [whole]
+
+    async def run() -> Reply:
+        reply = await _serve(session, pop.kind, keys, attempts, wait_s)
+        if type(reply) is not list or not session.peer.ended.done():
+            return reply
+        try:
+            await pop.put_back(session.database.client, *pop.taken)
+        except ZkvError as error:
+            _LOG.warning("an item was popped for a connection that has ended, and could not be put back: %s", error)
+            return reply
+        return abandon(session)
+
+    return Action(run, whole)
+
+
+def blocking_move(session: Session, move: Steps, wait_s: float) -> Action:
+    """Return the plan that moves an item as soon as there is one. A move loses nothing, and so is never undone."""
+    return Action(lambda: _serve(session, "deque", move.keys[:1], [move], wait_s), move)
+
+
+async def _attempt(session: Session, attempts: Sequence[Call | Steps]) -> Reply:
+    for plan in attempts:
+        if _is_final(reply := await session.database.execute(plan)):
+            break
+    return NULL_ARRAY if reply is None else reply
+
+
+async def _has_other_type(session: Session, kind: str, keys: Sequence[Name]) -> bool:
+    client = session.database.client
+    try:
+        await client.wait_any(map(getattr(client, kind), keys), timeout_s=0)
+    except ZkvError as error:
+        return isinstance(error, WrongType)  # the lines will meet any other error
+    return False
+
+
+async def _serve(
+    session: Session, kind: str, keys: Sequence[Name], attempts: Sequence[Call | Steps], wait_s: float
+) -> Reply:
+    """Repeat the attempts whenever it is their turn. The reply is empty only if one has found all keys empty."""
+    until_s, waiter = now_s() + wait_s, Waiter(session.database.client, kind, keys)
+    reply, is_due = None, True
+    try:
+        if waiter.is_behind():
+            waiter.wait_in_line()
+            is_due = await _has_other_type(session, kind, keys)
+        while not session.peer.ended.done():
+            if is_due:
+                if _is_final(outcome := await _attempt(session, attempts)):
+                    return outcome
+                reply = reply if reply is NULL_ARRAY else outcome
+                waiter.wait_in_line()
+            if reply is not None and now_s() >= until_s:
+                return reply
+            await sleep(session, waiter.woken, until_s)
+            if waiter.woken.done() and (error := waiter.woken.result()) is not None:
+                raise error
+            is_due = waiter.woken.done() or reply is not NULL_ARRAY
+        return abandon(session)
+    finally:
+        waiter.leave()

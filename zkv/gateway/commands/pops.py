@@ -1,0 +1,161 @@
+"""The plans of pops from one key, or from the first of several that has an item."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from zkv import AsyncTransaction
+from zkv.errors import WrongType
+from zkv.gateway.data import Name, all_stored, bulk, integer
+from zkv.gateway.database import execute_inside
+from zkv.gateway.failures import SYNTAX, WRONG_TYPE
+from zkv.gateway.plans import Call, Steps
+from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply
+
+
+def item(value: Any) -> bytes:
+    """Return a value that exists as bytes. Python's None must not look like a missing item."""
+    if (text := bulk(value)) is None:
+        raise CommandError(WRONG_TYPE)
+    return text
+
+
+def items(values: Iterable[Any]) -> list[bytes]:
+    """Return `item` of each value."""
+    return list(map(item, values))
+
+
+class Pop(ABC):
+    """One command's pop of up to `count` items from the first or the last end of a collection."""
+
+    kind: str
+    """The method of a client that opens the collection."""
+
+    def __init__(
+        self, is_first: bool, count: int, reply: Callable[[bytes, list[Any]], Reply], nothing: Reply = NULL_ARRAY
+    ) -> None:
+        """`reply` is given the key and the items as Redis shows them."""
+        self.is_first, self.count, self._reply, self._nothing = is_first, count, reply, nothing
+        self.taken: tuple[Name, list[Any]] = "", []
+        """The key and the stored items of the last reply that had any."""
+
+    @abstractmethod
+    def take(self, kv: Any, key: Name, most: int) -> Any:
+        """Remove up to `most` items, the outermost first. The client may remove fewer than there are."""
+
+    @abstractmethod
+    def peek(self, kv: Any, key: Name) -> Any:
+        """Read the items that the command would remove, the outermost first."""
+
+    @abstractmethod
+    def put_back(self, kv: Any, key: Name, taken: list[Any]) -> Any:
+        """Undo `take`."""
+
+    @abstractmethod
+    def shown(self, taken: list[Any]) -> list[Any]:
+        """Return items as Redis shows them, or raise WRONGTYPE."""
+
+    def plan(self, key: Name) -> Call | Steps:
+        """Return the plan for one key. Only a single item is certain to fit into one request."""
+        if self.count > 1:
+            return Steps([key], partial(self._take_all, key))
+        return Call(
+            key,
+            lambda kv: self.take(kv, key, 1),
+            partial(self._convert, key),
+            is_direct=True,
+            undo=lambda kv, taken: self.put_back(kv, key, taken),
+        )
+
+    def _convert(self, key: Name, taken: list[Any]) -> Reply:
+        if not taken:
+            return self._nothing
+        self.taken = key, taken
+        return self._reply(item(key), self.shown(taken))
+
+    async def _take_all(self, key: Name, tx: AsyncTransaction) -> Reply:
+        found = await self.peek(tx, key)
+        reply, left = self._convert(key, found), len(found)
+        while left and (taken := await self.take(tx, key, left)):
+            left -= len(taken)
+        return reply
+
+
+class ListPop(Pop):
+    """A pop from a list, whose first end is the left one."""
+
+    kind = "deque"
+
+    def take(self, kv: Any, key: Name, most: int) -> Any:
+        return kv.deque(key).popleft_many(most) if self.is_first else kv.deque(key).pop_many(most)
+
+    def peek(self, kv: Any, key: Name) -> Any:
+        return kv.deque(key).get(slice(self.count) if self.is_first else slice(None, -self.count - 1, -1))
+
+    def put_back(self, kv: Any, key: Name, taken: list[Any]) -> Any:
+        return kv.deque(key).extendleft(taken[::-1]) if self.is_first else kv.deque(key).extend(taken[::-1])
+
+    def shown(self, taken: list[Any]) -> list[Any]:
+        return items(taken)
+
+
+class SortedPop(Pop):
+    """A pop from a sorted set, whose first end has the lowest scores."""
+
+    kind = "sorted_set"
+
+    def take(self, kv: Any, key: Name, most: int) -> Any:
+        return kv.sorted_set(key).pop_min(most) if self.is_first else kv.sorted_set(key).pop_max(most)
+
+    def peek(self, kv: Any, key: Name) -> Any:
+        return kv.sorted_set(key).range_by_rank(0, self.count, reverse=not self.is_first)
+
+    def put_back(self, kv: Any, key: Name, taken: list[Any]) -> Any:
+        return kv.sorted_set(key).update(dict(taken), if_absent=True)
+
+    def shown(self, taken: list[Any]) -> list[Any]:
+        return [[item(member), float(score)] for member, score in taken]
+
+
+def first_of(keys: Sequence[Name], pop: Pop) -> Call | Steps:
+    """Return the plan that pops from the first of `keys` that has an item."""
+    if len(keys) == 1:
+        return pop.plan(keys[0])
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        reads = (getattr(tx, pop.kind)(key).length() for key in keys)
+        lengths = await asyncio.gather(*reads, return_exceptions=True)
+        for length in lengths:
+            if isinstance(length, BaseException) and not isinstance(length, WrongType):
+                raise length
+        for key, length in zip(keys, lengths, strict=True):
+            if length:  # for a key of the wrong type, the pop gives the error
+                return await execute_inside(pop.plan(key), tx)
+        return NULL_ARRAY
+
+    return Steps(keys, run)
+
+
+def _positive(text: bytes, name: str) -> int:
+    error = f"ERR {name} should be greater than 0"
+    if (number := integer(text, error)) < 1:
+        raise CommandError(error)
+    return number
+
+
+def keys_and_count(
+    number: bytes, rest: Sequence[bytes], is_first: Callable[[bytes], bool]
+) -> tuple[list[Name], bool, int]:
+    """Parse `numkeys key… end [COUNT count]`. Return the distinct keys, `is_first` of the end, and the count."""
+    if (at := _positive(number, "numkeys")) >= len(rest):
+        raise CommandError(SYNTAX)
+    end, options, count = is_first(rest[at]), rest[at + 1 :], 1
+    if len(options) > 1 and options[0].lower() == b"count":
+        options, count = options[2:], _positive(options[1], "count")
+    if options:
+        raise CommandError(SYNTAX)
+    return list(dict.fromkeys(all_stored(rest[:at]))), end, count
