@@ -10,6 +10,7 @@ DEADLINE_S: Final = 3.0
 """The time for one command. It must be shorter than the timeouts of clients: redis-py resends a command after 5 s."""
 DATABASES: Final = 16
 CONNECTIONS: Final = 10_000
+CLIENT_NAME_BYTES: Final = 1 * KIB
 REQUEST_BYTES: Final = 64 * MIB
 REQUEST_ARGUMENTS: Final = 1024 * 1024
 UNAUTHENTICATED_BYTES: Final = 16 * KIB

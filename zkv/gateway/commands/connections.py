@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 from zkv.gateway import limits
 from zkv.gateway.data import integer
+from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Action, Plan
 from zkv.gateway.replies import OK, CommandError, Reply, Status
 from zkv.gateway.session import Session
@@ -41,10 +44,58 @@ def hello(session: Session, *arguments: bytes) -> Plan:
         protocol = integer(arguments[0], "ERR Protocol version is not an integer or out of range")
     if protocol not in (2, 3):
         raise CommandError("NOPROTO unsupported protocol version")
+    name = None
+    for start in range(1, len(arguments), 2):
+        if arguments[start].lower() == b"auth":
+            raise CommandError("ERR the zkv gateway does not offer AUTH")
+        if arguments[start].lower() != b"setname" or start + 1 == len(arguments):
+            raise CommandError(SYNTAX)
+        name = _checked_name(arguments[start + 1])
 
     async def run() -> Reply:
-        session.protocol = protocol
+        session.protocol, session.name = protocol, session.name if name is None else name
         names = {b"server": b"redis", b"version": b"7.0.0", b"proto": protocol, b"id": session.id}
         return names | {b"mode": b"standalone", b"role": b"master", b"modules": []}
 
     return Action(run)
+
+
+@command("quit", "noscript", "no_auth", "unqueued", "subscribed", keys=NO_KEYS)
+def leave(session: Session, *ignored: bytes) -> Plan:
+    async def run() -> Reply:
+        session.peer.close()
+        return OK
+
+    return Action(run)
+
+
+@command("client|id", "noscript", keys=NO_KEYS)
+def client_id(session: Session) -> Plan:
+    return session.id
+
+
+@command("client|getname", "noscript", keys=NO_KEYS)
+def client_getname(session: Session) -> Plan:
+    async def run() -> Reply:  # after a SETNAME earlier in the same EXEC
+        return session.name or None
+
+    return Action(run)
+
+
+@command("client|setname", "noscript", keys=NO_KEYS)
+def client_setname(session: Session, name: bytes) -> Plan:
+    _checked_name(name)
+
+    async def run() -> Reply:
+        session.name = name
+        return OK
+
+    return Action(run)
+
+
+def _checked_name(name: bytes) -> bytes:
+    if len(name) > limits.CLIENT_NAME_BYTES:
+        raise CommandError(f"ERR a client's name may have at most {limits.CLIENT_NAME_BYTES:,} bytes")
+    if not re.fullmatch(rb"[!-~]*", name):
+        raise CommandError("ERR Client names cannot contain spaces, newlines or special characters.")
+    return name

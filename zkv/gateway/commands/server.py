@@ -1,1 +1,31 @@
-"""The commands of the group server."""
+"""The commands that describe the server."""
+
+from __future__ import annotations
+
+import time
+
+from zkv import __version__
+from zkv.gateway.plans import Plan
+from zkv.gateway.replies import Text
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, command
+
+_SECTIONS = {
+    "Server": ["redis_version:7.0.0", f"zkv_version:{__version__}", "redis_mode:standalone"],
+    "Persistence": ["loading:0"],
+    "Replication": ["role:master"],
+    "Cluster": ["cluster_enabled:0"],
+}
+
+
+@command("info", keys=NO_KEYS)
+def info(session: Session, *sections: bytes) -> Plan:
+    wanted = {section.lower() for section in sections}
+    is_all = not wanted or not wanted.isdisjoint((b"all", b"default", b"everything"))
+    titles = [title for title in _SECTIONS if is_all or title.lower().encode() in wanted]
+    return Text("\r\n".join("\r\n".join([f"# {title}", *_SECTIONS[title], ""]) for title in titles))
+
+
+@command("time", keys=NO_KEYS)
+def clock(session: Session) -> Plan:
+    return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
