@@ -155,6 +155,7 @@ LONG = range(2 * MAX_ITEMS + 1)
 NEEDS_NEW_NODES = """
 kv.hash("h").mget(["a"])
 kv.hash("h").put("new", 1, if_absent=True)
+kv.hash("h").incr("a", as_integer=True)
 kv.deque("d").index(1)
 kv.deque("d").count(1)
 kv.deque("d").insert(1, 1)
@@ -232,6 +233,7 @@ def test_new_operations_are_refused_by_old_nodes_and_change_nothing(old_kv):
         attempts |= {
             (line, atomic): partial(in_pipeline, eval(f"lambda kv: {line}"), atomic=atomic) for atomic in (False, True)
         }
+    attempts["incr"] = partial(old_kv.incr, "count", as_integer=True)
     attempts["follow"] = old_kv.stream("e").follow
     attempts["resume"] = partial(old_kv.stream("e").follow("1-0").poll, WAIT_S)
     with ThreadPoolExecutor(len(attempts)) as pool:  # each waits for the manager to confirm its features

@@ -4,6 +4,7 @@ import collections
 import copy
 import math
 import operator
+import re
 from collections.abc import Callable
 from operator import methodcaller
 from typing import NamedTuple
@@ -118,6 +119,13 @@ def hash_changes(rng):
         model[field] = model.get(field, 0) + 2
         return model[field]
 
+    def incr_integer(model):
+        old = model.get(field, 0)
+        if not re.fullmatch(r"-?[0-9]+(\.0)?", str(old)):
+            raise TypeError(old)
+        model[field] = int(old) + 2
+        return model[field]
+
     def popitem(model):
         last = max(model, key=order, default=None)
         return last, model.pop(last)
@@ -136,6 +144,7 @@ def hash_changes(rng):
         write(None, "pop", field, "default"),
         write(popitem, "popitem"),
         write(incr, "incr", field, 2),
+        write(incr_integer, "incr", field, 2, as_integer=True),
         write(lambda model: len([model.pop(name) for name in {*fields} & {*model}]), "delete", *fields),
         syntax(lambda mapping: operator.setitem(mapping, field, value)),
         syntax(lambda mapping: operator.delitem(mapping, field)),

@@ -153,6 +153,13 @@ def checked_version(version: Any) -> int:
     return version
 
 
+def checked_integer(by: Any) -> int:
+    """Return the amount of an increment with `as_integer`. Raise UsageError unless it is a signed 64-bit int."""
+    if type(by) is not int or by not in operations.SIGNED_INTS:
+        raise UsageError(f"with as_integer, by must be a signed 64-bit int, not {short(by)}")
+    return by
+
+
 def put_condition(if_absent: bool, if_present: bool, if_version: int | None) -> tuple[int, int | None]:
     """Return the operation code and the operand of a put. Raise UsageError if more than one condition is given."""
     given = bool(if_absent) + bool(if_present) + (if_version is not None)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zkv.client.arguments import (
     ack_level,
     check_atomic_options,
+    checked_integer,
     checked_key,
     checked_keys,
     checked_piece,
@@ -30,14 +31,23 @@ from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.interface import read_atomically
-from zkv.client.translate import call_error, check_status, error_of, kind_name, live_version, rejection_of, seconds_left
+from zkv.client.translate import (
+    call_error,
+    cannot_increment,
+    check_status,
+    error_of,
+    kind_name,
+    live_version,
+    rejection_of,
+    seconds_left,
+)
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.columns import picker
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shard_of
-from zkv.errors import UsageError, WrongType, ZkvError
+from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
 
 
@@ -326,13 +336,15 @@ class KeyOperations(_MethodHints):
         *,
         ttl_s: Duration | None = None,
         if_present: bool = False,
+        as_integer: bool = False,
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[Any]:
         """Atomically add `by` to the number under `key` and return the sum. A missing key counts as 0.
 
         An existing key keeps its expiry; `ttl_s` applies only if this call creates the key. If `if_present` is true, a
-        missing key is not created and None is returned.
+        missing key is not created and None is returned. `as_integer` excludes both, and counts like Redis: in signed
+        64-bit ints, also from decimal text or a whole float.
 
         Raises WrongType if the value is not a number, and TooLarge if the sum does not fit into 64 bits or a finite
         float. `ttl_s` and `if_present` raise Unsupported while any process of the cluster runs zkv 0.1.
@@ -356,11 +368,14 @@ class KeyOperations(_MethodHints):
             if if_present:
                 raise UsageError("cannot combine ttl_s and if_present: ttl_s applies only to a key that incr creates")
             op = operations.INCR_WITH_TTL
+        if as_integer:
+            if op != operations.INCR:
+                raise UsageError("cannot combine as_integer with ttl_s or if_present")
+            op, value = operations.INCR_INTEGER, checked_integer(by)
 
         def finish(reply: OpResult, shard_map: ShardMap) -> Any:
             if reply.status == wire.WRONG_TYPE:  # includes ints beyond 64 bits, which are opaque to nodes
-                what = "not a 64-bit int or a float"
-                raise WrongType(f"cannot increment {key!r}: its value is {what}")
+                raise cannot_increment(key, op)
             check_status(reply, key, shard_map)
             return reply.value
 

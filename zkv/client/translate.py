@@ -131,6 +131,12 @@ def live_version(reply: OpResult, _: ShardMap) -> int:
     return reply.version if reply.value else 0
 
 
+def cannot_increment(key: Key, op: int) -> WrongType:
+    """Return the exception for an increment that has found a value of the wrong type."""
+    what = "a signed 64-bit integer" if op == operations.INCR_INTEGER else "a 64-bit int or a float"
+    return WrongType(f"cannot increment {short(key)}: its value is not {what}")
+
+
 def kind_name(kind: int) -> str:
     """Return the name of a kind of key. A later release may have kinds of collections that this one does not know."""
     return "value" if kind == operations.PLAIN_VALUE else KIND_NAMES.get(kind, "collection")

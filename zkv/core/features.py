@@ -48,6 +48,8 @@ STREAMS: Final = "streams"
 """Nodes store streams, and execute their verbs."""
 USERS: Final = "users"
 """Nodes keep the table of users, and enforce it."""
+INTEGER_INCR: Final = "integer-incr"
+"""Nodes execute the operation INCR_INTEGER and the verb `hash.incr_integer`."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -60,6 +62,7 @@ SUPPORTED: Final = frozenset(
         KEEP_TTL,
         KIND_AND_VALUE,
         INCR_OPTIONS,
+        INTEGER_INCR,
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,

@@ -10,6 +10,7 @@ that state is committed.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple
@@ -22,6 +23,9 @@ from zkv.core.protocol.collections import header_of, is_header
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**64 - 1
+SIGNED_INTS: Final = range(INT_MIN, -INT_MIN)
+_DECIMAL: Final = re.compile("0|-?[1-9][0-9]{0,18}")
+_DECIMAL_LENGTH: Final = len(str(INT_MIN))
 MISSING_VERSION: Final = 0
 """The version of a key that was never written. As a condition, it matches any missing key."""
 
@@ -158,6 +162,24 @@ def _incr_with_ttl(version: int, value: Any, expires_ms: int, args: Arguments) -
 
 def _incr_if_present(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     return UNMET if value is None else _incr(version, value, expires_ms, args)
+
+
+def _integer_in(value: Any) -> int | None:
+    """Return the signed 64-bit integer that an int, a whole float or canonical decimal text stands for, or None."""
+    if type(value) is bytes and len(value) <= _DECIMAL_LENGTH:
+        value = value.decode("latin-1")
+    if (type(value) is str and _DECIMAL.fullmatch(value)) or (type(value) is float and value.is_integer()):
+        value = int(value)
+    return value if type(value) is int and value in SIGNED_INTS else None
+
+
+def _incr_integer(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
+    number = 0 if value is None else _integer_in(value)
+    if number is None or type(args.value) is not int:
+        return WRONG_TYPE
+    if (total := number + args.value) not in SIGNED_INTS:
+        return TOO_LARGE
+    return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
 
 
 def _append(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
@@ -537,6 +559,18 @@ PACKED: Final = STEPS | ALL_SERIES | {COLLECTION, EVALUATE, DRAFT}
 POLL: Final = add(42, "poll", kind="poll", value=True, result="the interests that fired", feature=features.SHARED_WAITS)
 """The long poll that all waits of a client at one node share (`zkv.core.protocol.waits`)."""
 LONG_POLLS: Final = frozenset((WATCH, AWAIT, POLL))
+INCR_INTEGER: Final = add(
+    43,
+    "incr integer",
+    _incr_integer,
+    effect="incr",
+    value=True,
+    result="the sum",
+    short_result=True,
+    fast=True,
+    feature=features.INTEGER_INCR,
+)
+"""An increment within signed 64 bits, which also accepts decimal text and whole floats, and stores an int."""
 
 
 def label_of(op: int) -> str:

@@ -79,7 +79,7 @@ def _plain_writes(size):
     old, new = b"o" * size.item_bytes, b"n" * size.item_bytes
     replacing = [operations.PUT, operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL, operations.GETSET]
     replacing.append(operations.PUT_VALUE)
-    increments = [operations.INCR, operations.INCR_WITH_TTL]
+    increments = [operations.INCR, operations.INCR_WITH_TTL, operations.INCR_INTEGER]
     yield from _writes(
         [],
         growing=[
@@ -132,10 +132,12 @@ def _collection_writes(size):
             verb("hash.setdefault", more[0], new),
             verb("hash.add", more[0], new),
             verb("hash.incr", more[0], 1),
+            verb("hash.incr_integer", more[0], 1),
         ],
         steady=[
             verb("hash.update", [(name, new) for name in names]),
             verb("hash.incr", b"count", 1),
+            verb("hash.incr_integer", b"count", 1),
             verb("hash.delete", names),
             verb("hash.pop", names[0]),
             verb("hash.clear"),

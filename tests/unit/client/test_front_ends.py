@@ -94,6 +94,7 @@ def test_pipeline_has_single_key_operations_of_client(pipeline: type) -> None:
         "get",
         "entry",
         "exists",
+        "version",
         "kind",
         "put",
         "cas",

@@ -66,6 +66,15 @@ def expiry(op: int, value: Any, expires_ms: int, until_ms: int, given: Any = "v"
         (operations.INCR, 7, 1, "1", 0, (wire.WRONG_TYPE, "nothing", None)),
         (operations.INCR, 7, "1", 1, 0, (wire.WRONG_TYPE, "nothing", None)),
         (operations.INCR, 7, PACKED, 1, 0, (wire.WRONG_TYPE, "nothing", None)),
+        (operations.INCR_INTEGER, 0, None, 5, 0, (wire.OK, 5, 5)),
+        (operations.INCR_INTEGER, 7, "-41", -1, 0, (wire.OK, -42, -42)),
+        (operations.INCR_INTEGER, 7, b"0", 1, 0, (wire.OK, 1, 1)),
+        (operations.INCR_INTEGER, 7, 2.0**62, 1, 0, (wire.OK, 2**62 + 1, 2**62 + 1)),
+        (operations.INCR_INTEGER, 7, str(INT_MIN), 0, 0, (wire.OK, INT_MIN, INT_MIN)),
+        (operations.INCR_INTEGER, 7, 2**63 - 2, 1, 0, (wire.OK, 2**63 - 1, 2**63 - 1)),
+        (operations.INCR_INTEGER, 7, 2**63 - 1, 1, 0, (wire.TOO_LARGE, "nothing", None)),
+        (operations.INCR_INTEGER, 7, INT_MIN, -1, 0, (wire.TOO_LARGE, "nothing", None)),
+        (operations.INCR_INTEGER, 7, 1, 1.0, 0, (wire.WRONG_TYPE, "nothing", None)),
         (operations.APPEND, 0, None, "ab", 0, (wire.OK, "ab", 2)),
         (operations.APPEND, 7, "ab", "cd", 0, (wire.OK, "abcd", 4)),
         (operations.APPEND, 7, b"ab", b"cd", 0, (wire.OK, b"abcd", 4)),
@@ -85,6 +94,14 @@ def test_operation_has_expected_outcome(
     op: int, version: int, value: Any, given: Any, operand: int, expected: tuple[int, Any, Any]
 ) -> None:
     assert outcome(op, version, value, given, operand) == expected
+
+
+@pytest.mark.parametrize(
+    "value",
+    [*["+1", "01", "-0", "1.0", "1e3", "1_0", "١"], "", " 1", "1\n", "9" * 5000, str(2 ** 63), b"\xb2", b"1" * 21, 2 ** 63, 0.5, 1e+19, float("inf"), float("nan"), True, PACKED],
+)
+def test_incr_integer_refuses_what_is_no_signed_integer(value):
+    assert outcome(operations.INCR_INTEGER, 1, value, -1)[0] == wire.WRONG_TYPE
 
 
 def test_incr_refuses_non_finite_sum() -> None:
@@ -111,7 +128,10 @@ def test_new_key_uses_requested_expiry() -> None:
     assert expiry(operations.PUT_IF_ABSENT, "old", 0, 3000) is None
 
 
-@pytest.mark.parametrize(("op", "value", "given"), [(operations.INCR, 5, 1), (operations.APPEND, "old", "new")])
+@pytest.mark.parametrize(
+    ("op", "value", "given"),
+    [(operations.INCR, 5, 1), (operations.INCR_INTEGER, "1", 1), (operations.APPEND, "old", "new")],
+)
 def test_incr_and_append_keep_expiry(op: int, value: Any, given: Any) -> None:
     assert expiry(op, value, 2000, 0, given) == 2000
     assert expiry(op, value, 2000, 3000, given) == 2000, "these operations ignore a time to live"

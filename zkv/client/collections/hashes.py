@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Generator, ItemsView, Iterable, Iterator, MutableMapping, ValuesView
 from typing import Any
 
+from zkv.client.arguments import checked_integer
 from zkv.client.collections.base import MISSING, CollectionOperations, bind, total_of
 from zkv.client.collections.elements import checked_number, packed_element, packed_elements, pairs_of, unpacked_element
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
@@ -85,12 +86,16 @@ class HashOperations(CollectionOperations):
         return total_of((yield from self._call_in_parts("update", rows, is_blind=True)))
 
     @operation
-    def incr(self, field: Element, by: float = 1) -> Plan[Any]:
+    def incr(self, field: Element, by: float = 1, *, as_integer: bool = False) -> Plan[Any]:
         """Add `by` to the number in `field` and return the sum. A missing field counts as 0.
+
+        `as_integer` is as for a key.
 
         >>> kv.hash("user:1").incr("logins"), kv.hash("user:1").incr("logins", 10)
         (1, 11)
         """
+        if as_integer:
+            return self._plan("incr_integer", _field(field), checked_integer(by))
         return self._plan("incr", _field(field), checked_number(by, "by", finite=True))
 
     @operation

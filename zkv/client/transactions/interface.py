@@ -8,6 +8,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any, overload
 
 from zkv.client.arguments import (
+    checked_integer,
     checked_key,
     checked_keys,
     checked_piece,
@@ -24,7 +25,7 @@ from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.view import TransactionView
-from zkv.client.translate import kind_name, seconds_left
+from zkv.client.translate import cannot_increment, kind_name, seconds_left
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.keys import TupleKey, is_tuple
@@ -157,7 +158,7 @@ class TransactionOperations(TransactionView):
         return [row.decoded(self._codec) for row in present[:count]]
 
     @operation
-    def incr(self, key: Key, by: float = 1) -> Generator[Step, Any, Any]:
+    def incr(self, key: Key, by: float = 1, *, as_integer: bool = False) -> Generator[Step, Any, Any]:
         """Add `by` to the number under `key` and return the sum. A missing key counts as 0, and an expiry is kept.
 
         >>> kv.transact(lambda tx: (tx.incr("stock", -1), tx.incr("sold")))
@@ -168,9 +169,10 @@ class TransactionOperations(TransactionView):
             operations.INT_MIN <= by <= operations.INT_MAX if type(by) is int else isfinite(by)
         ):
             raise UsageError(f"by must be a 64-bit int or a finite float, not {short(by)}")
-        outcome = yield from self._update(operations.INCR, checked, by)
+        op = operations.INCR_INTEGER if as_integer else operations.INCR
+        outcome = yield from self._update(op, checked, checked_integer(by) if as_integer else by)
         if outcome.status == wire.WRONG_TYPE:
-            raise WrongType(f"cannot increment {short(key)}: its value is not a 64-bit int or a float")
+            raise cannot_increment(key, op)
         if outcome.status:
             raise TooLarge(f"cannot increment {short(key)}: the sum does not fit into 64 bits or a finite float")
         return outcome.result
@@ -210,7 +212,7 @@ class TransactionOperations(TransactionView):
         return (yield from self._touch(checked_key(key), 0))
 
     def _update(self, op: int, key: StoredKey, given: Any) -> Generator[Step, Any, operations.Outcome]:
-        """Evaluate INCR or APPEND as a node would, and buffer the new value unless that fails."""
+        """Evaluate an increment or APPEND as a node would, and buffer the new value unless that fails."""
         self._check_writable(stored := self._stored(key))
         (value,) = yield from self._read([key])
         outcome = operations.EVALUATIONS[op](0, value, 0, operations.Arguments(given, 0, 0, TRANSACTION_BYTES, 0))

@@ -223,6 +223,7 @@ VERBS: Final = {
     "hash.add": Verb(HASH, GROWS, (_is_name, _is_value), _FULL),
     "hash.setdefault": Verb(HASH, GROWS, (_is_name, _is_value)),
     "hash.incr": Verb(HASH, GROWS, (_is_name, _is_increment)),
+    "hash.incr_integer": Verb(HASH, GROWS, (_is_name, _INDEX), features.INTEGER_INCR),
     "hash.delete": Verb(HASH, CHANGES, (_NAMES,)),
     "hash.pop": Verb(HASH, POPS, (_optional(_is_name),)),
     "deque.page": Verb(DEQUE, READS, (_END, _END, _is_step)),

@@ -72,8 +72,8 @@ class ModelHash(ModelCollection):
     def setdefault(self, name: int, value: Any) -> Any:
         return self.items.setdefault(name, value)
 
-    def incr(self, name: int, by: float) -> Any:
-        self.items[name] = number_in(self.items.get(name, 0)) + by
+    def incr(self, name: int, by: float, *, as_integer: bool = False) -> Any:
+        self.items[name] = (integer_in if as_integer else number_in)(self.items.get(name, 0)) + by
         return self.items[name]
 
     def delete(self, *names: int) -> int:
@@ -315,6 +315,15 @@ def _within(item: Any, low: Any, high: Any, *, exclude_low: bool = False, exclud
 
 def _sliced(items: list[Scored], *, reverse: bool, offset: int, limit: int | None) -> list[Scored]:
     return items[:: -1 if reverse else 1][offset:][:limit]
+
+
+def integer_in(value: Any) -> int:
+    """Return the int that a whole number or its digits stand for, or raise WrongType."""
+    if isinstance(value, bytes) and value.isdigit() and b"%d" % int(value) == value:
+        return int(value)
+    if number_in(value) % 1:
+        raise WrongType("not a whole number")
+    return int(value)
 
 
 def number_in(value: Any) -> Any:

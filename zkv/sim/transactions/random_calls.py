@@ -81,6 +81,8 @@ class RandomCalls:
         }[kind]
         name = method.removesuffix(" if")
         call = ModelCall(key, kind, name, tuple(draw(key, name)), self._options(kind, method))
+        if (kind, name) == (HASH, "incr") and call.arguments[1] < 0:
+            call.options["as_integer"] = True
         if kind not in (QUEUE, STREAM, VALUE) and self._rng.random() < 0.2:
             call.ttl_ms = self._rng.choice(self._ttls_ms)
         return call

@@ -1,20 +1,21 @@
 """A simulation run for the operations whose effect on the expiry depends on the existing entry.
 
 Its counters behave like those of a rate limiter: INCR_WITH_TTL creates them, INCR_IF_PRESENT never does, and they
-expire. Other expiring keys are also overwritten by the puts that keep the expiry.
+expire. Other expiring keys are also overwritten by the puts that keep the expiry. INCR_INTEGER has a counter
+that does not expire.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from zkv.checkers.linearizability import EXPIRING_COUNTER
+from zkv.checkers.linearizability import COUNTER, EXPIRING_COUNTER
 from zkv.core import operations
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS
 
-OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, *operations.KEEPING_TTL)
+OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.INCR_INTEGER, *operations.KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]
 
 
@@ -37,6 +38,8 @@ class LimiterRun(SimRun):
         rng = self.rng
         if not self.workload.counter_keys:
             self._read(client, keys)
+        elif rng.random() < 0.2:
+            self._submit(client, rng.choice((operations.INCR_INTEGER, operations.GET)), [f"{COUNTER}0"])
         elif rng.random() < 0.25:
             ops = [rng.choice((*_INCREMENTS, operations.GET)) for _ in range(3)]
             self._submit(client, ops, rng.choices(self.workload.counter_keys, k=len(ops)))

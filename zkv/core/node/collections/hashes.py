@@ -68,9 +68,16 @@ def incr(hash_: Collection, field: bytes, by: float) -> float:
     return total
 
 
-def sum_of(number: Any, by: float) -> float:
-    """Return the sum as INCR computes it, with None counting as 0. Raises `CallFailed`."""
-    outcome = operations.EVALUATIONS[operations.INCR](0, number, 0, new_tuple(operations.Arguments, (by, 0, 0, 0, 0)))
+def incr_integer(hash_: Collection, field: bytes, by: int) -> float:
+    """Add to the integer in a field as INCR_INTEGER does, and return the sum."""
+    total = sum_of(hash_.get(field), by, operations.INCR_INTEGER)
+    update(hash_, [(field, total)])
+    return total
+
+
+def sum_of(number: Any, by: float, op: int = operations.INCR) -> float:
+    """Return the sum as `op` computes it, with None counting as 0. Raises `CallFailed`."""
+    outcome = operations.EVALUATIONS[op](0, number, 0, new_tuple(operations.Arguments, (by, 0, 0, 0, 0)))
     if outcome.status:
         raise CallFailed(outcome.status)
     total: float = outcome.value
