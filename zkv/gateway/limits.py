@@ -55,3 +55,9 @@ BLOCKING_KEYS: Final = 1024
 """The keys on which one command waits."""
 TRIMMED_ENTRIES: Final = 1024
 """What XADD or XTRIM removes at most with `~` and without LIMIT."""
+TTL_S: Final = 100 * 366 * 86400
+"""The longest time to live, which is that of the client."""
+DELETED_KEYS: Final = 1000
+"""Keys that DEL removes at one moment. Outside EXEC and scripts, it removes more in parts of this size."""
+COPIED_ITEMS: Final = 4096
+"""Items of a collection that RENAME and COPY accept."""

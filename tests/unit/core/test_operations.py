@@ -98,7 +98,23 @@ def test_operation_has_expected_outcome(
 
 @pytest.mark.parametrize(
     "value",
-    [*["+1", "01", "-0", "1.0", "1e3", "1_0", "١"], "", " 1", "1\n", "9" * 5000, str(2 ** 63), b"\xb2", b"1" * 21, 2 ** 63, 0.5, 1e+19, float("inf"), float("nan"), True, PACKED],
+    [
+        *["+1", "01", "-0", "1.0", "1e3", "1_0", "١"],
+        "",
+        " 1",
+        "1\n",
+        "9" * 5000,
+        str(2**63),
+        b"\xb2",
+        b"1" * 21,
+        2**63,
+        0.5,
+        1e19,
+        float("inf"),
+        float("nan"),
+        True,
+        PACKED,
+    ],
 )
 def test_incr_integer_refuses_what_is_no_signed_integer(value):
     assert outcome(operations.INCR_INTEGER, 1, value, -1)[0] == wire.WRONG_TYPE

@@ -1,1 +1,254 @@
-"""The commands of the group keys."""
+"""The commands on keys of any kind, and on their expiry."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final
+
+from zkv import AsyncTransaction
+from zkv.errors import ZkvError
+from zkv.gateway import limits
+from zkv.gateway.data import Name, all_stored, integer, stored
+from zkv.gateway.database import execute_inside
+from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, any_ttl_s_of
+from zkv.gateway.failures import SYNTAX, quoted
+from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
+from zkv.gateway.replies import OK, CommandError, Reply, Status
+from zkv.gateway.session import Session
+from zkv.gateway.table import ALL_KEYS, TWO_KEYS, command
+
+TYPE_NAMES: Final = {None: "none", "value": "string", "deque": "list", "sorted set": "zset"}
+"""The kinds that Redis names differently."""
+_SHORTEST_TTL_S: Final = 0.001
+
+
+def _flag(result: Any) -> int:
+    return 1 if result else 0
+
+
+def _first_error(replies: list[Reply]) -> CommandError | None:
+    return next((reply for reply in replies if type(reply) is CommandError), None)
+
+
+def _counted(calls: Sequence[Call]) -> Call | Calls:
+    return calls[0] if len(calls) == 1 else Calls(calls, lambda replies: _first_error(replies) or sum(replies))
+
+
+def _delete(key: Name) -> Call:
+    async def run(tx: AsyncTransaction) -> Reply:
+        if existed := await tx.version(key) != 0:
+            await tx.delete(key)
+        return int(existed)
+
+    return Call(key, lambda kv: kv.delete(key), _flag, is_direct=True, procedure=run)
+
+
+def _exists(key: Name) -> Call:
+    async def run(tx: AsyncTransaction) -> Reply:
+        return int(await tx.version(key) != 0)  # a transaction's `exists` would fetch the value
+
+    return Call(key, lambda kv: kv.exists(key), _flag, is_direct=True, procedure=run, writes=False)
+
+
+@command("unlink", "write", keys=ALL_KEYS)
+@command("del", "write", keys=ALL_KEYS)
+def delete(session: Session, key: bytes, *keys: bytes) -> Plan:
+    names = list(dict.fromkeys(all_stored((key, *keys))))
+    if len(names) <= limits.DELETED_KEYS:
+        return _counted(list(map(_delete, names)))
+
+    async def in_parts() -> Reply:
+        total = 0
+        try:
+            for start in range(0, len(names), limits.DELETED_KEYS):
+                part = names[start : start + limits.DELETED_KEYS]
+                total += sum(map(bool, await session.database.client.mdelete(part)))
+        except ZkvError as error:
+            error.outcome_unknown = True  # some of the keys may be gone
+            raise
+        return total
+
+    async def together(tx: AsyncTransaction) -> Reply:
+        return sum([await execute_inside(_delete(name), tx) for name in names])
+
+    return Action(in_parts, Steps(names, together))
+
+
+@command("touch", keys=ALL_KEYS)
+@command("exists", keys=ALL_KEYS)
+def exists(session: Session, key: bytes, *keys: bytes) -> Plan:
+    return _counted(list(map(_exists, all_stored((key, *keys)))))
+
+
+@command("type")
+def type_of(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+    return Call(
+        name, lambda kv: kv.kind(name), lambda kind: Status(TYPE_NAMES.get(kind, kind)), is_direct=True, writes=False
+    )
+
+
+# --- expiry -----------------------------------------------------------------------------------------------------------
+
+
+def _conditions(options: Sequence[bytes]) -> set[bytes]:
+    for option in options:
+        if option.lower() not in (b"nx", b"xx", b"gt", b"lt"):
+            raise CommandError(f"ERR Unsupported option {quoted(option)}")
+    words = set(map(bytes.lower, options))
+    if b"nx" in words and len(words) > 1:
+        raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
+    if words >= {b"gt", b"lt"}:
+        raise CommandError("ERR GT and LT options at the same time are not compatible")
+    return words
+
+
+def _expire(name: str, unit: Unit, key: Name, when: bytes, options: Sequence[bytes]) -> Plan:
+    conditions, ttl_s = _conditions(options), any_ttl_s_of(when, unit, name)
+    if not conditions:
+        return Call(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True) if ttl_s > 0 else _delete(key)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        if (left_s := await tx.ttl(key)) is None:
+            return 0
+        holds = {b"nx": left_s == inf, b"xx": left_s < inf, b"gt": ttl_s > left_s, b"lt": ttl_s < left_s}
+        if not all(holds[condition] for condition in conditions):
+            return 0
+        await (tx.touch(key, ttl_s) if ttl_s > 0 else tx.delete(key))
+        return 1
+
+    return Steps([key], run)
+
+
+@command("expire", "write")
+def expire(session: Session, key: bytes, seconds: bytes, *options: bytes) -> Plan:
+    return _expire("expire", EX, stored(key), seconds, options)
+
+
+@command("pexpire", "write")
+def pexpire(session: Session, key: bytes, milliseconds: bytes, *options: bytes) -> Plan:
+    return _expire("pexpire", PX, stored(key), milliseconds, options)
+
+
+@command("expireat", "write")
+def expireat(session: Session, key: bytes, seconds: bytes, *options: bytes) -> Plan:
+    return _expire("expireat", EXAT, stored(key), seconds, options)
+
+
+@command("pexpireat", "write")
+def pexpireat(session: Session, key: bytes, milliseconds: bytes, *options: bytes) -> Plan:
+    return _expire("pexpireat", PXAT, stored(key), milliseconds, options)
+
+
+def _expiry(key: Name, unit: Unit) -> Call:
+    def convert(left_s: float | None) -> Reply:
+        if left_s is None or left_s == inf:
+            return -2 if left_s is None else -1
+        return (unit.start_ms() + round(1000 * left_s) + unit.ms // 2) // unit.ms
+
+    return Call(key, lambda kv: kv.ttl(key), convert, is_direct=True, writes=False)
+
+
+@command("ttl")
+def ttl(session: Session, key: bytes) -> Plan:
+    return _expiry(stored(key), EX)
+
+
+@command("pttl")
+def pttl(session: Session, key: bytes) -> Plan:
+    return _expiry(stored(key), PX)
+
+
+@command("expiretime")
+def expiretime(session: Session, key: bytes) -> Plan:
+    return _expiry(stored(key), EXAT)
+
+
+@command("pexpiretime")
+def pexpiretime(session: Session, key: bytes) -> Plan:
+    return _expiry(stored(key), PXAT)
+
+
+@command("persist", "write")
+def persist(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+    calls = _expiry(name, PX), Call(name, lambda kv: kv.persist(name), _flag, is_direct=True)
+    return Calls(calls, lambda replies: _first_error(replies) or int(replies[0] >= 0))
+
+
+# --- copies -----------------------------------------------------------------------------------------------------------
+
+
+async def _copy(tx: AsyncTransaction, kind: str, source: Name, target: Name, name: str) -> None:
+    """Replace `target` by a copy of `source`, which holds this kind, with the same expiry."""
+    left_s = await tx.ttl(source)
+    if kind == "value":
+        await tx.put(target, await tx.get(source))
+    elif kind in ("hash", "deque", "set", "sorted set", "stream"):
+        await _copy_collection(tx, kind, source, target, name)
+    else:
+        raise CommandError(f"ERR the zkv gateway cannot {name} a {kind}")
+    if left_s != inf:
+        await tx.touch(target, max(left_s or 0, _SHORTEST_TTL_S))
+
+
+async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target: Name, name: str) -> None:
+    old, new = (getattr(tx, kind.replace(" ", "_"))(key) for key in (source, target))
+    if await old.length() > limits.COPIED_ITEMS:
+        raise CommandError(f"ERR the zkv gateway cannot {name} a key with more than {limits.COPIED_ITEMS:,} items")
+    await tx.delete(target)
+    if kind == "deque":
+        await new.extend(await old.get(slice(None)))
+    elif kind != "stream":
+        await new.update(await (old.range_by_rank() if kind == "sorted set" else old.copy()))
+    elif entries := await old.read():
+        await new.add_many([entry.value for entry in entries], ids=[entry.id for entry in entries])
+    else:  # an empty stream still exists, and knows its last id
+        await tx.stream(target, maxlen=0).add(b"", id=await old.last_id())
+
+
+def _rename(source: Name, target: Name, *, replaces: bool) -> Steps:
+    async def run(tx: AsyncTransaction) -> Reply:
+        if (kind := await tx.kind(source)) is None:
+            raise CommandError("ERR no such key")
+        if moves := source != target and (replaces or await tx.version(target) == 0):
+            await _copy(tx, kind, source, target, "RENAME")
+            await tx.delete(source)
+        return OK if replaces else int(moves)
+
+    return Steps([source, target], run)
+
+
+@command("rename", "write", keys=TWO_KEYS)
+def rename(session: Session, key: bytes, new_key: bytes) -> Plan:
+    return _rename(stored(key), stored(new_key), replaces=True)
+
+
+@command("renamenx", "write", keys=TWO_KEYS)
+def renamenx(session: Session, key: bytes, new_key: bytes) -> Plan:
+    return _rename(stored(key), stored(new_key), replaces=False)
+
+
+@command("copy", "write", keys=TWO_KEYS)
+def copy(session: Session, key: bytes, new_key: bytes, *options: bytes) -> Plan:
+    source, target, rest, replaces = stored(key), stored(new_key), iter(options), False
+    for word in map(bytes.lower, rest):
+        if word == b"replace":
+            replaces = True
+        elif word != b"db" or (index := next(rest, None)) is None:
+            raise CommandError(SYNTAX)
+        elif not 0 <= (number := integer(index)) < limits.DATABASES:
+            raise CommandError("ERR DB index is out of range")
+        elif number != session.database_number:
+            raise CommandError("ERR the zkv gateway cannot COPY to another database")
+    if source == target:
+        raise CommandError("ERR source and destination objects are the same")
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        if (kind := await tx.kind(source)) is None or not (replaces or await tx.version(target) == 0):
+            return 0
+        await _copy(tx, kind, source, target, "COPY")
+        return 1
+
+    return Steps([source, target], run)

@@ -2,19 +2,78 @@
 
 from __future__ import annotations
 
-from zkv.gateway.data import Name, all_stored, bulk, pairs, stored
-from zkv.gateway.plans import Call, Calls, Plan
-from zkv.gateway.replies import OK, CommandError, Reply
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import isfinite
+from typing import Any, Final
+
+from zkv import AsyncTransaction
+from zkv.core.limits import MIB, TRANSACTION_BYTES
+from zkv.gateway.data import INT_MAX, INT_MIN, Name, all_stored, bulk, integer, pairs, real, stored
+from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
+from zkv.gateway.failures import SYNTAX
+from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.replies import OK, CommandError, Reply, float_text
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
 
+_REDIS_STRING_BYTES: Final = 512 * MIB
+_BAD_BIT_OFFSET: Final = "ERR bit offset is not an integer or out of range"
+_BAD_BIT: Final = "ERR bit is not an integer or out of range"
+_SET_OPTIONS: Final = {b"nx": "condition", b"xx": "condition", b"get": "get", b"keepttl": "expiry"}
+_GETEX_OPTIONS: Final = {b"persist": "expiry"}
+"""Each word with its group. Different words of one group exclude each other."""
 
-def _get(key: Name) -> Call:
-    return Call(key, lambda kv: kv.get(key), bulk, is_direct=True, writes=False, is_get=True)
+
+def _get(key: Name, convert: Callable[[Any], Reply] = bulk) -> Call:
+    return Call(key, lambda kv: kv.get(key), convert, is_direct=True, writes=False, is_get=True)
 
 
-def _put(key: Name, value: Name) -> Call:
-    return Call(key, lambda kv: kv.put(key, value), lambda _: OK, is_direct=True)
+def _examine(key: bytes, reply_for: Callable[[bytes], Reply]) -> Call:
+    """Return a read whose reply is a function of the string, which is empty if the key is missing."""
+    return _get(stored(key), lambda value: reply_for(bulk(value) or b""))
+
+
+def _put(key: Name, value: Name, ttl_s: float | None = None) -> Call:
+    return Call(key, lambda kv: kv.put(key, value, ttl_s=ttl_s), lambda _: OK, is_direct=True)
+
+
+def _rewrite(key: bytes, change: Callable[[bytes | None], tuple[bytes | None, Reply]]) -> Steps:
+    """Return a plan that keeps the expiry. `change` returns the new string, or None to write nothing, and the reply."""
+    name = stored(key)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        new, reply = change(bulk(await tx.get(name)))
+        if new is not None:
+            await tx.put(name, stored(new), keep_ttl=True)
+        return reply
+
+    return Steps([name], run)
+
+
+def _padded(text: bytes | None, length: int) -> bytes:
+    """Return a string with at least this length. Raises CommandError if a transaction could not write it."""
+    if length > _REDIS_STRING_BYTES:
+        raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+    if max(length, len(text or b"")) >= TRANSACTION_BYTES:
+        raise CommandError(f"ERR the zkv gateway changes parts only of strings below {TRANSACTION_BYTES // MIB} MiB")
+    return (text or b"").ljust(length, b"\0")
+
+
+def _options(arguments: Sequence[bytes], groups: dict[bytes, str]) -> tuple[dict[str, bytes], bytes]:
+    """Return the word that was given for each group, and the time that follows a word of `UNITS`."""
+    chosen: dict[str, bytes] = {}
+    rest, when = iter(arguments), b""
+    for word in map(bytes.lower, rest):
+        group = groups.get(word)
+        if word in UNITS and (following := next(rest, None)) is not None:
+            group, when = "expiry", following
+        if group is None or chosen.setdefault(group, word) != word:
+            raise CommandError(SYNTAX)
+    return chosen, when
+
+
+# --- whole strings ----------------------------------------------------------------------------------------------------
 
 
 @command("get")
@@ -31,10 +90,242 @@ def mget(session: Session, key: bytes, *keys: bytes) -> Plan:
 
 
 @command("set", "write")
-def put(session: Session, key: bytes, value: bytes) -> Plan:
-    return _put(stored(key), stored(value))
+def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
+    name, new = stored(key), stored(value)
+    if not options:
+        return _put(name, new)
+    chosen, when = _options(options, _SET_OPTIONS)
+    condition, expiry = chosen.get("condition"), chosen.get("expiry", b"")
+    ttl_s = ttl_s_of(when, UNITS[expiry], "set") if expiry in UNITS else None
+    has_passed = ttl_s is not None and ttl_s <= 0
+    how: dict[str, Any] = {"ttl_s": ttl_s, "keep_ttl": expiry == b"keepttl"}
+    if "get" not in chosen and not has_passed:
+        how |= {"if_absent": condition == b"nx", "if_present": condition == b"xx"}
+        return Call(name, lambda kv: kv.put(name, new, **how), lambda done: OK if done or not condition else None, True)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        old = bulk(await tx.get(name)) if "get" in chosen else None
+        if is_met := not condition or (await tx.version(name) != 0) == (condition == b"xx"):
+            await (tx.delete(name) if has_passed else tx.put(name, new, **how))
+        return OK if is_met and "get" not in chosen else old
+
+    return Steps([name], run)
+
+
+@command("getset", "write")
+def getset(session: Session, key: bytes, value: bytes) -> Plan:
+    return put(session, key, value, b"get")  # the client's `getset` would replace a value that Redis cannot show
+
+
+@command("setnx", "write")
+def setnx(session: Session, key: bytes, value: bytes) -> Plan:
+    name, new = stored(key), stored(value)
+    return Call(name, lambda kv: kv.put(name, new, if_absent=True), lambda done: int(bool(done)), is_direct=True)
+
+
+@command("setex", "write")
+def setex(session: Session, key: bytes, seconds: bytes, value: bytes) -> Plan:
+    return _put(stored(key), stored(value), ttl_s_of(seconds, EX, "setex"))
+
+
+@command("psetex", "write")
+def psetex(session: Session, key: bytes, milliseconds: bytes, value: bytes) -> Plan:
+    return _put(stored(key), stored(value), ttl_s_of(milliseconds, PX, "psetex"))
 
 
 @command("mset", "write", keys=(1, -1, 2))
 def mset(session: Session, key: bytes, value: bytes, *more: bytes) -> Plan:
     return Calls([_put(*pair) for pair in pairs((key, value, *more), "mset")], lambda _: OK)
+
+
+@command("msetnx", "write", keys=(1, -1, 2))
+def msetnx(session: Session, key: bytes, value: bytes, *more: bytes) -> Plan:
+    items = dict(pairs((key, value, *more), "msetnx"))
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        for name in items:
+            if await tx.version(name) != 0:
+                return 0
+        for name, new in items.items():
+            await tx.put(name, new)
+        return 1
+
+    return Steps(list(items), run)
+
+
+@command("getdel", "write")
+def getdel(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        if (old := bulk(await tx.get(name))) is not None:
+            await tx.delete(name)
+        return old
+
+    return Steps([name], run)
+
+
+@command("getex", "write")
+def getex(session: Session, key: bytes, *options: bytes) -> Plan:
+    name, (chosen, when) = stored(key), _options(options, _GETEX_OPTIONS)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        if (value := bulk(await tx.get(name))) is None:
+            return None
+        if chosen["expiry"] in UNITS:
+            ttl_s = ttl_s_of(when, UNITS[chosen["expiry"]], "getex")
+            await (tx.touch(name, ttl_s) if ttl_s > 0 else tx.delete(name))
+        elif isfinite(await tx.ttl(name) or 0):
+            await tx.persist(name)
+        return value
+
+    return Steps([name], run) if chosen else _get(name)
+
+
+# --- numbers ----------------------------------------------------------------------------------------------------------
+
+
+def _increment(key: bytes, by: int) -> Call:
+    name = stored(key)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        value = await tx.get(name, 0)
+        text = bulk(int(value) if type(value) is float and value.is_integer() else value)
+        if not INT_MIN <= (total := integer(text or b"") + by) <= INT_MAX:
+            raise CommandError("ERR increment or decrement would overflow")
+        await tx.put(name, total, keep_ttl=True)
+        return total
+
+    return Call(name, lambda kv: kv.incr(name, by, as_integer=True), int, is_direct=True, procedure=run)
+
+
+@command("incr", "write")
+def incr(session: Session, key: bytes) -> Plan:
+    return _increment(key, 1)
+
+
+@command("decr", "write")
+def decr(session: Session, key: bytes) -> Plan:
+    return _increment(key, -1)
+
+
+@command("incrby", "write")
+def incrby(session: Session, key: bytes, increment: bytes) -> Plan:
+    return _increment(key, integer(increment))
+
+
+@command("decrby", "write")
+def decrby(session: Session, key: bytes, decrement: bytes) -> Plan:
+    if (by := integer(decrement)) == INT_MIN:
+        raise CommandError("ERR decrement would overflow")
+    return _increment(key, -by)
+
+
+@command("incrbyfloat", "write")
+def incrbyfloat(session: Session, key: bytes, increment: bytes) -> Plan:
+    name = stored(key)
+
+    async def run(tx: AsyncTransaction) -> Reply:
+        if not isfinite(total := real(bulk(await tx.get(name, 0)) or b"") + real(increment)):
+            raise CommandError("ERR increment would produce NaN or Infinity")
+        await tx.put(name, total, keep_ttl=True)
+        return float_text(total)
+
+    with suppress(CommandError):  # Redis reports a wrong type before a wrong increment
+        if isfinite(by := real(increment)):
+            return Call(name, lambda kv: kv.incr(name, by), float_text, is_direct=True, procedure=run)
+    return Steps([name], run)
+
+
+# --- parts of strings -------------------------------------------------------------------------------------------------
+
+
+def _span(start: int, end: int, length: int) -> tuple[int, int]:
+    """Return the bounds of the slice for an inclusive range. As in Redis 7.0, an end before the string means 0."""
+    if 0 > start > end:
+        return 0, 0
+    start, end = (max(index + length, 0) if index < 0 else index for index in (start, end))
+    stop = min(end + 1, length)
+    return min(start, stop), stop
+
+
+@command("strlen")
+def strlen(session: Session, key: bytes) -> Plan:
+    return _examine(key, len)
+
+
+@command("substr")
+@command("getrange")
+def getrange(session: Session, key: bytes, start: bytes, end: bytes) -> Plan:
+    first, last = integer(start), integer(end)
+    return _examine(key, lambda text: text[slice(*_span(first, last, len(text)))])
+
+
+@command("append", "write")
+def append(session: Session, key: bytes, value: bytes) -> Plan:
+    def change(old: bytes | None) -> tuple[bytes | None, Reply]:
+        length = len(old or b"") + len(value)
+        return _padded((old or b"") + value, length), length
+
+    return _rewrite(key, change)  # the client's `append` counts characters, and cannot join text and bytes
+
+
+@command("setrange", "write")
+def setrange(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
+    if (start := integer(offset)) < 0:
+        raise CommandError("ERR offset is out of range")
+
+    def change(old: bytes | None) -> tuple[bytes | None, Reply]:
+        if not value:
+            return None, len(old or b"")
+        text = _padded(old, stop := start + len(value))
+        return text[:start] + value + text[stop:], len(text)
+
+    return _rewrite(key, change)
+
+
+def _bit_at(offset: bytes) -> tuple[int, int]:
+    """Return the index of a bit's byte, and its mask."""
+    if not 0 <= (number := integer(offset, _BAD_BIT_OFFSET)) < 8 * _REDIS_STRING_BYTES:
+        raise CommandError(_BAD_BIT_OFFSET)
+    return number // 8, 0x80 >> number % 8
+
+
+@command("getbit")
+def getbit(session: Session, key: bytes, offset: bytes) -> Plan:
+    index, mask = _bit_at(offset)
+    return _examine(key, lambda text: int(index < len(text) and text[index] & mask != 0))
+
+
+@command("setbit", "write")
+def setbit(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
+    index, mask = _bit_at(offset)
+    if value not in (b"0", b"1"):
+        raise CommandError(_BAD_BIT)
+
+    def change(old: bytes | None) -> tuple[bytes | None, Reply]:
+        text = bytearray(_padded(old, index + 1))
+        before = text[index] & mask
+        text[index] = text[index] | mask if value == b"1" else text[index] & ~mask
+        return None if text == old else bytes(text), int(before != 0)
+
+    return _rewrite(key, change)
+
+
+@command("bitcount")
+def bitcount(session: Session, key: bytes, *span: bytes) -> Plan:
+    def count(value: Any) -> Reply:
+        if (text := bulk(value)) is None:
+            return 0  # Redis 7.0 does not look at the arguments then
+        if len(span) not in (0, 2, 3):
+            raise CommandError(SYNTAX)
+        first, last = map(integer, span[:2]) if span else (0, -1)
+        if 0 > first > last:
+            return 0
+        if (bits := {b"byte": 8, b"bit": 1}.get(span[2].lower() if span[2:] else b"byte")) is None:
+            raise CommandError(SYNTAX)
+        start, stop = (bits * bound for bound in _span(first, last, 8 * len(text) // bits))
+        number = int.from_bytes(text[start // 8 : (stop + 7) // 8]) >> -stop % 8
+        return number.bit_count() - (number >> stop - start).bit_count()
+
+    return _get(stored(key), count)
