@@ -5,7 +5,10 @@ The gateway has no rights of its own. A connection acts with the credential that
 
 from __future__ import annotations
 
+from typing import cast
+
 from zkv import AsyncClient, SecretText
+from zkv.codecs import Codec
 from zkv.gateway import limits
 from zkv.gateway.database import Database
 from zkv.values.opaque import KEEPING_OPAQUE
@@ -28,7 +31,11 @@ class Account:
         if number not in self._databases:
             namespace = namespace_of(self._namespace, number)
             client = AsyncClient(
-                self._manager, limits.DEADLINE_S, codec=KEEPING_OPAQUE, namespace=namespace, secret=self.secret or ""
+                self._manager,
+                limits.DEADLINE_S,
+                codec=cast("Codec", KEEPING_OPAQUE),
+                namespace=namespace,
+                secret=self.secret or "",
             )
             self._databases[number] = Database(client)
         return self._databases[number]

@@ -4,8 +4,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.process.support import cluster_of_module
 from tests.support.gateway import RawClient, Typed, error_of, gateway_in_thread
 from tests.support.services import until
+from zkv.gateway import limits
 from zkv.gateway.commands.blocking import lines
 from zkv.gateway.database import Database
 
@@ -110,3 +112,23 @@ def test_gateway_that_stops_closes_blocked_connections(cluster, namespace, text)
             until(lambda: blocked(gateway), "the gateway has noticed")
         with pytest.raises(EOFError):
             client.read()
+
+
+@pytest.mark.slow
+def test_blocked_commands_survive_a_failover(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(limits, "DEADLINE_S", 20.0)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(cluster_of_module(tmp_path_factory, nodes=3, replicas=3, shards=16))
+        gateway = stack.enter_context(gateway_in_thread(cluster.manager))
+        kv = stack.enter_context(cluster.client(namespace="redis"))
+        clients = [stack.enter_context(RawClient(gateway.port)) for _ in range(24)]
+        for number in range(12):
+            clients[number].send("blpop", f"a{number}", 0)
+            clients[12 + number].send("xread", "block", 0, "streams", f"s{number}", "$")
+        until(lambda: blocked(gateway) == 24, "all are blocked")
+        cluster.kill("server1")
+        for number in range(12):
+            kv.deque(f"a{number}").append("x")
+            kv.stream(f"s{number}").add({"f": "x"}, id="1-1")
+            assert clients[number].read() == [b"a%d" % number, b"x"]
+            assert clients[12 + number].read() == [[b"s%d" % number, [[b"1-1", [b"f", b"x"]]]]]

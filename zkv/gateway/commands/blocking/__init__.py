@@ -1,4 +1,4 @@
-"""The pops that wait for an item. In EXEC or a script, they do not wait."""
+"""The pops that wait for an item. In EXEC, they do not wait."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ def _pop_one(session: Session, arguments: Sequence[bytes], pop: Pop) -> Plan:
     return blocking_pop(session, list(dict.fromkeys(all_stored(arguments[:-1]))), pop, _wait_s(arguments[-1]))
 
 
-@command("blpop", "write", "blocking", keys=(1, -2, 1))
+@command("blpop", "write", "blocking", "noscript", keys=(1, -2, 1))
 def blpop(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
     return _pop_one(session, (first, second, *rest), ListPop(True, 1, lambda key, values: [key, *values]))
 
 
-@command("brpop", "write", "blocking", keys=(1, -2, 1))
+@command("brpop", "write", "blocking", "noscript", keys=(1, -2, 1))
 def brpop(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
     return _pop_one(session, (first, second, *rest), ListPop(False, 1, lambda key, values: [key, *values]))
 
 
-@command("bzpopmin", "write", "blocking", keys=(1, -2, 1))
+@command("bzpopmin", "write", "blocking", "noscript", keys=(1, -2, 1))
 def bzpopmin(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
     return _pop_one(session, (first, second, *rest), SortedPop(True, 1, lambda key, pairs: [key, *pairs[0]]))
 
 
-@command("bzpopmax", "write", "blocking", keys=(1, -2, 1))
+@command("bzpopmax", "write", "blocking", "noscript", keys=(1, -2, 1))
 def bzpopmax(session: Session, first: bytes, second: bytes, *rest: bytes) -> Plan:
     return _pop_one(session, (first, second, *rest), SortedPop(False, 1, lambda key, pairs: [key, *pairs[0]]))
 
@@ -53,7 +53,7 @@ def bzmpop(session: Session, timeout: bytes, number: bytes, key: bytes, end: byt
     return blocking_pop(session, keys, SortedPop(lowest, count, lambda name, pairs: [name, pairs]), _wait_s(timeout))
 
 
-@command("blmove", "write", "blocking", keys=TWO_KEYS)
+@command("blmove", "write", "blocking", "noscript", keys=TWO_KEYS)
 def blmove(
     session: Session, source: bytes, target: bytes, source_end: bytes, target_end: bytes, timeout: bytes
 ) -> Plan:
@@ -61,6 +61,6 @@ def blmove(
     return blocking_move(session, plan, _wait_s(timeout))
 
 
-@command("brpoplpush", "write", "blocking", keys=TWO_KEYS)
+@command("brpoplpush", "write", "blocking", "noscript", keys=TWO_KEYS)
 def brpoplpush(session: Session, source: bytes, target: bytes, timeout: bytes) -> Plan:
     return blmove(session, source, target, b"right", b"left", timeout)

@@ -1,0 +1,10 @@
+"""The timeouts are short, but Redis may notice them a tenth of a second late. So most keys have items."""
+
+WORDS = {"timeout": [b"0.001", b"0.002"]}
+TEMPLATES = [
+    *["rpush a <value> <value> <value>"] * 3,
+    "blpop|brpop [<key>] a [<key>] <timeout>",
+    "blmpop <timeout> 2 <key> a left|right [count <count>]",
+    "blmove a <key> left|right left|right <timeout>",
+    "brpoplpush a <key> <timeout>",
+]
