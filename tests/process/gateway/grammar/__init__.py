@@ -42,7 +42,7 @@ def random_request(rng, templates, invalid=0.15):
 
 
 def normalized(request, reply):
-    if isinstance(reply, Typed) and reply.kind == "-":
-        return reply
+    if isinstance(reply, Typed) and reply.kind == "-":  # the gateway also names a command that a script must not use
+        return Typed("-", re.sub(rb"(?<=not allowed from script): '[a-z|]+'", b"", reply.value))
     normalize = NORMALIZERS.get(request[0].decode().lower())
     return reply if normalize is None else normalize(request, reply)
