@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -20,6 +19,7 @@ from zkv.launcher.services import GATEWAY_PORT, gateway_url
 from zkv.runtime.signals import hangup_means_exit
 
 if TYPE_CHECKING:
+    import asyncio
     from collections.abc import Callable
 
     from zkv.gateway.server import Gateway
@@ -97,10 +97,7 @@ def main(
             if ready_fd is not None:
                 os.write(ready_fd, f"{url}\n".encode())
 
-        new_loop = asyncio.new_event_loop
-        with suppress(ImportError):
-            from uvloop import new_event_loop as new_loop
-        with asyncio.Runner(loop_factory=new_loop) as runner:
+        with asyncio.Runner(loop_factory=_new_loop) as runner:
             runner.run(_serve(gateway, announce))
 
 
@@ -112,6 +109,15 @@ def _split_address(bind: str) -> tuple[str, int]:
     if not host or not is_port or (":" in host and not is_bracketed):
         raise SettingError(f"invalid --bind {bind!r}: use HOST:PORT, such as 127.0.0.1:6379 or [::1]:6379")
     return host, int(port)
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    try:
+        from uvloop import new_event_loop
+    except ImportError:
+        from asyncio import new_event_loop
+    loop: asyncio.AbstractEventLoop = new_event_loop()
+    return loop
 
 
 async def _serve(gateway: Gateway, announce: Callable[[], None]) -> None:
