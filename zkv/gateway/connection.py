@@ -10,6 +10,7 @@ from zkv.gateway import limits
 from zkv.gateway.replies import CommandError, Reply, encode
 from zkv.gateway.requests import BadRequest, Request, RequestParser
 from zkv.gateway.session import Host, Session
+from zkv.runtime.clock import now_s
 
 _LOG: Final = logging.getLogger("zkv.gateway")
 _HTTP: Final = frozenset((b"POST", b"Host:", b"host:"))
@@ -27,6 +28,9 @@ class Connection(asyncio.Protocol):
         self._arrival: asyncio.Future[None] | None = None
         self._has_input = self._is_paused = self._is_closing = False
         self._problem: BadRequest | None = None
+        self._turn_ends_s = 0.0
+        self._is_yielding = False
+        self.opened_s = now_s()
         self.request_bytes = 0
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.session = Session(host, self, number)
@@ -60,6 +64,9 @@ class Connection(asyncio.Protocol):
         """Return the next request, or None if no complete one has arrived."""
         if self._is_closing:
             return None
+        if self._parser.unparsed_bytes and now_s() > self._turn_ends_s:
+            self._has_input = self._is_yielding = True
+            return None
         try:
             request = self._parser.next_request(self.session.account is not None)
         except BadRequest as problem:
@@ -92,11 +99,18 @@ class Connection(asyncio.Protocol):
         if not self._output:
             return
         data, self._output = b"".join(self._output), []
-        if self._transport.get_write_buffer_size() > limits.UNREAD_BYTES:
+        if self._transport.is_closing():
+            return
+        most = limits.UNAUTHENTICATED_BYTES if self.session.account is None else limits.UNREAD_BYTES
+        if self._transport.get_write_buffer_size() > most:
             self.close()
             self._transport.abort()
-        elif not self._transport.is_closing():
+        else:
             self._transport.write(data)
+
+    def _abort_unread(self) -> None:
+        if self._transport.get_write_buffer_size():
+            self._transport.abort()
 
     async def _serve(self) -> None:
         try:
@@ -107,7 +121,10 @@ class Connection(asyncio.Protocol):
                         self._transport.resume_reading()
                     self._arrival = self._loop.create_future()
                     await self._arrival
-                self._has_input = False
+                elif self._is_yielding:
+                    await asyncio.sleep(0)
+                self._has_input = self._is_yielding = False
+                self._turn_ends_s = now_s() + limits.TURN_S
                 await self.session.serve()
                 self._flush()
             if self._problem is not None:
@@ -117,5 +134,8 @@ class Connection(asyncio.Protocol):
         finally:
             self._flush()
             self.close()
-            self._transport.close()
+            if not self._transport.is_closing():
+                if self._transport.get_write_buffer_size():
+                    self._loop.call_later(limits.CLOSING_S, self._abort_unread)
+                self._transport.close()
             self._connections.discard(self)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.errors import AccessDenied, OutOfMemory, TimedOut, TooLarge, Unavailable, WrongType, ZkvError
+from zkv.errors import AccessDenied, OutOfMemory, TimedOut, TooLarge, Unavailable, WrongType, ZkvError, without_secrets
 from zkv.gateway.replies import CommandError
 
 SYNTAX: Final = "ERR syntax error"
@@ -17,7 +17,7 @@ NAME_BYTES: Final = 128
 
 def quoted(argument: bytes) -> str:
     """Return the beginning of an argument, for the text of an error."""
-    return argument[:NAME_BYTES].decode(errors="surrogateescape")
+    return without_secrets(argument[:NAME_BYTES].decode(errors="surrogateescape"))
 
 
 def wrong_arity(name: str) -> CommandError:

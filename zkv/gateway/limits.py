@@ -11,6 +11,19 @@ DEADLINE_S: Final = 3.0
 DATABASES: Final = 16
 CONNECTIONS: Final = 10_000
 CLIENT_NAME_BYTES: Final = 1 * KIB
+ACCOUNTS: Final = 256
+UNUSED_ACCOUNT_S: Final = 30.0
+PASSWORD_CHECKS: Final = 8
+"""New credentials that the cluster is asked about at the same time."""
+FAILED_LOGINS: Final = 5
+LOGIN_S: Final = 10.0
+"""After this many wrong passwords, or this long without AUTH, a connection is closed."""
+STARTUP_S: Final = 30.0
+"""How long a gateway that must have a cluster with a secret waits for it."""
+CLOSING_S: Final = 5.0
+"""How long a connection that is being closed may take to read its replies."""
+TURN_S: Final = 0.02
+"""How long one connection's pipeline is executed before the others are served."""
 REQUEST_BYTES: Final = 64 * MIB
 REQUEST_ARGUMENTS: Final = 1024 * 1024
 UNAUTHENTICATED_BYTES: Final = 16 * KIB

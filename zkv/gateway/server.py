@@ -5,17 +5,35 @@ from __future__ import annotations
 import asyncio
 import importlib
 import socket
+import ssl
+from ipaddress import ip_address
 from itertools import count
 from typing import Any, Self
 
-from zkv.gateway.accounts import Account
+from zkv.errors import SettingError, Unavailable
+from zkv.gateway import limits
+from zkv.gateway.accounts import Accounts
 from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.runtime.clock import now_s
 
 for _module in MODULES:
     importlib.import_module(f"zkv.gateway.commands.{_module}")
+
+
+def tls_context(certificate: str, key: str | None = None) -> ssl.SSLContext:
+    """Return the context for a certificate and its key, in PEM files or both in one. Raises SettingError."""
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    files = f"the certificate {certificate} with the key {key or certificate}"
+    try:
+        context.load_cert_chain(certificate, key, password="")  # never prompt
+    except ssl.SSLError:
+        raise SettingError(f"cannot use {files}: they must match, be in PEM format, and have no passphrase") from None
+    except OSError as error:
+        raise SettingError(f"cannot read {files}: {error.strerror}") from None
+    return context
 
 
 class Gateway:
@@ -30,10 +48,12 @@ class Gateway:
         *,
         listener: socket.socket | None = None,
         orders_by_key: bool = False,
+        tls: ssl.SSLContext | None = None,
+        insecure: bool = False,
     ) -> None:
         """`orders_by_key` keeps the order of a pipeline only for each key. Port 0 is replaced by a free one."""
         self.host, self.port, self.orders_by_key = host, port, orders_by_key
-        self.anonymous: Account | None = Account(manager, namespace, None)
+        self.accounts, self._tls, self._insecure = Accounts(manager, namespace), tls, insecure
         self.connections: set[Connection] = set()
         self.scripts, self.interpreters = ScriptStore(), Pool()
         self._numbers = count(1)
@@ -41,20 +61,64 @@ class Gateway:
         """A socket that is already bound to `host` and `port`."""
 
     async def __aenter__(self) -> Self:
+        try:
+            if not self._insecure and not self._is_loopback():
+                await self._require_security()
+        except BaseException:
+            await self.accounts.close()
+            raise
         address: dict[str, Any] = {"sock": self._listener} if self._listener else {"host": self.host, "port": self.port}
+        if self._tls is not None:
+            address |= {
+                "ssl": self._tls,
+                "ssl_handshake_timeout": limits.LOGIN_S,
+                "ssl_shutdown_timeout": limits.CLOSING_S,
+            }
         self._server = await asyncio.get_running_loop().create_server(
             lambda: Connection(self, self.connections, next(self._numbers)), **address, backlog=511
         )
         self.port = self._server.sockets[0].getsockname()[1]
+        self._sweeper = asyncio.create_task(self._sweep())
         return self
+
+    def _is_loopback(self) -> bool:
+        host = self._listener.getsockname()[0] if self._listener else self.host
+        try:
+            return host == "localhost" or ip_address(host).is_loopback
+        except ValueError:
+            return False
+
+    async def _require_security(self) -> None:
+        """Raise SettingError unless the gateway has TLS and its cluster a secret, or Unavailable without a cluster."""
+        refusal = f"{self.host} is not a loopback address, so the gateway needs %s, or --insecure"
+        if self._tls is None:
+            raise SettingError(refusal.replace("%s", "a certificate for TLS and a cluster with a secret"))
+        until_s = now_s() + limits.STARTUP_S
+        while not await self.accounts.discover():
+            if now_s() > until_s:
+                raise Unavailable(f"cannot tell whether the cluster has a secret: {self.accounts.problem}")
+            await asyncio.sleep(0.5)
+        if not self.accounts.need_password:
+            raise SettingError(refusal.replace("%s", "a cluster with a secret"))
+
+    async def _sweep(self) -> None:
+        """Close the connections that have not authenticated in time, and the accounts that nobody uses."""
+        while True:
+            await asyncio.sleep(limits.LOGIN_S / 10)
+            if self.connections:
+                await self.accounts.discover()
+            for connection in self.connections if self.accounts.need_password else ():
+                if connection.session.account is None and now_s() - connection.opened_s > limits.LOGIN_S:
+                    connection.close()
+            await self.accounts.close_unused({connection.session.account for connection in self.connections})
 
     async def __aexit__(self, *error: object) -> None:
         """Finish the commands that have begun, and close all connections."""
         self._server.close()
+        self._sweeper.cancel()
         connections = list(self.connections)
         for connection in connections:
             connection.close()
         await asyncio.gather(*(connection.task for connection in connections))
         self.interpreters.close()
-        if self.anonymous is not None:
-            await self.anonymous.close()
+        await self.accounts.close()

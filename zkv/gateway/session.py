@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from zkv.errors import ZkvError
 from zkv.gateway import limits, table
-from zkv.gateway.accounts import Account
+from zkv.gateway.accounts import Accounts
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, is_final
 from zkv.gateway.failures import reply_to
@@ -46,8 +46,7 @@ class Host(Protocol):
     orders_by_key: bool
     scripts: ScriptStore
     interpreters: Pool
-    anonymous: Account | None
-    """The account of a connection that has not authenticated, if the cluster has no secret."""
+    accounts: Accounts
 
 
 @dataclass
@@ -65,7 +64,8 @@ class Session:
 
     def __init__(self, host: Host, peer: Peer, number: int) -> None:
         self.host, self.peer, self.id = host, peer, number
-        self.account = host.anonymous
+        self.account = host.accounts.anonymous
+        self.failed_logins = 0
         self.protocol = 2
         self.database_number = 0
         self.name = b""
@@ -86,6 +86,9 @@ class Session:
 
     async def serve(self) -> None:
         """Execute the requests that have arrived, and send their replies."""
+        if self.account is None:
+            await self.host.accounts.discover()
+            self.account = self.host.accounts.anonymous
         plan = self._next_plan()
         while plan is not _NOTHING:
             run, following = self._gather_run(plan) if type(plan) is Call else ([plan], _NOTHING)
@@ -146,6 +149,8 @@ class Session:
 
     def _check_allowed(self, command: table.Command) -> None:
         if self.account is None and "no_auth" not in command.flags:
+            if not self.host.accounts.need_password:
+                raise CommandError(f"TRYAGAIN the command was not executed: {self.host.accounts.problem}")
             raise CommandError("NOAUTH Authentication required.")
         if self.subscriptions and self.protocol == 2 and "subscribed" not in command.flags:
             raise CommandError(

@@ -44,20 +44,46 @@ def hello(session: Session, *arguments: bytes) -> Plan:
         protocol = integer(arguments[0], "ERR Protocol version is not an integer or out of range")
     if protocol not in (2, 3):
         raise CommandError("NOPROTO unsupported protocol version")
-    name = None
-    for start in range(1, len(arguments), 2):
-        if arguments[start].lower() == b"auth":
-            raise CommandError("ERR the zkv gateway does not offer AUTH")
-        if arguments[start].lower() != b"setname" or start + 1 == len(arguments):
+    name, credential, options = None, None, arguments[1:]
+    while options:
+        if options[0].lower() == b"auth" and len(options) > 2:
+            credential, options = options[1:3], options[3:]
+        elif options[0].lower() == b"setname" and len(options) > 1:
+            name, options = _checked_name(options[1]), options[2:]
+        else:
             raise CommandError(SYNTAX)
-        name = _checked_name(arguments[start + 1])
 
     async def run() -> Reply:
+        if credential:
+            await _log_in(session, *credential)
+        if session.account is None and session.host.accounts.need_password:
+            raise CommandError("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")
         session.protocol, session.name = protocol, session.name if name is None else name
         names = {b"server": b"redis", b"version": b"7.0.0", b"proto": protocol, b"id": session.id}
         return names | {b"mode": b"standalone", b"role": b"master", b"modules": []}
 
     return Action(run)
+
+
+@command("auth", "noscript", "no_multi", "no_auth", keys=NO_KEYS)
+def auth(session: Session, first: bytes, *rest: bytes) -> Plan:
+    if len(rest) > 1:
+        raise CommandError(SYNTAX)
+    return Action(lambda: _log_in(session, first if rest else b"default", rest[0] if rest else first))
+
+
+async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
+    try:
+        account = await session.host.accounts.log_in(user, password)
+    except CommandError:
+        session.failed_logins += 1
+        if session.failed_logins >= limits.FAILED_LOGINS:
+            session.peer.close()
+        raise
+    if session.subscriptions and account is not session.account:
+        raise CommandError("ERR a connection with subscriptions cannot change its user")
+    session.account = account
+    return OK
 
 
 @command("quit", "noscript", "no_auth", "unqueued", "subscribed", keys=NO_KEYS)

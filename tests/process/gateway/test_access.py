@@ -1,0 +1,63 @@
+"""AUTH, TLS, and the refusal to listen beyond loopback."""
+
+import asyncio
+import ssl
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.process.support import cluster_of_module
+from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
+from zkv.errors import SettingError
+from zkv.gateway import limits
+from zkv.gateway.server import Gateway, tls_context
+from zkv.runtime.transport.secret import Secret, one_line_of
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with cluster_of_module(tmp_path_factory, nodes=1, shards=1, secure=True) as cluster:
+        yield cluster
+
+
+def test_connection_acts_as_its_user(cluster, namespace, ask, monkeypatch):
+    monkeypatch.setenv("ZKV_SECRET_FILE", str(cluster.secret))
+    password = Path(cluster.add_user("shop", write=namespace)).read_text()
+    assert error_of(ask("get", "a")).startswith("NOAUTH")
+    for wrong in (["x"], ["blog", password], [one_line_of([Secret.new()])]):
+        assert error_of(ask("auth", *wrong)).startswith("WRONGPASS")
+    assert ask.pipeline([["auth", "shop", password], ["set", "a", "1"], ["select", 1]]) == [OK] * 3
+    assert error_of(ask("get", "a")).startswith("NOPERM")
+    assert ask("hello", 3, "auth", "default", password).kind == "%"
+
+
+def test_wrong_passwords_end_the_connection(ask):
+    ask.pipeline([["auth", "x"]] * limits.FAILED_LOGINS)
+    with pytest.raises(EOFError):
+        ask.read()
+
+
+def test_connection_without_auth_is_closed(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "LOGIN_S", 0.1)
+    with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as client, pytest.raises(EOFError):
+        client.read()
+
+
+def test_gateway_speaks_tls(cluster, tmp_path):
+    pem, key = str(tmp_path / "cert"), str(tmp_path / "key")
+    command = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=localhost"]
+    subprocess.run([*command, "-out", pem, "-keyout", key], check=True, capture_output=True)
+    with gateway_in_thread(cluster.manager, tls=tls_context(pem, key)) as gateway, RawClient(gateway.port) as client:
+        context = ssl.create_default_context(cafile=pem)
+        with context.wrap_socket(client.socket.dup(), server_hostname="localhost") as secure:
+            secure.sendall(b"PING\r\n")
+            assert secure.recv(100).startswith(b"-NOAUTH")
+
+
+def test_gateway_without_tls_refuses_to_listen_beyond_loopback(cluster, monkeypatch):
+    monkeypatch.setattr(asyncio.BaseEventLoop, "create_server", lambda *_, **__: pytest.fail("it would listen"))
+    with pytest.raises(SettingError, match="TLS"):
+        asyncio.run(Gateway(cluster.manager, "0.0.0.0", 0).__aenter__())
