@@ -37,6 +37,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self.address = "{}:{}".format(*(transport.get_extra_info("peername") or ("?", 0)))
         if len(self._connections) >= limits.CONNECTIONS:
             self._transport.write(b"-ERR max number of clients reached\r\n")
             self._transport.close()

@@ -17,6 +17,7 @@ from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
+from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s
 
 for _module in MODULES:
@@ -80,6 +81,10 @@ class Gateway:
         self.port = self._server.sockets[0].getsockname()[1]
         self._sweeper = asyncio.create_task(self._sweep())
         return self
+
+    def sessions(self) -> list[Session]:
+        """Return the sessions of all connections."""
+        return [connection.session for connection in self.connections]
 
     def _is_loopback(self) -> bool:
         host = self._listener.getsockname()[0] if self._listener else self.host

@@ -35,6 +35,8 @@ class Peer(Protocol):
     ended: asyncio.Future[None]
     """Done once the client can send nothing more."""
 
+    address: str
+
     def next_request(self) -> Request | None: ...
     def send(self, reply: Reply) -> None: ...
     def close(self) -> None: ...
@@ -47,6 +49,8 @@ class Host(Protocol):
     scripts: ScriptStore
     interpreters: Pool
     accounts: Accounts
+
+    def sessions(self) -> list[Session]: ...
 
 
 @dataclass
@@ -69,6 +73,7 @@ class Session:
         self.protocol = 2
         self.database_number = 0
         self.name = b""
+        self.library = {b"lib-name": b"", b"lib-ver": b""}
         self.queued: Queued | None = None
         self.watched: dict[tuple[int, Name], int] = {}
         """(database, key) -> the version that WATCH has seen."""

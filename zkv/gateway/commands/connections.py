@@ -8,7 +8,7 @@ from zkv.gateway import limits
 from zkv.gateway.data import integer
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Action, Plan
-from zkv.gateway.replies import OK, CommandError, Reply, Status
+from zkv.gateway.replies import OK, CommandError, Reply, Status, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 
@@ -117,6 +117,40 @@ def client_setname(session: Session, name: bytes) -> Plan:
         return OK
 
     return Action(run)
+
+
+@command("client|setinfo", "noscript", keys=NO_KEYS)
+def client_setinfo(session: Session, attribute: bytes, value: bytes) -> Plan:
+    if attribute.lower() not in session.library:
+        raise CommandError(SYNTAX)
+    _checked_name(value)
+
+    async def run() -> Reply:
+        session.library[attribute.lower()] = value
+        return OK
+
+    return Action(run)
+
+
+@command("client|info", "noscript", keys=NO_KEYS)
+def client_info(session: Session) -> Plan:
+    return Text(_line_of(session))
+
+
+@command("client|list", "noscript", keys=NO_KEYS)
+def client_list(session: Session) -> Plan:
+    return Text("".join(_line_of(other) for other in session.host.sessions() if other.account is session.account))
+
+
+def _line_of(session: Session) -> str:
+    texts = b" ".join(b"%b=%b" % pair for pair in ((b"name", session.name), *session.library.items())).decode()
+    return f"id={session.id} addr={session.peer.address} db={session.database_number} {texts} resp={session.protocol}\n"
+
+
+@command("acl|whoami", "noscript", keys=NO_KEYS)
+def whoami(session: Session) -> Plan:
+    secret = session.account.secret if session.account else None
+    return ((secret.user if secret else None) or "default").encode()
 
 
 def _checked_name(name: bytes) -> bytes:

@@ -8,7 +8,7 @@ from zkv import __version__
 from zkv.gateway.plans import Plan
 from zkv.gateway.replies import Text
 from zkv.gateway.session import Session
-from zkv.gateway.table import NO_KEYS, command
+from zkv.gateway.table import COMMANDS, NO_KEYS, command
 
 _SECTIONS = {
     "Server": ["redis_version:7.0.0", f"zkv_version:{__version__}", "redis_mode:standalone"],
@@ -29,3 +29,13 @@ def info(session: Session, *sections: bytes) -> Plan:
 @command("time", keys=NO_KEYS)
 def clock(session: Session) -> Plan:
     return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
+
+
+@command("command|count", keys=NO_KEYS)
+def command_count(session: Session) -> Plan:
+    return len({name.partition(b"|")[0] for name in COMMANDS})
+
+
+@command("command|list", keys=NO_KEYS)
+def command_list(session: Session) -> Plan:
+    return sorted({*COMMANDS, *(name.partition(b"|")[0] for name in COMMANDS)})
