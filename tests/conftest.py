@@ -68,7 +68,7 @@ EXTENDED = (
     "tests/unit/core/manager/shards/test_memory_pressure.py",
 )
 """Longer tests that `make test` leaves out, to stay within five minutes. CI runs them with `make test-extended`."""
-QUICK = ("tests/process/gateway/test_strings.py",)
+QUICK = ("tests/process/gateway/test_lists.py",)
 """Files that stay in `make test`, although `EXTENDED` lists their folder."""
 FIRST = (
     "tests/docs/test_documentation.py",

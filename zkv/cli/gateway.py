@@ -11,7 +11,7 @@ import click
 
 from zkv import __version__
 from zkv.cli.common.listener import listen
-from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, resolve_location
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, UserPath, resolve_location
 from zkv.cli.common.output import echo
 from zkv.core.locations import checked_namespace
 from zkv.errors import SettingError
@@ -34,7 +34,8 @@ Examples:
 If the cluster has a secret, clients log in with the credential of a zkv user as their password. To listen beyond
 loopback, the gateway needs such a cluster and TLS, or --insecure. Lua scripts need the extra `gateway`.
 
-Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use.
+Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use; 3 if it listens beyond
+loopback and cannot reach the cluster at its start.
 """
 
 
@@ -67,14 +68,41 @@ Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is
     show_envvar=True,
     help="Keep the order of all commands in a pipeline, or only of those on the same key, which is faster.",
 )
+@click.option(
+    "--tls-cert",
+    type=UserPath(),
+    metavar="FILE",
+    envvar="ZKV_GATEWAY_TLS_CERT",
+    show_envvar=True,
+    help="Accept only TLS, with this certificate chain in PEM format.",
+)
+@click.option(
+    "--tls-key",
+    type=UserPath(),
+    metavar="FILE",
+    envvar="ZKV_GATEWAY_TLS_KEY",
+    show_envvar=True,
+    help="The certificate's private key, unless it is in the same file.",
+)
+@click.option("--insecure", is_flag=True, help="Allow listening beyond loopback without TLS or without passwords.")
 @click.option("--listen-fd", type=int, hidden=True)
 @click.option("--ready-fd", type=int, hidden=True)
 @click.version_option(__version__, prog_name="zkv-gateway")
 def main(
-    manager: str | None, bind: str, namespace: str, order: str, listen_fd: int | None, ready_fd: int | None
+    manager: str | None,
+    bind: str,
+    namespace: str,
+    order: str,
+    tls_cert: str | None,
+    tls_key: str | None,
+    insecure: bool,
+    listen_fd: int | None,
+    ready_fd: int | None,
 ) -> None:
     """Serve a cluster's data to Redis clients."""
     host, port = _split_address(bind)
+    if tls_key is not None and tls_cert is None:
+        raise SettingError("--tls-key needs a certificate: add --tls-cert")
     location = resolve_location(manager)
     if location.namespace not in (None, namespace):
         # The URL is often set for all programs on a machine, whose keys FLUSHALL must not delete by accident.
@@ -85,12 +113,22 @@ def main(
 
     from zkv.gateway.accounts import namespace_of
     from zkv.gateway.limits import DATABASES
-    from zkv.gateway.server import Gateway
+    from zkv.gateway.server import Gateway, tls_context
 
+    tls = None if tls_cert is None else tls_context(tls_cert, tls_key)
     checked_namespace(namespace_of(checked_namespace(namespace), DATABASES - 1))
     with listen(host, port, "--bind") if listen_fd is None else socket.socket(fileno=listen_fd) as listener:
-        gateway = Gateway(location.managers, host, port, namespace, orders_by_key=order == "key", listener=listener)
-        url = gateway_url(host, listener.getsockname()[1])
+        gateway = Gateway(
+            location.managers,
+            host,
+            port,
+            namespace,
+            orders_by_key=order == "key",
+            listener=listener,
+            tls=tls,
+            insecure=insecure,
+        )
+        url = gateway_url(host, listener.getsockname()[1], has_tls=tls is not None)
 
         def announce() -> None:
             echo(f"Serving the namespace {namespace} of the cluster at {location.managers} on {url}")

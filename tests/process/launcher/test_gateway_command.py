@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 import pytest
+import redis
 
 from tests.process.support import (
     STEADY,
@@ -23,6 +24,7 @@ from tests.process.support import (
     run,
     succeed,
 )
+from tests.support.certificates import write_certificate
 from tests.support.gateway import OK, RawClient
 from tests.support.wording import check_wording
 from zkv import LocalCluster
@@ -84,13 +86,28 @@ def test_gateway_serves_its_namespace_survives_sighup_and_stops_on_sigterm(clust
         "--namespace=",
         "--namespace=a/b",
         "--namespace=" + "n" * 62,  # leaves no room for the suffix of database 15
+        "--tls-cert=absent.pem",
+        "--tls-key=absent.pem",
+        "--tls-cert=/dev/null",
+        "--bind=0.0.0.0:0",
     ],
 )
 def test_invalid_option_is_refused(cluster, taken_port, flag):
-    flag = flag.format(taken=taken_port, file=__file__)
+    flag = flag.format(taken=taken_port)
     result = invoke("gateway", f"--manager={cluster.manager}", "--bind=127.0.0.1:0", flag)
     assert result.exit_code == 2
     check_wording(result.stderr.splitlines()[-1])
+
+
+def test_gateway_with_a_certificate_speaks_tls_but_needs_a_secret_beyond_loopback(cluster, tmp_path):
+    write_certificate(tmp_path / "cert.pem", tmp_path / "key.pem")
+    flags = f"--tls-cert={tmp_path}/cert.pem", f"--tls-key={tmp_path}/key.pem"
+    with (
+        gateway_process(cluster.manager, *flags) as (_, url),
+        redis.Redis.from_url(url.geturl(), ssl_ca_certs=f"{tmp_path}/cert.pem", socket_timeout=WAIT_S) as client,
+    ):
+        assert (url.scheme, client.ping()) == ("rediss", True)
+    assert run("gateway", f"--manager={cluster.manager}", "--bind=0.0.0.0:0", *flags).returncode == 2
 
 
 def test_launcher_restarts_the_gateway_at_the_same_url():
