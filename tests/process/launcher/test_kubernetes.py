@@ -21,11 +21,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+import redis
 import yaml
 from kubernetes_validate import validate
 
 from tests.docs.pages import ROOT
 from tests.process.support import WAIT_S, environment, succeed
+from tests.support.certificates import write_certificate
 from tests.support.load import loaded
 from tests.support.namespaces import Network
 from tests.support.processes import Children
@@ -131,10 +133,13 @@ class Kubelet:
 
     def _inside(self, pod: str, command: list[str]) -> list[str]:
         fields = {"status.podIP": self.network.address_of(pod), "metadata.name": pod, "spec.nodeName": f"vm{pod[-1]}"}
-        variables = SETTINGS | {
-            variable["name"]: fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
-            for variable in _container(pod).get("env", ())
-        }
+        variables = dict(SETTINGS) if "envFrom" in _container(pod) else {}
+        for variable in _container(pod).get("env", ()):
+            source = variable["valueFrom"]
+            if "configMapKeyRef" in source:
+                variables[variable["name"]] = SETTINGS[source["configMapKeyRef"]["key"]]
+            else:
+                variables[variable["name"]] = fields.get(source["fieldRef"]["fieldPath"], "")
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         variables |= {"ZKV_SHARDS": "16", "PATH": path, "ETCD_UNSUPPORTED_ARCH": "arm64"}
         words = [*map("=".join, variables.items()), *command]
@@ -246,3 +251,22 @@ def test_web_deployment_serves_metrics_on_the_service_port(kubelet: Kubelet) -> 
     kubelet.start("zkv-web-0")
     until(lambda: NODES[0].encode() in kubelet.get("zkv-web-0", "/metrics", port)[1], "the metrics name a node")
     assert kubelet.get("zkv-web-0", "/", port)[0] == 403
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_gateway_deployment_needs_tls_and_a_password_and_lacks_the_secret(kubelet: Kubelet) -> None:
+    address = kubelet.network.address_of
+    write_certificate(kubelet.home / "tls.crt", kubelet.home / "tls.key")
+    kubelet.start("zkv-gateway-0")
+    user = str(kubelet.home / "user.secret")
+    flags = f"--manager={kubelet.managers()}", f"--secret={kubelet.secret}"
+    succeed("admin", "user", "add", "app", "--write=redis", f"--output={user}", *flags)
+    options = {"ssl": True, "ssl_ca_certs": str(kubelet.home / "tls.crt"), "ssl_check_hostname": False}
+    connect = partial(redis.Redis, address("zkv-gateway-0"), socket_timeout=WAIT_S, retry=None, **options)
+    with connect(password=succeed("admin", "secret", "text", user).strip()) as client:
+        assert client.set("key", "value")
+    with connect() as client, pytest.raises(redis.AuthenticationError):
+        client.get("key")
+    assert [mount["name"] for mount in _container("zkv-gateway-0")["volumeMounts"]] == ["tls"]
+    assert kubelet.delete("zkv-gateway-0") == [0]

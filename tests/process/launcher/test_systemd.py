@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, eventually, gone, succeed
+from tests.support.gateway import OK, RawClient, error_of
 from zkv import Client
 
 pytestmark = pytest.mark.process
@@ -24,7 +25,7 @@ UNITS = Path(__file__).parents[3] / "launch" / "systemd"
 def test_systemd_accepts_the_units_without_a_warning(tmp_path):
     for unit in UNITS.glob("*.service"):  # systemd also checks that the program exists
         (tmp_path / unit.name).write_text(re.sub(r"/opt/zkv/bin/\S+", sys.executable, unit.read_text()))
-    units = [tmp_path / "zkv-manager.service", tmp_path / "zkv-node@server1.service"]
+    units = [tmp_path / "zkv-manager.service", tmp_path / "zkv-node@server1.service", tmp_path / "zkv-gateway.service"]
     done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=WAIT_S)
     assert (done.returncode, [line for line in done.stderr.splitlines() if "zkv" in line]) == (0, [])
 
@@ -41,11 +42,11 @@ def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(
         variables = dict(re.findall(r"^(\w+)=(.*)", localized(settings), re.MULTILINE))
         assert overrides.keys() <= variables.keys()
         program, *arguments = shlex.split(re.search(r"^ExecStart=(.*)", localized(unit), re.MULTILINE)[1])
-        log = tmp_path / f"{instance or 'manager'}.log"
+        log = tmp_path / f"{unit}{instance}.log"
         with log.open("w") as output:
             words = command(program.rpartition("zkv-")[2], *arguments)
             process = subprocess.Popen(
-                words, env=environment(**variables | overrides), stderr=output, start_new_session=True
+                words, env=environment(**variables | overrides), stdout=output, stderr=output, start_new_session=True
             )
         stack.enter_context(process)
         stack.callback(process.terminate)
@@ -55,12 +56,29 @@ def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(
         manager, log = start(stack, "zkv-manager.service", "manager.env", ZKV_MANAGER_BIND="tcp://127.0.0.1:0")
         endpoint = eventually(lambda: re.search(r"tcp://127\S+", log.read_text()), "the manager listens")[0]
         nodes = [start(stack, "zkv-node@.service", "node.env", name, ZKV_MANAGER=endpoint)[0] for name in "abc"]
-        with Client(endpoint, timeout_s=WAIT_S, secret=secret) as kv:
+        overrides = {"ZKV_MANAGER": endpoint, "ZKV_GATEWAY_BIND": "127.0.0.1:0"}
+        gateway, log = start(stack, "zkv-gateway.service", "gateway.env", **overrides)
+        port = int(eventually(lambda: re.search(r"redis://\S+:(\d+)", log.read_text()), "the gateway listens")[1])
+        with Client(endpoint, timeout_s=WAIT_S, secret=secret) as kv, RawClient(port) as ask:
             assert kv.put("key", 1).server in "abc"
-            for process in (manager, *nodes):
+            for process in (manager, gateway, *nodes):
                 process.send_signal(signal.SIGHUP)
             assert kv.incr("key") == 2
-    assert [process.returncode for process in (manager, *nodes)] == [0] * 4
+            assert error_of(ask("GET", "key")).startswith("NOAUTH")
+            user = str(tmp_path / "user.secret")
+            succeed(
+                "admin",
+                "user",
+                "add",
+                "app",
+                "--write=redis",
+                f"--output={user}",
+                f"--manager={endpoint}",
+                f"--secret={secret}",
+            )
+            assert ask("AUTH", succeed("admin", "secret", "text", user).strip()) == OK
+            assert ask("SET", "key", "value") == OK
+    assert [process.returncode for process in (manager, gateway, *nodes)] == [0] * 5
     assert sorted(file.parent.name for file in tmp_path.glob("nodes/*/format")) == ["a", "b", "c"]
 
 
