@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator, Iterable, Sequence
-from itertools import repeat, zip_longest
+from itertools import chain, repeat, zip_longest
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
-from zkv.client.namespaces import partition_shard, strip_namespace, user_key
+from zkv.client.collections.elements import checked_count
+from zkv.client.namespaces import partition_shard, stored_key, strip_namespace, user_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.translate import call_error, listed_values
@@ -28,8 +29,8 @@ from zkv.core.keys import PARTITION_TYPES, TUPLE_PREFIX, is_tuple
 from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.stand_ins import with_headers
-from zkv.core.shardmap import ShardMap
-from zkv.errors import ProtocolError, Unavailable
+from zkv.core.shardmap import ShardMap, shard_of
+from zkv.errors import ProtocolError, Unavailable, UsageError
 from zkv.values import Encoding
 
 SHARDS_AT_ONCE: Final = 16
@@ -38,6 +39,10 @@ SHARDS_AT_ONCE: Final = 16
 A node examines a bounded number of keys per request, so with more shards most pages would be empty.
 """
 SCAN_ID_BITS: Final = 40
+CURSOR_BITS: Final = 52
+"""`keys_page` divides its cursors evenly among the shards, and those of a shard evenly among the hashes of keys."""
+LARGE_SHARD_KEYS: Final = 4096
+"""`keys_page` reads at least so many keys of a large shard, because the node sorts that shard again for each call."""
 ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
 
@@ -107,6 +112,21 @@ class ScanOperations:
             return found
 
         return steps()
+
+    @operation
+    def keys_page(
+        self, prefix: str | bytes = "", cursor: int = 0, limit: int = 1000
+    ) -> Generator[Step, Any, tuple[list[Any], int]]:
+        """Return roughly `limit` of the `keys`, possibly none, and the next cursor, which is 0 at the end.
+
+        A cursor is below 2**52 and works in any client. A key that exists throughout is returned at least once.
+
+        >>> kv.keys_page("no such prefix")
+        ([], 0)
+        """
+        if not isinstance(prefix, str | bytes) or checked_count(cursor, "cursor") >> CURSOR_BITS:
+            raise UsageError("keys_page needs a str or bytes prefix, and 0 or a cursor that it has returned")
+        return _keys_page_steps(self, checked_prefix(prefix), cursor, checked_count(limit, "limit", 1))
 
     @operation
     def count(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
@@ -290,6 +310,39 @@ class Scan:
         else:
             self.position = dict.fromkeys(_interleave(shard_groups), 0)
         return list(pages)
+
+
+def _keys_page_steps(
+    client: ClientIdentity, prefix: StoredKey, cursor: int, limit: int
+) -> Generator[Step, Any, tuple[list[StoredKey], int]]:
+    """Read ever longer runs of whole shards, until there are enough keys or a node has done enough for one request."""
+    shard_map: ShardMap = yield FetchMap(None)
+    shards = len(shard_map.shards)
+    width = 2**CURSOR_BITS // shards
+    first, offset = divmod(cursor, width)
+    found: list[StoredKey] = []
+    shard, run = first, 1 + limit // 8
+    while not offset and shard < shards and len(found) < limit:
+        groups = _by_primary(shard_map, range(shard, end := min(shard + run, shards)))
+        pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, None)
+        listed = set(chain.from_iterable(groups)).difference(left)
+        shard = next((number for number in range(shard, end) if number not in listed), end)
+        keys = (key for page in pages for key in page.keys)
+        found += [key for key in keys if shard == end or shard_of(stored_key(client.namespace, key), shards) < shard]
+        if shard < end:
+            break
+        run *= 4
+    if shard == first < shards:
+        hashes = -(-(2**64) // width)  # for each cursor
+        place, scan_id = offset * hashes, random.getrandbits(SCAN_ID_BITS)
+        while place is not None and place < 2**64:
+            if len(found) >= max(limit, LARGE_SHARD_KEYS) and place // hashes > offset:
+                return found, shard * width + place // hashes
+            page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, None))[shard]
+            found += page.keys
+            place = page.next
+        shard += 1
+    return found, shard * width if shard < shards else 0
 
 
 def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Sequence[int]]:

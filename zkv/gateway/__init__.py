@@ -11,6 +11,8 @@ commands/   their functions, each of which turns arguments into a plan
 lua/        runs scripts in child processes
 plans       what a command does, independent of whether it runs alone, in a batch or in a transaction
 database    executes plans
+subscriptions  who is subscribed to what, and the delivery of messages
+patterns    glob patterns
 data        converts between the bytes of Redis and the values of zkv
 failures    converts the errors of zkv
 limits      all limits

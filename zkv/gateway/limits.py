@@ -74,3 +74,16 @@ DELETED_KEYS: Final = 1000
 """Keys that DEL removes at one moment. Outside EXEC and scripts, it removes more in parts of this size."""
 COPIED_ITEMS: Final = 4096
 """Items of a collection that RENAME and COPY accept."""
+PATTERN_BYTES: Final = 1 * KIB
+LISTED_BYTES: Final = 64 * MIB
+"""The reply to KEYS, with `ARGUMENT_OVERHEAD_BYTES` for each key."""
+CURSOR_S: Final = 3600.0
+"""How long the cursor of HSCAN, SSCAN or ZSCAN is kept."""
+CHANNEL_BYTES: Final = 1 * KIB
+CONNECTION_SUBSCRIPTIONS: Final = 50_000
+SUBSCRIPTIONS: Final = 200_000
+SUBSCRIBED_PATTERN_BYTES: Final = 128 * KIB
+"""All different patterns of a gateway's subscribers. Each message is matched against all of them."""
+KEPT_MESSAGES: Final = 50_000
+KEPT_MESSAGES_S: Final = 30.0
+"""A gateway that falls further behind the published messages disconnects its subscribers."""

@@ -18,6 +18,7 @@ from zkv.gateway.connection import Connection
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.session import Session
+from zkv.gateway.subscriptions import Subscriptions
 from zkv.runtime.clock import now_s
 
 for _module in MODULES:
@@ -57,6 +58,7 @@ class Gateway:
         self.accounts, self._tls, self._insecure = Accounts(manager, namespace), tls, insecure
         self.connections: set[Connection] = set()
         self.scripts, self.interpreters = ScriptStore(), Pool()
+        self.subscriptions = Subscriptions()
         self._numbers = count(1)
         self._listener = listener
         """A socket that is already bound to `host` and `port`."""

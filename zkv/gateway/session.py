@@ -19,6 +19,7 @@ from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
 from zkv.gateway.replies import CommandError, Reply, Status
 from zkv.gateway.requests import Request
+from zkv.gateway.subscriptions import Subscriptions
 
 _LOG: Final = logging.getLogger("zkv.gateway")
 _QUEUED: Final = Status("QUEUED")
@@ -46,6 +47,7 @@ class Host(Protocol):
     """What a session needs of its gateway."""
 
     orders_by_key: bool
+    subscriptions: Subscriptions
     scripts: ScriptStore
     interpreters: Pool
     accounts: Accounts
@@ -88,6 +90,10 @@ class Session:
         """The selected database."""
         assert self.account is not None
         return self.account.database(self.database_number)
+
+    def end_subscriptions(self) -> None:
+        """End all subscriptions without a reply. The end of the connection does that by itself."""
+        self.host.subscriptions.end(self)
 
     async def serve(self) -> None:
         """Execute the requests that have arrived, and send their replies."""

@@ -11,7 +11,6 @@ import pytest
 
 from tests.process.gateway.grammar import GROUPS, normalized, random_request
 from tests.support.gateway import RawClient
-from zkv.gateway.table import COMMANDS
 
 pytestmark = pytest.mark.process
 ROUNDS = 60
@@ -80,5 +79,4 @@ def test_replies_and_data_equal_those_of_redis(gateway, ask, redis_port, group, 
             requests = [random_request(rng, GROUPS[name].TEMPLATES) for name in groups]
             mode = rng.choice(MODES)
             assert outcome(ask, mode, requests) == outcome(redis, mode, requests), (mode.__name__, requests)
-        if b"keys" in COMMANDS:
-            assert data_of(ask) == data_of(redis)
+        assert data_of(ask) == data_of(redis)

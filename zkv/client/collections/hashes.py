@@ -142,6 +142,17 @@ class HashOperations(CollectionOperations):
         fields, values = yield from self._read(with_values=True)
         return dict(zip(fields, self._codec.decode_column(values, None), strict=True))
 
+    @operation
+    def page(self, after: Element | None = None) -> Generator[Step, Any, tuple[dict[Any, Any], Any]]:
+        """Return a dict of the next items after a field, and the `after` of the following page or None.
+
+        >>> kv.hash("user:1").page()
+        ({}, None)
+        """
+        packed, values, has_more = yield from self._call("page", b"" if after is None else _field(after), True)
+        fields = list(map(unpacked_element, packed))
+        return dict(zip(fields, self._codec.decode_column(values, None), strict=True)), fields[-1] if has_more else None
+
     def _read(self, *, with_values: bool) -> Procedure[tuple[list[Any], list[Any]]]:
         fields, values, has_more = yield from self._call("page", b"", with_values)
         while has_more:

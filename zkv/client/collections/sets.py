@@ -114,6 +114,17 @@ class SetOperations(CollectionOperations):
         """
         return set((yield from self._members()))
 
+    @operation
+    def page(self, after: Element | None = None) -> Generator[Step, Any, tuple[list[Any], Any]]:
+        """Return a list of the next members after one, and the `after` of the following page or None.
+
+        >>> kv.set("tags").page()
+        ([], None)
+        """
+        packed, has_more = yield from self._call("page", b"" if after is None else _member(after))
+        members = list(map(unpacked_element, packed))
+        return members, members[-1] if has_more else None
+
     def _members(self) -> Procedure[list[Any]]:
         members, has_more = yield from self._call("page", b"")
         while has_more:

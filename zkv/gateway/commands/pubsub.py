@@ -1,1 +1,145 @@
-"""The commands of the group pubsub."""
+"""Pub/Sub. Messages reach the subscribers of all gateways, but the counts cover only those of this one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, cast
+
+from zkv.gateway import limits
+from zkv.gateway.patterns import Pattern
+from zkv.gateway.plans import Action, Call, Calls, Plan
+from zkv.gateway.replies import CommandError, Reply, Several
+from zkv.gateway.session import Session
+from zkv.gateway.subscriptions import CHANNEL, MESSAGES, PATTERN, SHARD_CHANNEL, Kind, message_stream
+from zkv.gateway.table import NO_KEYS, command
+
+
+def _check_names(names: Sequence[bytes]) -> None:
+    if max(map(len, names)) > limits.CHANNEL_BYTES:
+        raise CommandError(f"ERR a channel or pattern may have at most {limits.CHANNEL_BYTES:,} bytes")
+
+
+def _change(change: Callable[[], Awaitable[None]]) -> Plan:
+    async def run() -> Reply:
+        await change()
+        return Several()
+
+    return Action(run)
+
+
+def _subscribe(session: Session, kind: Kind, *names: bytes) -> Plan:
+    _check_names(names)
+    return _change(lambda: session.host.subscriptions.subscribe(session, kind, names))
+
+
+def _unsubscribe(session: Session, kind: Kind, *names: bytes) -> Plan:
+    return _change(lambda: session.host.subscriptions.unsubscribe(session, kind, names))
+
+
+def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Plan:
+    _check_names([channel])
+    assert session.account is not None
+    database = session.account.database()
+
+    def add(kv: Any) -> Any:
+        return message_stream(kv).add([kind == SHARD_CHANNEL, channel, message])
+
+    def count(_: object) -> Reply:
+        return session.host.subscriptions.receivers(kind, channel)
+
+    def postpone(_: object) -> Reply:
+        session.after_commit.append(lambda: add(database.client))
+        return count(None)
+
+    call = Call(cast("Any", MESSAGES), add, count, is_direct=True)
+    # A transaction stays within one namespace.
+    return Action(lambda: database.execute(call), Calls([], postpone)) if session.database_number else call
+
+
+def _report(session: Session, report: Callable[[], Awaitable[Reply]]) -> Plan:
+    async def run() -> Reply:
+        assert session.account is not None
+        await message_stream(session.account.database().client).length()  # the nodes decide who may know of channels
+        return await report()
+
+    return Action(run)
+
+
+def _channels(session: Session, kind: Kind, pattern: Pattern) -> Plan:
+    return _report(session, lambda: pattern.select(session.host.subscriptions.names(kind)))
+
+
+def _numsub(session: Session, kind: Kind, channels: Sequence[bytes]) -> Plan:
+    async def report() -> Reply:
+        size = session.host.subscriptions.audience_size
+        return [part for channel in channels for part in (channel, size(kind, channel))]
+
+    return _report(session, report)
+
+
+@command("subscribe", "noscript", "no_multi", "subscribed", keys=NO_KEYS)
+def subscribe(session: Session, channel: bytes, *channels: bytes) -> Plan:
+    return _subscribe(session, CHANNEL, channel, *channels)
+
+
+@command("psubscribe", "noscript", "no_multi", "subscribed", keys=NO_KEYS)
+def psubscribe(session: Session, pattern: bytes, *patterns: bytes) -> Plan:
+    return _subscribe(session, PATTERN, pattern, *patterns)
+
+
+@command("ssubscribe", "noscript", "no_multi", "subscribed", keys=NO_KEYS)
+def ssubscribe(session: Session, channel: bytes, *channels: bytes) -> Plan:
+    return _subscribe(session, SHARD_CHANNEL, channel, *channels)
+
+
+@command("unsubscribe", "noscript", "no_multi", "subscribed", keys=NO_KEYS)
+def unsubscribe(session: Session, *channels: bytes) -> Plan:
+    return _unsubscribe(session, CHANNEL, *channels)
+
+
+@command("punsubscribe", "noscript", "no_multi", "subscribed", keys=NO_KEYS)
+def punsubscribe(session: Session, *patterns: bytes) -> Plan:
+    return _unsubscribe(session, PATTERN, *patterns)
+
+
+@command("sunsubscribe", "noscript", "no_multi", "subscribed", keys=NO_KEYS)
+def sunsubscribe(session: Session, *channels: bytes) -> Plan:
+    return _unsubscribe(session, SHARD_CHANNEL, *channels)
+
+
+@command("publish", "write", keys=NO_KEYS)
+def publish(session: Session, channel: bytes, message: bytes) -> Plan:
+    return _publish(session, CHANNEL, channel, message)
+
+
+@command("spublish", "write", keys=NO_KEYS)
+def spublish(session: Session, channel: bytes, message: bytes) -> Plan:
+    return _publish(session, SHARD_CHANNEL, channel, message)
+
+
+@command("pubsub|channels", "noscript", keys=NO_KEYS)
+def channels(session: Session, pattern: bytes = b"*") -> Plan:
+    return _channels(session, CHANNEL, Pattern(pattern))
+
+
+@command("pubsub|shardchannels", "noscript", keys=NO_KEYS)
+def shardchannels(session: Session, pattern: bytes = b"*") -> Plan:
+    return _channels(session, SHARD_CHANNEL, Pattern(pattern))
+
+
+@command("pubsub|numsub", "noscript", keys=NO_KEYS)
+def numsub(session: Session, *names: bytes) -> Plan:
+    return _numsub(session, CHANNEL, names)
+
+
+@command("pubsub|shardnumsub", "noscript", keys=NO_KEYS)
+def shardnumsub(session: Session, *names: bytes) -> Plan:
+    return _numsub(session, SHARD_CHANNEL, names)
+
+
+@command("pubsub|numpat", "noscript", keys=NO_KEYS)
+def numpat(session: Session) -> Plan:
+    async def report() -> Reply:
+        return len(session.host.subscriptions.names(PATTERN))
+
+    return _report(session, report)

@@ -1,0 +1,261 @@
+"""The subscriptions of a gateway's connections, and the followers that deliver messages to them.
+
+All messages are entries of one stream in database 0, which gives them one order. Each account follows it with its own
+rights while it has subscribers. A subscription changes only after the follower has delivered every entry that existed
+when the command arrived. A subscriber therefore gets no message from before its SUBSCRIBE, and all from before its
+UNSUBSCRIBE. If the follower cannot continue without a gap, its subscribers are disconnected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple, Protocol
+
+from zkv import AsyncFollower
+from zkv.errors import TimedOut, Unavailable, ZkvError
+from zkv.gateway import limits
+from zkv.gateway.accounts import Account
+from zkv.gateway.patterns import Pattern
+from zkv.gateway.replies import CommandError, Push
+from zkv.runtime.clock import now_s
+
+_LOG: Final = logging.getLogger("zkv.gateway")
+MESSAGES: Final = "zkv:gateway:messages", 0
+"""The key of the stream. An entry is [whether the channel is a shard channel, channel, message]."""
+_TURN_S: Final = 0.005
+"""A follower that has delivered messages for this long lets the connections run."""
+
+
+class Listener(Protocol):
+    """What subscriptions need of a session."""
+
+    account: Account | None
+    subscriptions: int
+    peer: Any
+    """Its connection, a `zkv.gateway.session.Peer`."""
+
+
+class Kind(NamedTuple):
+    """A kind of subscription."""
+
+    letter: bytes
+    """What precedes "subscribe", "unsubscribe" and "message"."""
+
+
+CHANNEL: Final = Kind(b"")
+PATTERN: Final = Kind(b"p")
+SHARD_CHANNEL: Final = Kind(b"s")
+_KINDS: Final = CHANNEL, PATTERN, SHARD_CHANNEL
+
+
+def message_stream(kv: Any) -> Any:
+    """Return the stream, as a client, a pipeline or a transaction of database 0 has it."""
+    return kv.stream(MESSAGES, maxlen=limits.KEPT_MESSAGES, max_age_s=limits.KEPT_MESSAGES_S)
+
+
+class _Feed:
+    """The follower of one account."""
+
+    def __init__(
+        self, follower: AsyncFollower, deliver: Callable[[_Feed, Any], None], on_failure: Callable[[_Feed], None]
+    ) -> None:
+        self.users = 0
+        """The subscribers, and the commands that are waiting to change a subscription."""
+        self._follower = follower
+        self._progress = asyncio.Event()
+        self._failure: ZkvError | None = None
+        self.task = asyncio.create_task(self._follow(deliver, on_failure))
+
+    async def catch_up(self, stream: Any) -> None:
+        """Return when all entries that exist now have been delivered."""
+        # The last id of a stream that has expired may be that of no entry, so the follower would never reach it.
+        newest = await stream.read(self._follower.position, 1, reverse=True)
+        while self._failure is None and newest and self._follower.position < newest[0].id:
+            self._progress.clear()
+            await self._progress.wait()
+        if self._failure is not None:
+            raise self._failure
+
+    async def _follow(self, deliver: Callable[[_Feed, Any], None], on_failure: Callable[[_Feed], None]) -> None:
+        pause_s = now_s() + _TURN_S
+        try:
+            async for entry in self._follower:
+                deliver(self, entry.value)
+                self._progress.set()
+                if now_s() > pause_s:
+                    await asyncio.sleep(0)
+                    pause_s = now_s() + _TURN_S
+        except Exception as error:  # noqa: BLE001 - no subscriber may be left waiting in vain
+            _LOG.warning("subscribers are disconnected, because they may miss messages: %s", error)
+            self._failure = Unavailable(f"the gateway cannot follow the published messages: {error}")
+            self._progress.set()
+            on_failure(self)
+
+
+class _Subscriber:
+    """A session that has subscriptions."""
+
+    def __init__(self, session: Listener, feed: _Feed, on_end: Callable[[object], None]) -> None:
+        self.session, self.feed, self.on_end = session, feed, on_end
+        self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in _KINDS}
+
+    def count(self, kind: Kind) -> int:
+        """Return the number with which a change is acknowledged."""
+        shard_channels = len(self.names[SHARD_CHANNEL])
+        return shard_channels if kind == SHARD_CHANNEL else self.session.subscriptions - shard_channels
+
+
+class Subscriptions:
+    """All subscriptions of one gateway. A change sends its own acknowledgements, so that no message overtakes them."""
+
+    def __init__(self) -> None:
+        self._feeds: dict[Account, _Feed] = {}
+        self._subscribers: dict[Listener, _Subscriber] = {}
+        self._audiences: dict[Kind, dict[bytes, dict[_Subscriber, None]]] = {kind: {} for kind in _KINDS}
+        self._patterns: dict[bytes, Pattern] = {}
+        self._count = self._pattern_bytes = 0
+
+    def names(self, kind: Kind, session: Listener | None = None) -> list[bytes]:
+        """Return the channels or patterns to which a session, or else any session, is subscribed."""
+        if session is None:
+            return list(self._audiences[kind])
+        return list(self._subscribers[session].names[kind]) if session in self._subscribers else []
+
+    def audience_size(self, kind: Kind, name: bytes) -> int:
+        """Return how many sessions are subscribed to exactly this name."""
+        return len(self._audiences[kind].get(name, ()))
+
+    def receivers(self, kind: Kind, channel: bytes) -> int:
+        """Return how many times a message on a channel would be delivered."""
+        return sum(len(audience) for _, audience in self._deliveries(kind, channel))
+
+    async def subscribe(self, session: Listener, kind: Kind, names: Sequence[bytes]) -> None:
+        """Add subscriptions. Raises CommandError or ZkvError, and adds none then."""
+        self._check_room(session, kind, names)
+        patterns = {}
+        for name in dict.fromkeys(names) if kind == PATTERN else ():
+            patterns[name] = self._patterns.get(name) or Pattern(name)
+            await asyncio.sleep(0)  # compiling is slow
+        async with self._caught_up(session) as feed:
+            self._check_room(session, kind, names)
+            subscriber = self._subscribers.get(session) or self._admit(session, feed)
+            for name in names:
+                if name not in subscriber.names[kind]:
+                    self._add(subscriber, kind, name, patterns.get(name))
+                session.peer.send(Push([kind.letter + b"subscribe", name, subscriber.count(kind)]))
+
+    async def unsubscribe(self, session: Listener, kind: Kind, names: Sequence[bytes]) -> None:
+        """Remove some subscriptions, or without `names` all of one kind. Raises ZkvError, and removes none then."""
+        if session in self._subscribers:
+            async with self._caught_up(session):
+                pass
+        subscriber = self._subscribers.get(session)
+        chosen: Sequence[bytes | None] = names or self.names(kind, session) or [None]
+        for name in chosen:
+            if subscriber is not None and name is not None and name in subscriber.names[kind]:
+                self._remove(subscriber, kind, name)
+            session.peer.send(Push([kind.letter + b"unsubscribe", name, subscriber.count(kind) if subscriber else 0]))
+        if not session.subscriptions:
+            self.end(session)
+
+    def end(self, session: Listener) -> None:
+        """Remove all subscriptions of a session at once, without acknowledgements."""
+        if (subscriber := self._subscribers.pop(session, None)) is not None:
+            session.peer.ended.remove_done_callback(subscriber.on_end)
+            for kind, names in subscriber.names.items():
+                for name in list(names):
+                    self._remove(subscriber, kind, name)
+            self._release(subscriber.feed)
+
+    def _check_room(self, session: Listener, kind: Kind, names: Sequence[bytes]) -> None:
+        subscriber = self._subscribers.get(session)
+        new = {name for name in names if subscriber is None or name not in subscriber.names[kind]}
+        if session.subscriptions + len(new) > limits.CONNECTION_SUBSCRIPTIONS:
+            raise CommandError(f"ERR a connection may have at most {limits.CONNECTION_SUBSCRIPTIONS:,} subscriptions")
+        if self._count + len(new) > limits.SUBSCRIPTIONS:
+            raise CommandError(f"ERR a gateway may have at most {limits.SUBSCRIPTIONS:,} subscriptions")
+        added_bytes = sum(len(name) for name in new if name not in self._patterns) if kind == PATTERN else 0
+        if self._pattern_bytes + added_bytes > limits.SUBSCRIBED_PATTERN_BYTES:
+            raise CommandError(f"ERR a gateway's patterns may have {limits.SUBSCRIBED_PATTERN_BYTES:,} bytes in all")
+
+    def _admit(self, session: Listener, feed: _Feed) -> _Subscriber:
+        subscriber = self._subscribers[session] = _Subscriber(session, feed, lambda _: self.end(session))
+        session.peer.ended.add_done_callback(subscriber.on_end)
+        feed.users += 1
+        return subscriber
+
+    def _add(self, subscriber: _Subscriber, kind: Kind, name: bytes, pattern: Pattern | None) -> None:
+        if pattern is not None and name not in self._patterns:
+            self._patterns[name] = pattern
+            self._pattern_bytes += len(name)
+        self._audiences[kind].setdefault(name, {})[subscriber] = subscriber.names[kind][name] = None
+        subscriber.session.subscriptions += 1
+        self._count += 1
+
+    def _remove(self, subscriber: _Subscriber, kind: Kind, name: bytes) -> None:
+        del subscriber.names[kind][name], self._audiences[kind][name][subscriber]
+        subscriber.session.subscriptions -= 1
+        self._count -= 1
+        if not self._audiences[kind][name]:
+            del self._audiences[kind][name]
+            if kind == PATTERN:
+                self._pattern_bytes -= len(self._patterns.pop(name).text)
+
+    # --- following ----------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _caught_up(self, session: Listener) -> AsyncIterator[_Feed]:
+        """Yield the feed of a session's account, once it has delivered all that has been published so far."""
+        account = session.account
+        assert account is not None
+        stream, feed = message_stream(account.database().client), None
+        try:
+            async with asyncio.timeout(limits.DEADLINE_S):
+                follower = None if account in self._feeds else await stream.follow()
+                if follower is not None and account not in self._feeds:
+                    self._feeds[account] = _Feed(follower, self._deliver, self._disconnect)
+                feed = self._feeds[account]
+                feed.users += 1
+                await feed.catch_up(stream)
+            yield feed
+        except TimeoutError:
+            raise TimedOut("earlier messages could not be delivered in time", outcome_unknown=False) from None
+        finally:
+            if feed is not None:
+                self._release(feed)
+
+    def _release(self, feed: _Feed) -> None:
+        feed.users -= 1
+        if not feed.users:
+            feed.task.cancel()
+            self._forget(feed)
+
+    def _forget(self, feed: _Feed) -> None:
+        self._feeds = {account: other for account, other in self._feeds.items() if other is not feed}
+
+    def _disconnect(self, feed: _Feed) -> None:
+        self._forget(feed)
+        for session, subscriber in list(self._subscribers.items()):
+            if subscriber.feed is feed:
+                self.end(session)
+                session.peer.close()
+
+    def _deliveries(self, kind: Kind, channel: bytes) -> Iterator[tuple[list[bytes], dict[_Subscriber, None]]]:
+        """Yield how a message on a channel begins, and who gets it in that form."""
+        if audience := self._audiences[kind].get(channel):
+            yield [kind.letter + b"message", channel], audience
+        patterns: Iterable[Pattern] = self._patterns.values() if kind == CHANNEL else ()
+        for pattern in patterns:
+            if pattern.matches(channel):
+                yield [b"pmessage", pattern.text, channel], self._audiences[PATTERN][pattern.text]
+
+    def _deliver(self, feed: _Feed, value: Any) -> None:
+        is_sharded, channel, message = value
+        for beginning, audience in self._deliveries(SHARD_CHANNEL if is_sharded else CHANNEL, channel):
+            push = Push([*beginning, message])
+            for subscriber in audience:
+                if subscriber.feed is feed:
+                    subscriber.session.peer.send(push)
