@@ -115,7 +115,7 @@ class ScanOperations:
 
     @operation
     def keys_page(
-        self, prefix: str | bytes = "", cursor: int = 0, limit: int = 1000
+        self, prefix: str | bytes = "", cursor: int = 0, limit: int = 1000, *, timeout_s: Duration | None = None
     ) -> Generator[Step, Any, tuple[list[Any], int]]:
         """Return roughly `limit` of the `keys`, possibly none, and the next cursor, which is 0 at the end.
 
@@ -126,7 +126,7 @@ class ScanOperations:
         """
         if not isinstance(prefix, str | bytes) or checked_count(cursor, "cursor") >> CURSOR_BITS:
             raise UsageError("keys_page needs a str or bytes prefix, and 0 or a cursor that it has returned")
-        return _keys_page_steps(self, checked_prefix(prefix), cursor, checked_count(limit, "limit", 1))
+        return _keys_page_steps(self, checked_prefix(prefix), cursor, checked_count(limit, "limit", 1), timeout_s)
 
     @operation
     def count(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
@@ -313,10 +313,10 @@ class Scan:
 
 
 def _keys_page_steps(
-    client: ClientIdentity, prefix: StoredKey, cursor: int, limit: int
+    client: ClientIdentity, prefix: StoredKey, cursor: int, limit: int, timeout_s: Duration | None
 ) -> Generator[Step, Any, tuple[list[StoredKey], int]]:
     """Read ever longer runs of whole shards, until there are enough keys or a node has done enough for one request."""
-    shard_map: ShardMap = yield FetchMap(None)
+    shard_map: ShardMap = yield FetchMap(timeout_s)
     shards = len(shard_map.shards)
     width = 2**CURSOR_BITS // shards
     first, offset = divmod(cursor, width)
@@ -324,7 +324,7 @@ def _keys_page_steps(
     shard, run = first, 1 + limit // 8
     while not offset and shard < shards and len(found) < limit:
         groups = _by_primary(shard_map, range(shard, end := min(shard + run, shards)))
-        pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, None)
+        pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, timeout_s)
         listed = set(chain.from_iterable(groups)).difference(left)
         shard = next((number for number in range(shard, end) if number not in listed), end)
         keys = (key for page in pages for key in page.keys)
@@ -338,7 +338,7 @@ def _keys_page_steps(
         while place is not None and place < 2**64:
             if len(found) >= max(limit, LARGE_SHARD_KEYS) and place // hashes > offset:
                 return found, shard * width + place // hashes
-            page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, None))[shard]
+            page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, timeout_s))[shard]
             found += page.keys
             place = page.next
         shard += 1

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from tests.process.support import cluster_of_module
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv import UsageError
 from zkv.gateway import limits
@@ -125,6 +126,17 @@ def test_a_cursor_works_on_any_gateway_in_small_and_large_shards(ask, other, kv,
     assert sorted(name for page in found for name in page) == sorted(map(str.encode, names))
     assert ask("flushdb") == OK
     assert ask("dbsize") == 0
+
+
+def test_a_sparse_cluster_with_many_shards_is_scanned_in_one_call(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(limits, "DEADLINE_S", 20.0)
+    with (
+        cluster_of_module(tmp_path_factory, nodes=1, replicas=1, shards=1024) as cluster,
+        gateway_in_thread(cluster.manager) as gateway,
+        RawClient(gateway.port) as client,
+    ):
+        client("mset", "a", 1, "b", 1, b"\xff", 1)
+        assert [sorted(page) for page in pages([client], "scan")] == [[b"a", b"b", b"\xff"]]
 
 
 @pytest.mark.parametrize("arguments", [[("a",)], ["", -1], ["", 2**52], ["", "0"], ["", 0, 0]])
