@@ -87,3 +87,8 @@ SUBSCRIBED_PATTERN_BYTES: Final = 128 * KIB
 KEPT_MESSAGES: Final = 50_000
 KEPT_MESSAGES_S: Final = 30.0
 """A gateway that falls further behind the published messages disconnects its subscribers."""
+RANDOM_ITEMS: Final = 100_000
+RANDOM_BYTES: Final = 64 * MIB
+"""The reply to a negative count of SRANDMEMBER and its like, which repeats items."""
+RANDOM_POP_MEMBERS: Final = 1024
+"""A random choice reads the whole set. From a larger one, SPOP takes the last members instead."""

@@ -32,8 +32,8 @@ class Command(NamedTuple):
 
     @property
     def group(self) -> str:
-        """The name of the module that defines the command."""
-        return self.function.__module__.rpartition(".")[2]
+        """The name of the module or package in `commands` that defines the command."""
+        return self.function.__module__.split(".")[3]
 
     def plan(self, session: object, request: Sequence[bytes]) -> Plan:
         """Return the plan for a request that `find` has accepted, or the error in its arguments."""

@@ -1,1 +1,141 @@
-"""The commands of the group hashes."""
+"""The commands on hashes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import isfinite
+from typing import Any, Final
+
+from zkv import AsyncTransaction
+from zkv.gateway.data import INT_MAX, INT_MIN, all_stored, bulk, bulks, integer, pairs, real, stored
+from zkv.gateway.members import Choice, text_of
+from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.replies import OK, CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import command
+
+_SAFE_INCREMENT: Final = 1e290
+"""Adding less than this to a finite float cannot overflow."""
+
+
+def _put(name: str, key: bytes, arguments: Sequence[bytes], convert: Callable[[Any], Reply]) -> Call:
+    hash_key, items = stored(key), pairs(arguments, name)
+    return Call(hash_key, lambda kv: kv.hash(hash_key).update(items), convert, is_direct=True)
+
+
+def _get(key: bytes, field: bytes, convert: Callable[[Any], Reply]) -> Call:
+    name = stored(key)
+    return Call(name, lambda kv: kv.hash(name).get(stored(field)), convert, is_direct=True, writes=False)
+
+
+def _copy(key: bytes, convert: Callable[[dict[Any, Any]], Reply]) -> Call:
+    name = stored(key)
+    return Call(name, lambda kv: kv.hash(name).copy(), convert, writes=False)
+
+
+@command("hset", "write")
+def hset(session: Session, key: bytes, field: bytes, value: bytes, *more: bytes) -> Plan:
+    return _put("hset", key, (field, value, *more), int)
+
+
+@command("hmset", "write")
+def hmset(session: Session, key: bytes, field: bytes, value: bytes, *more: bytes) -> Plan:
+    return _put("hmset", key, (field, value, *more), lambda _: OK)
+
+
+@command("hsetnx", "write")
+def hsetnx(session: Session, key: bytes, field: bytes, value: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.hash(name).put(stored(field), stored(value), if_absent=True), int, is_direct=True)
+
+
+@command("hdel", "write")
+def hdel(session: Session, key: bytes, field: bytes, *more: bytes) -> Plan:
+    name, *fields = all_stored((key, field, *more))
+    return Call(name, lambda kv: kv.hash(name).delete(*fields), int, is_direct=True)
+
+
+@command("hget")
+def hget(session: Session, key: bytes, field: bytes) -> Plan:
+    return _get(key, field, bulk)
+
+
+@command("hstrlen")
+def hstrlen(session: Session, key: bytes, field: bytes) -> Plan:
+    return _get(key, field, lambda value: len(bulk(value) or b""))
+
+
+@command("hmget")
+def hmget(session: Session, key: bytes, field: bytes, *more: bytes) -> Plan:
+    name, *fields = all_stored((key, field, *more))
+    return Call(name, lambda kv: kv.hash(name).mget(fields), bulks, writes=False)
+
+
+@command("hexists")
+def hexists(session: Session, key: bytes, field: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.hash(name).contains(stored(field)), int, is_direct=True, writes=False)
+
+
+@command("hlen")
+def hlen(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.hash(name).length(), int, is_direct=True, writes=False)
+
+
+@command("hgetall")
+def hgetall(session: Session, key: bytes) -> Plan:
+    return _copy(key, lambda items: dict(zip(bulks(items), bulks(items.values()), strict=True)))
+
+
+@command("hkeys")
+def hkeys(session: Session, key: bytes) -> Plan:
+    return _copy(key, bulks)
+
+
+@command("hvals")
+def hvals(session: Session, key: bytes) -> Plan:
+    return _copy(key, lambda items: bulks(items.values()))
+
+
+@command("hrandfield")
+def hrandfield(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    choice = Choice.parse(arguments, b"withvalues")
+
+    def convert(items: dict[Any, Any]) -> Reply:
+        rows = [[text_of(field), bulk(value) if choice.with_values else None] for field, value in items.items()]
+        return choice.reply(choice.among(rows))
+
+    return _copy(key, convert)
+
+
+@command("hincrby", "write")
+def hincrby(session: Session, key: bytes, field: bytes, increment: bytes) -> Plan:
+    name, by = stored(key), integer(increment)
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        text = bulk(await tx.hash(name).get(stored(field), 0)) or b""
+        if not INT_MIN <= (total := integer(text, "ERR hash value is not an integer") + by) <= INT_MAX:
+            raise CommandError("ERR increment or decrement would overflow")
+        await tx.hash(name).put(stored(field), total)
+        return total
+
+    return Steps([name], procedure)
+
+
+@command("hincrbyfloat", "write")
+def hincrbyfloat(session: Session, key: bytes, field: bytes, increment: bytes) -> Plan:
+    name, by = stored(key), real(increment)
+    if not isfinite(by):
+        raise CommandError("ERR value is NaN or Infinity")
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        text = bulk(await tx.hash(name).get(stored(field), 0)) or b""
+        if not isfinite(total := real(text, "ERR hash value is not a float") + by):
+            raise CommandError("ERR increment would produce NaN or Infinity")
+        await tx.hash(name).put(stored(field), total)
+        return bulk(total)
+
+    if abs(by) >= _SAFE_INCREMENT:
+        return Steps([name], procedure)
+    return Call(name, lambda kv: kv.hash(name).incr(stored(field), by), bulk, is_direct=True, procedure=procedure)

@@ -1,1 +1,201 @@
-"""The commands of the group sets."""
+"""The commands on sets."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import compress
+from typing import Any
+
+from zkv import AsyncTransaction
+from zkv.gateway import limits
+from zkv.gateway.data import Name, all_stored, bulks, stored
+from zkv.gateway.failures import SYNTAX
+from zkv.gateway.members import Choice, at_least, pop_count, text_of
+from zkv.gateway.plans import Call, Plan, Steps
+from zkv.gateway.replies import CommandError, Members, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import ALL_KEYS, NO_KEYS, TWO_KEYS, command
+
+_Algebra = Callable[[AsyncTransaction, Sequence[Name]], Awaitable[set[Any]]]
+
+
+def _as_set(members: set[Any]) -> Members:
+    return Members(sorted(set(map(text_of, members))))
+
+
+@command("sadd", "write")
+def sadd(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
+    name, *members = all_stored((key, member, *more))
+    return Call(name, lambda kv: kv.set(name).update(members), int, is_direct=True)
+
+
+@command("srem", "write")
+def srem(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
+    name, *members = all_stored((key, member, *more))
+    return Call(name, lambda kv: kv.set(name).discard(*members), int, is_direct=True)
+
+
+@command("scard")
+def scard(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.set(name).length(), int, is_direct=True, writes=False)
+
+
+@command("sismember")
+def sismember(session: Session, key: bytes, member: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.set(name).contains(stored(member)), int, is_direct=True, writes=False)
+
+
+@command("smismember")
+def smismember(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
+    name, *members = all_stored((key, member, *more))
+
+    def convert(found: list[bool]) -> Reply:
+        return list(map(int, found))
+
+    return Call(name, lambda kv: kv.set(name).contains_many(members), convert, is_direct=True, writes=False)
+
+
+@command("smembers")
+def smembers(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.set(name).copy(), _as_set, writes=False)
+
+
+@command("srandmember")
+def srandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    name, choice = stored(key), Choice.parse(arguments)
+
+    def convert(members: set[Any]) -> Reply:
+        return choice.reply(choice.among([[text_of(member)] for member in members]))
+
+    return Call(name, lambda kv: kv.set(name).copy(), convert, writes=False)
+
+
+@command("spop", "write")
+def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    name, count = stored(key), pop_count(arguments)
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        members, popped = tx.set(name), []
+        length = await members.length()
+        wanted = min(1 if count is None else count, length)
+        if wanted == length:
+            popped = list(await members.copy())
+            await members.clear()
+        elif length <= limits.RANDOM_POP_MEMBERS:
+            popped = Choice(wanted).among(list(await members.copy()))
+            await members.discard(*popped)
+        # A page is empty only if another client has changed the set, and then this run does not commit.
+        while len(popped) < wanted and (page := await members.pop_many(wanted - len(popped))):
+            popped += page
+        return next(map(text_of, popped), None) if count is None else Members(bulks(popped))
+
+    return Steps([name], procedure)
+
+
+@command("smove", "write", keys=TWO_KEYS)
+def smove(session: Session, source: bytes, destination: bytes, member: bytes) -> Plan:
+    old, new, name = all_stored((source, destination, member))
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        if not await tx.set(old).length():
+            return 0
+        await tx.set(new).length()  # checks its type before anything is written
+        if old == new:
+            return int(await tx.set(old).contains(name))
+        if moved := await tx.set(old).discard(name):
+            await tx.set(new).add(name)
+        return moved
+
+    return Steps([old, new], procedure)
+
+
+async def _union(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
+    members: set[Any] = set()
+    for key in dict.fromkeys(keys):
+        members |= await tx.set(key).copy()
+    return members
+
+
+async def _intersection(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
+    """Read only the smallest set, and look for its members in the others."""
+    lengths = {key: await tx.set(key).length() for key in dict.fromkeys(keys)}
+    smallest, *others = sorted(lengths, key=lengths.__getitem__)
+    members = list(await tx.set(smallest).copy())
+    for key in others:
+        members = list(compress(members, await tx.set(key).contains_many(members)))
+    return set(members)
+
+
+async def _difference(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
+    members = await tx.set(keys[0]).copy()
+    for key in dict.fromkeys(keys[1:]):
+        if await tx.set(key).length():
+            candidates = list(members)
+            members.difference_update(compress(candidates, await tx.set(key).contains_many(candidates)))
+    return members
+
+
+def _computed(algebra: _Algebra, keys: Sequence[bytes], convert: Callable[[set[Any]], Reply] = _as_set) -> Steps:
+    names = all_stored(keys)
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        return convert(await algebra(tx, names))
+
+    return Steps(names, procedure)
+
+
+def _stored_in(destination: bytes, algebra: _Algebra, keys: Sequence[bytes]) -> Steps:
+    target, *names = all_stored((destination, *keys))
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        members = await algebra(tx, names)
+        tx.delete(target)
+        await tx.set(target).update(members)
+        return len(members)
+
+    return Steps([target, *names], procedure)
+
+
+@command("sunion", keys=ALL_KEYS)
+def sunion(session: Session, key: bytes, *keys: bytes) -> Plan:
+    return _computed(_union, (key, *keys))
+
+
+@command("sinter", keys=ALL_KEYS)
+def sinter(session: Session, key: bytes, *keys: bytes) -> Plan:
+    return _computed(_intersection, (key, *keys))
+
+
+@command("sdiff", keys=ALL_KEYS)
+def sdiff(session: Session, key: bytes, *keys: bytes) -> Plan:
+    return _computed(_difference, (key, *keys))
+
+
+@command("sunionstore", "write", keys=ALL_KEYS)
+def sunionstore(session: Session, destination: bytes, key: bytes, *keys: bytes) -> Plan:
+    return _stored_in(destination, _union, (key, *keys))
+
+
+@command("sinterstore", "write", keys=ALL_KEYS)
+def sinterstore(session: Session, destination: bytes, key: bytes, *keys: bytes) -> Plan:
+    return _stored_in(destination, _intersection, (key, *keys))
+
+
+@command("sdiffstore", "write", keys=ALL_KEYS)
+def sdiffstore(session: Session, destination: bytes, key: bytes, *keys: bytes) -> Plan:
+    return _stored_in(destination, _difference, (key, *keys))
+
+
+@command("sintercard", keys=NO_KEYS)
+def sintercard(session: Session, numkeys: bytes, key: bytes, *rest: bytes) -> Plan:
+    count, arguments, limit = at_least(1, numkeys, "ERR numkeys should be greater than 0"), (key, *rest), 0
+    if count > len(arguments):
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    for at in range(count, len(arguments), 2):
+        if arguments[at].lower() != b"limit" or at + 1 == len(arguments):
+            raise CommandError(SYNTAX)
+        limit = at_least(0, arguments[at + 1], "ERR LIMIT can't be negative")
+    return _computed(_intersection, arguments[:count], lambda members: min(len(members), limit or len(members)))

@@ -1,0 +1,200 @@
+"""The commands that add, find and remove single members of a sorted set."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain, takewhile
+from math import isfinite, isnan
+from typing import Any, Final
+
+from zkv import AsyncTransaction
+from zkv.core.protocol.collections import NAME_BYTES, PAGE_BYTES
+from zkv.gateway.data import Name, all_stored, real, stored
+from zkv.gateway.failures import SYNTAX
+from zkv.gateway.members import Choice, at_least, pop_count, scored, unless_failed
+from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import NO_KEYS, command
+
+_OPTIONS: Final = {
+    b"nx": "if_absent",
+    b"xx": "if_present",
+    b"gt": "if_greater",
+    b"lt": "if_less",
+    b"ch": "count_changed",
+}
+_SURE_POP: Final = PAGE_BYTES // NAME_BYTES
+"""One pop returns this many members, however long they are."""
+_RANDOM_RANKS: Final = 8
+"""Up to this many random members are read one by one. For more, the whole set is read."""
+
+
+def _score(score: float | None) -> float | None:
+    return None if score is None else float(score)
+
+
+@command("zadd", "write")
+def zadd(session: Session, key: bytes, first: bytes, second: bytes, *more: bytes) -> Plan:
+    name, arguments = stored(key), (first, second, *more)
+    words = list(takewhile({*_OPTIONS, b"incr"}.__contains__, map(bytes.lower, arguments)))
+    options, rest = set(words), arguments[len(words) :]
+    if len(rest) % 2 or not rest:
+        raise CommandError(SYNTAX)
+    if {b"nx", b"xx"} <= options:
+        raise CommandError("ERR XX and NX options at the same time are not compatible")
+    if len(options & {b"nx", b"gt", b"lt"}) > 1:
+        raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
+    if b"incr" in options and len(rest) > 2:
+        raise CommandError("ERR INCR option supports a single increment-element pair")
+    # The addition turns -0 into 0, as the order of a sorted set does.
+    items = [(stored(member), real(score) + 0.0) for score, member in zip(rest[::2], rest[1::2], strict=True)]
+    if b"incr" in options:
+        return _increment(name, *items[0], options - {b"incr", b"ch"})
+    keywords = {_OPTIONS[option]: True for option in options}
+    return Call(name, lambda kv: kv.sorted_set(name).update(items, **keywords), int, is_direct=True)
+
+
+@command("zincrby", "write")
+def zincrby(session: Session, key: bytes, increment: bytes, member: bytes) -> Plan:
+    return zadd(session, key, b"incr", increment, member)
+
+
+def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Plan:
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        before = _score(await tx.sorted_set(key).score(member))
+        if (b"xx" if before is None else b"nx") in conditions:
+            return None
+        if isnan(total := (before or 0.0) + by):
+            raise CommandError("ERR resulting score is not a number (NaN)")
+        if before is not None and (
+            (b"gt" in conditions and total <= before) or (b"lt" in conditions and total >= before)
+        ):
+            return None
+        await tx.sorted_set(key).add(member, total)
+        return total
+
+    if conditions or not isfinite(by):
+        return Steps([key], procedure)
+    return Call(key, lambda kv: kv.sorted_set(key).incr(member, by), float, is_direct=True, procedure=procedure)
+
+
+@command("zrem", "write")
+def zrem(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
+    name, *members = all_stored((key, member, *more))
+    return Call(name, lambda kv: kv.sorted_set(name).remove(*members), int, is_direct=True)
+
+
+@command("zcard")
+def zcard(session: Session, key: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.sorted_set(name).length(), int, is_direct=True, writes=False)
+
+
+@command("zscore")
+def zscore(session: Session, key: bytes, member: bytes) -> Plan:
+    name = stored(key)
+    return Call(name, lambda kv: kv.sorted_set(name).score(stored(member)), _score, is_direct=True, writes=False)
+
+
+@command("zmscore")
+def zmscore(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
+    return Calls([zscore(session, key, name) for name in (member, *more)], unless_failed(list))
+
+
+def _rank(key: Name, member: Name, reverse: bool) -> Call:
+    return Call(
+        key,
+        lambda kv: kv.sorted_set(key).rank(member, reverse=reverse),
+        lambda rank: rank,
+        is_direct=True,
+        writes=False,
+    )
+
+
+@command("zrank")
+def zrank(session: Session, key: bytes, member: bytes) -> Plan:
+    return _rank(stored(key), stored(member), False)
+
+
+@command("zrevrank")
+def zrevrank(session: Session, key: bytes, member: bytes) -> Plan:
+    return _rank(stored(key), stored(member), True)
+
+
+@command("zrandmember")
+def zrandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    name, choice = stored(key), Choice.parse(arguments, b"withscores")
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        scores = tx.sorted_set(name)
+        if abs(choice.wanted or 0) > _RANDOM_RANKS:
+            return choice.reply(choice.among(scored(await scores.range_by_rank())))
+        ranks = choice.among(range(await scores.length()))
+        return choice.reply(scored([item for rank in ranks for item in await scores.range_by_rank(rank, rank + 1)]))
+
+    return Steps([name], procedure)
+
+
+def _pop_page(kv: Any, key: Name, count: int, lowest: bool) -> Any:
+    return kv.sorted_set(key).pop_min(count) if lowest else kv.sorted_set(key).pop_max(count)
+
+
+async def pop_many(tx: AsyncTransaction, key: Name, count: int, lowest: bool) -> list[tuple[Any, float]]:
+    """Remove and return `count` members with their scores, or all if there are fewer."""
+    popped: list[tuple[Any, float]] = []
+    count = min(count, await tx.sorted_set(key).length())
+    while len(popped) < count and (page := await _pop_page(tx, key, count - len(popped), lowest)):
+        popped += page
+    return popped
+
+
+def pop_plan(key: Name, count: int | None, lowest: bool) -> Call | Steps:
+    """Return the plan of ZPOPMIN or ZPOPMAX."""
+
+    def convert(popped: list[tuple[Any, float]]) -> Reply:
+        return list(chain.from_iterable(scored(popped))) if count is None else scored(popped)
+
+    most = 1 if count is None else count
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        return convert(await pop_many(tx, key, most, lowest))
+
+    if 0 < most <= _SURE_POP:
+        return Call(key, lambda kv: _pop_page(kv, key, most, lowest), convert, is_direct=True)
+    return Steps([key], procedure)
+
+
+def pop_first_plan(keys: Sequence[Name], count: int, lowest: bool) -> Steps:
+    """Return the plan of ZMPOP."""
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        for key in keys:
+            if popped := await pop_many(tx, key, count, lowest):
+                return [key.encode() if isinstance(key, str) else key, list(scored(popped))]
+        return NULL_ARRAY
+
+    return Steps(keys, procedure)
+
+
+@command("zpopmin", "write")
+def zpopmin(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    return pop_plan(stored(key), pop_count(arguments), True)
+
+
+@command("zpopmax", "write")
+def zpopmax(session: Session, key: bytes, *arguments: bytes) -> Plan:
+    return pop_plan(stored(key), pop_count(arguments), False)
+
+
+@command("zmpop", "write", keys=NO_KEYS)
+def zmpop(session: Session, numkeys: bytes, first: bytes, second: bytes, *more: bytes) -> Plan:
+    number, arguments, count = at_least(1, numkeys, "ERR numkeys should be greater than 0"), (first, second, *more), 1
+    end, *options = [word.lower() for word in arguments[number:]] or [b""]
+    if end not in (b"min", b"max"):
+        raise CommandError(SYNTAX)
+    if len(options) > 1 and options[0] == b"count":
+        count, options = at_least(1, options[1], "ERR count should be greater than 0"), options[2:]
+    if options:
+        raise CommandError(SYNTAX)
+    return pop_first_plan(all_stored(arguments[:number]), count, end == b"min")

@@ -1,0 +1,187 @@
+"""The commands on ranges of a sorted set: by rank, by score and by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from heapq import merge
+from itertools import islice
+from operator import itemgetter
+from typing import Any
+
+from zkv import AsyncTransaction
+from zkv.gateway.commands.sorted_sets.intervals import Interval, by_name, by_score
+from zkv.gateway.data import INT_MAX, Name, integer, stored
+from zkv.gateway.failures import SYNTAX
+from zkv.gateway.members import scored, text_of, unless_failed
+from zkv.gateway.plans import Call, Calls, Plan, Steps
+from zkv.gateway.replies import CommandError, Reply
+from zkv.gateway.session import Session
+from zkv.gateway.table import TWO_KEYS, command
+
+_Items = list[tuple[Any, float]]
+_Read = Callable[[Any], Any]
+
+
+@dataclass
+class _Query:
+    """The options of ZRANGE. The older commands fix some of them."""
+
+    order: bytes | None = None
+    """b"byrank", b"byscore" or b"bylex"."""
+    reverse: bool | None = None
+    with_scores: bool = False
+    offset: int = 0
+    limit: int = -1
+
+    def parse(self, options: Sequence[bytes], *, stores: bool = False) -> _Query:
+        """Add the options of a request, and return the query."""
+        words = enumerate(map(bytes.lower, options), 1)
+        for count, word in words:
+            if word == b"withscores" and not stores:
+                self.with_scores = True
+            elif word == b"limit" and count + 2 <= len(options):
+                self.offset, self.limit = (integer(number) for _, number in islice(words, 2))
+            elif word == b"rev" and self.reverse is None:
+                self.reverse = True
+            elif word in (b"byscore", b"bylex") and self.order is None:
+                self.order = word
+            else:
+                raise CommandError(SYNTAX)
+        if self.limit != -1 and self.order in (None, b"byrank"):
+            raise CommandError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        if self.with_scores and self.order == b"bylex":
+            raise CommandError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+        if self.offset < 0:
+            self.offset = self.limit = 0
+        return self
+
+    def reads(self, key: Name, start: bytes, stop: bytes) -> list[_Read]:
+        """Return the calls that find the items. `items` takes their results."""
+        reverse, limit = bool(self.reverse), None if self.limit < 0 else self.limit
+        if self.order in (None, b"byrank"):
+            ranks = _slice(start, stop)
+            return [lambda kv: kv.sorted_set(key).range_by_rank(*ranks, reverse=reverse)]
+        low, high = (stop, start) if reverse else (start, stop)
+        if self.order == b"byscore":
+            options = by_score(low, high) | {"reverse": reverse, "offset": self.offset, "limit": limit}
+            return [lambda kv: kv.sorted_set(key).range_by_score(**options)]
+
+        def read(interval: Interval) -> _Read:
+            most = limit and self.offset + limit  # only the merged items tell which of them the offset skips
+            return lambda kv: kv.sorted_set(key).range_by_member(**interval, reverse=reverse, limit=most)
+
+        return list(map(read, by_name(low, high)))
+
+    def items(self, results: list[_Items]) -> _Items:
+        """Return the members and scores that the query selects."""
+        if self.order != b"bylex":
+            return results[0]
+        named = ([(text_of(item[0]), item) for item in items] for items in results)
+        merged = merge(*named, key=itemgetter(0), reverse=bool(self.reverse))
+        stop = None if self.limit < 0 else min(self.offset + self.limit, INT_MAX)
+        return [item for _, item in islice(merged, self.offset, stop)]
+
+
+def _slice(start: bytes, stop: bytes) -> tuple[int, int | None]:
+    """Return the Python slice for two inclusive ranks."""
+    return integer(start), integer(stop) + 1 or None
+
+
+def _range(query: _Query, key: bytes, start: bytes, stop: bytes, options: Sequence[bytes]) -> Plan:
+    name = stored(key)
+    reads = query.parse(options).reads(name, start, stop)
+
+    def reply(results: list[_Items]) -> Reply:
+        items = query.items(results)
+        return scored(items) if query.with_scores else [text_of(member) for member, _ in items]
+
+    if len(reads) == 1:
+        return Call(name, reads[0], lambda items: reply([items]), writes=False)
+    return Calls([Call(name, read, list, writes=False) for read in reads], unless_failed(reply))
+
+
+@command("zrange")
+def zrange(session: Session, key: bytes, start: bytes, stop: bytes, *options: bytes) -> Plan:
+    return _range(_Query(), key, start, stop, options)
+
+
+@command("zrevrange")
+def zrevrange(session: Session, key: bytes, start: bytes, stop: bytes, *options: bytes) -> Plan:
+    return _range(_Query(b"byrank", True), key, start, stop, options)
+
+
+@command("zrangebyscore")
+def zrangebyscore(session: Session, key: bytes, low: bytes, high: bytes, *options: bytes) -> Plan:
+    return _range(_Query(b"byscore", False), key, low, high, options)
+
+
+@command("zrevrangebyscore")
+def zrevrangebyscore(session: Session, key: bytes, high: bytes, low: bytes, *options: bytes) -> Plan:
+    return _range(_Query(b"byscore", True), key, high, low, options)
+
+
+@command("zrangebylex")
+def zrangebylex(session: Session, key: bytes, low: bytes, high: bytes, *options: bytes) -> Plan:
+    return _range(_Query(b"bylex", False), key, low, high, options)
+
+
+@command("zrevrangebylex")
+def zrevrangebylex(session: Session, key: bytes, high: bytes, low: bytes, *options: bytes) -> Plan:
+    return _range(_Query(b"bylex", True), key, high, low, options)
+
+
+@command("zrangestore", "write", keys=TWO_KEYS)
+def zrangestore(session: Session, destination: bytes, key: bytes, start: bytes, stop: bytes, *options: bytes) -> Plan:
+    target, source, query = stored(destination), stored(key), _Query().parse(options, stores=True)
+    reads = query.reads(source, start, stop)
+
+    async def procedure(tx: AsyncTransaction) -> Reply:
+        return await store(tx, target, query.items([await read(tx) for read in reads]))
+
+    return Steps([target, source], procedure)
+
+
+async def store(tx: AsyncTransaction, key: Name, items: _Items) -> int:
+    """Replace whatever a key holds with a sorted set, and return its length."""
+    tx.delete(key)
+    await tx.sorted_set(key).update(items)
+    return len(items)
+
+
+@command("zcount")
+def zcount(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
+    name, interval = stored(key), by_score(low, high)
+    return Call(name, lambda kv: kv.sorted_set(name).count(**interval), int, is_direct=True, writes=False)
+
+
+@command("zlexcount")
+def zlexcount(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
+    name = stored(key)
+
+    def count(interval: Interval) -> Call:
+        return Call(name, lambda kv: kv.sorted_set(name).count_by_member(**interval), int, writes=False)
+
+    return Calls(list(map(count, by_name(low, high))), unless_failed(sum))
+
+
+@command("zremrangebyrank", "write")
+def zremrangebyrank(session: Session, key: bytes, start: bytes, stop: bytes) -> Plan:
+    name, ranks = stored(key), _slice(start, stop)
+    return Call(name, lambda kv: kv.sorted_set(name).remove_by_rank(*ranks), int)
+
+
+@command("zremrangebyscore", "write")
+def zremrangebyscore(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
+    name, interval = stored(key), by_score(low, high)
+    return Call(name, lambda kv: kv.sorted_set(name).remove_by_score(**interval), int)
+
+
+@command("zremrangebylex", "write")
+def zremrangebylex(session: Session, key: bytes, low: bytes, high: bytes) -> Plan:
+    name = stored(key)
+
+    def remove(interval: Interval) -> Call:
+        return Call(name, lambda kv: kv.sorted_set(name).remove_by_member(**interval), int)
+
+    return Calls(list(map(remove, by_name(low, high))), unless_failed(sum))
