@@ -2,7 +2,8 @@
 
 A module defines TEMPLATES, and optionally WORDS and NORMALIZERS. In a template, `[…]` is optional, `a|b` is one of the
 alternatives, and `<name>` is one of `WORDS[name]`. `NORMALIZERS[command]` removes from a reply what the manual lists as
-a difference from Redis, or what Redis leaves open, such as the order of a set.
+a difference from Redis, or what Redis leaves open, such as the order of a set. `COMPARABLE[command]` says
+whether a request is free of such differences. Others are not sent.
 """
 
 import importlib
@@ -23,9 +24,11 @@ GROUPS = {
     module.name: importlib.import_module(f"{__name__}.{module.name}") for module in pkgutil.iter_modules(__path__)
 }
 NORMALIZERS = {}
+COMPARABLE = {}
 for _group in GROUPS.values():
     WORDS |= getattr(_group, "WORDS", {})
     NORMALIZERS |= getattr(_group, "NORMALIZERS", {})
+    COMPARABLE |= getattr(_group, "COMPARABLE", {})
 
 
 def random_request(rng, templates, invalid=0.15):
@@ -38,7 +41,8 @@ def random_request(rng, templates, invalid=0.15):
     if len(request) > 1 and rng.random() < invalid:
         place = rng.randrange(1, len(request))
         request[place : place + 1] = rng.choice([[], [request[place]] * 2, *[[rng.choice(WORDS["junk"])]] * 2])
-    return request
+    is_comparable = COMPARABLE.get(request[0].decode().lower(), bool)
+    return request if is_comparable(request) else random_request(rng, templates, invalid)
 
 
 def normalized(request, reply):

@@ -8,3 +8,7 @@ TEMPLATES = [
     "blmove a <key> left|right left|right <timeout>",
     "brpoplpush a <key> <timeout>",
 ]
+# Both servers refuse a timeout beyond 64 bits, but Redis 7.0 overflows and calls it negative.
+COMPARABLE = dict.fromkeys(
+    ["blpop", "brpop", "blmpop", "blmove", "brpoplpush"], lambda request: b"99999999999999999999" not in request
+)

@@ -35,3 +35,10 @@ def chosen(request, reply):
 
 
 NORMALIZERS = {"hgetall": unordered_pairs, "hkeys": unordered, "hvals": unordered, "hrandfield": chosen}
+
+
+def has_short_numbers(request):
+    return all(len(word) < 16 for word in request)
+
+
+COMPARABLE = {"hincrbyfloat": lambda request: request[1] == b"floats" and has_short_numbers(request)}

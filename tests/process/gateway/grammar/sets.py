@@ -14,3 +14,4 @@ TEMPLATES = [
     "spop absent [<count>]",  # the two servers would pop different members
 ]
 NORMALIZERS = dict.fromkeys(["smembers", "sunion", "sinter", "sdiff"], unordered) | {"srandmember": chosen}
+COMPARABLE = {"spop": lambda request: request[1:2] in ([], [b"absent"])}

@@ -1,4 +1,4 @@
-from tests.process.gateway.grammar.hashes import chosen
+from tests.process.gateway.grammar.hashes import chosen, has_short_numbers
 from tests.support.gateway import Typed
 
 WORDS = {
@@ -57,4 +57,17 @@ def canonical(request, reply):
 
 _WITH_SCORES = "zadd zincrby zscore zmscore zrange zrevrange zrangebyscore zrevrangebyscore zpopmin zpopmax zmpop"
 NORMALIZERS = dict.fromkeys([*_WITH_SCORES.split(), "zunion", "zinter", "zdiff"], canonical)
-NORMALIZERS["zrandmember"] = lambda request, reply: chosen(request, canonical(request, reply))
+NORMALIZERS["zrandmember"] = lambda request, reply: chosen(
+    request, reply if len(request) == 2 else canonical(request, reply)
+)
+
+
+def is_plain(request):
+    """Return whether a write keeps members UTF-8, scores short, and the scores of `names` equal."""
+    has_equal_scores = request[1] != b"names" or request[-3:] == [b"weights", b"0", b"0"]
+    return b"\xff" not in request[2:] and has_short_numbers(request) and has_equal_scores
+
+
+COMPARABLE = dict.fromkeys(["zadd", "zincrby", "zunion", "zinter", "zdiff", "zunionstore", "zinterstore"], is_plain)
+COMPARABLE["sadd"] = lambda request: request[1] != b"plain" or b"\xff" not in request
+COMPARABLE |= dict.fromkeys(["zrangebylex", "zrevrangebylex"], lambda request: request[1] == b"names")

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import chain, takewhile
+from itertools import takewhile
 from math import isfinite, isnan
-from typing import Any, Final
+from typing import Final
 
 from zkv import AsyncTransaction
-from zkv.core.protocol.collections import NAME_BYTES, PAGE_BYTES
+from zkv.gateway.commands.lists import is_first_of
+from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.data import Name, all_stored, real, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.members import Choice, at_least, pop_count, scored, unless_failed
+from zkv.gateway.members import Choice, pop_count, scored, unless_failed
 from zkv.gateway.plans import Call, Calls, Plan, Steps
-from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply
+from zkv.gateway.replies import CommandError, Pairs, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 
@@ -24,8 +24,6 @@ _OPTIONS: Final = {
     b"lt": "if_less",
     b"ch": "count_changed",
 }
-_SURE_POP: Final = PAGE_BYTES // NAME_BYTES
-"""One pop returns this many members, however long they are."""
 _RANDOM_RANKS: Final = 8
 """Up to this many random members are read one by one. For more, the whole set is read."""
 
@@ -136,65 +134,23 @@ def zrandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
     return Steps([name], procedure)
 
 
-def _pop_page(kv: Any, key: Name, count: int, lowest: bool) -> Any:
-    return kv.sorted_set(key).pop_min(count) if lowest else kv.sorted_set(key).pop_max(count)
-
-
-async def pop_many(tx: AsyncTransaction, key: Name, count: int, lowest: bool) -> list[tuple[Any, float]]:
-    """Remove and return `count` members with their scores, or all if there are fewer."""
-    popped: list[tuple[Any, float]] = []
-    count = min(count, await tx.sorted_set(key).length())
-    while len(popped) < count and (page := await _pop_page(tx, key, count - len(popped), lowest)):
-        popped += page
-    return popped
-
-
-def pop_plan(key: Name, count: int | None, lowest: bool) -> Call | Steps:
-    """Return the plan of ZPOPMIN or ZPOPMAX."""
-
-    def convert(popped: list[tuple[Any, float]]) -> Reply:
-        return list(chain.from_iterable(scored(popped))) if count is None else scored(popped)
-
-    most = 1 if count is None else count
-
-    async def procedure(tx: AsyncTransaction) -> Reply:
-        return convert(await pop_many(tx, key, most, lowest))
-
-    if 0 < most <= _SURE_POP:
-        return Call(key, lambda kv: _pop_page(kv, key, most, lowest), convert, is_direct=True)
-    return Steps([key], procedure)
-
-
-def pop_first_plan(keys: Sequence[Name], count: int, lowest: bool) -> Steps:
-    """Return the plan of ZMPOP."""
-
-    async def procedure(tx: AsyncTransaction) -> Reply:
-        for key in keys:
-            if popped := await pop_many(tx, key, count, lowest):
-                return [key.encode() if isinstance(key, str) else key, list(scored(popped))]
-        return NULL_ARRAY
-
-    return Steps(keys, procedure)
+def _pop(key: Name, count: int | None, lowest: bool) -> Plan:
+    if count == 0:
+        return Call(key, lambda kv: kv.sorted_set(key).length(), lambda _: [], is_direct=True, writes=False)
+    return SortedPop(lowest, count or 1, lambda _, pairs: pairs[0] if count is None else Pairs(pairs), []).plan(key)
 
 
 @command("zpopmin", "write")
 def zpopmin(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    return pop_plan(stored(key), pop_count(arguments), True)
+    return _pop(stored(key), pop_count(arguments), True)
 
 
 @command("zpopmax", "write")
 def zpopmax(session: Session, key: bytes, *arguments: bytes) -> Plan:
-    return pop_plan(stored(key), pop_count(arguments), False)
+    return _pop(stored(key), pop_count(arguments), False)
 
 
 @command("zmpop", "write", keys=NO_KEYS)
 def zmpop(session: Session, numkeys: bytes, first: bytes, second: bytes, *more: bytes) -> Plan:
-    number, arguments, count = at_least(1, numkeys, "ERR numkeys should be greater than 0"), (first, second, *more), 1
-    end, *options = [word.lower() for word in arguments[number:]] or [b""]
-    if end not in (b"min", b"max"):
-        raise CommandError(SYNTAX)
-    if len(options) > 1 and options[0] == b"count":
-        count, options = at_least(1, options[1], "ERR count should be greater than 0"), options[2:]
-    if options:
-        raise CommandError(SYNTAX)
-    return pop_first_plan(all_stored(arguments[:number]), count, end == b"min")
+    keys, lowest, count = keys_and_count(numkeys, (first, second, *more), lambda end: is_first_of(end, b"min", b"max"))
+    return first_of(keys, SortedPop(lowest, count, lambda name, pairs: [name, pairs]))
