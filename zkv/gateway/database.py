@@ -2,7 +2,7 @@
 
 Each command takes effect at one moment between its request and its reply, and so do all commands of one EXEC or script.
 A plan is first tried in the cheapest way. Only after a failure that has certainly changed nothing is it run again, as a
-transaction (SAFETY 58).
+transaction.
 """
 
 from __future__ import annotations

@@ -1,0 +1,146 @@
+"""Measure the gateway beside Redis, in turn.
+
+Single commands and pipelines come from redis-py, and `redis-benchmark` uses 50 connections. Their cluster has one node.
+The RQ worker, which does not fork, uses a cluster of three nodes and three replicas, and Redis has two replicas then.
+Each figure is the median of the rounds. The exit status is 1 if a ratio is below its limit.
+
+\b
+    python experiments/gateway/speed.py
+    python experiments/gateway/speed.py --rounds 2 --part rq --no-record
+"""
+
+from __future__ import annotations
+
+import csv
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+import click
+import redis
+from rq import Queue, SimpleWorker
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.gateway.processes import start_gateway
+from experiments.shared.record import experiment, record
+from experiments.shared.redis_servers import start_redis, versions
+from tests.support.processes import Children, free_ports
+from zkv import LocalCluster
+from zkv.launcher.ports import HOST
+
+KEYS: Final = [f"key{number}" for number in range(100)]
+VALUE: Final = "v" * 100
+TURN_S: Final = 0.1
+JOBS: Final = 50
+LIMITS: Final = {"GET": 0.3, "100 GETs": 0.1, "100 GETs, `--order key`": 0.35, "RQ worker": 0.35}
+
+Measure = Callable[[redis.Redis], float]
+"""Returns commands or jobs per second."""
+Row = tuple[str, Measure, Mapping[str, int]]
+"""Its name, its measurement, and the port of each side."""
+
+
+def rate(work: Callable[[], object], operations: int) -> float:
+    """Repeat `work` for one turn, and return its operations per second."""
+    count, began_s = 0, time.perf_counter()
+    while (passed_s := time.perf_counter() - began_s) < TURN_S:
+        work()
+        count += operations
+    return count / passed_s
+
+
+def singly(command: str, arguments: tuple[str, ...], link: redis.Redis) -> float:
+    return rate(lambda: [link.execute_command(command, key, *arguments) for key in KEYS], len(KEYS))
+
+
+def pipelined(command: str, arguments: tuple[str, ...], link: redis.Redis) -> float:
+    def work() -> None:
+        pipeline = link.pipeline(transaction=False)
+        for key in KEYS:
+            pipeline.execute_command(command, key, *arguments)
+        pipeline.execute()
+
+    return rate(work, len(KEYS))
+
+
+def benchmark(test: str, link: redis.Redis) -> float:
+    port = str(link.get_connection_kwargs()["port"])
+    command = ["redis-benchmark", "-h", HOST, "-p", port, "-c", "50", "-n", "5000", "-r", "1000", "-t", test, "--csv"]
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    return float(list(csv.reader(output.splitlines()))[-1][1])
+
+
+def enqueue(link: redis.Redis) -> float:
+    queue = Queue("waiting", connection=link)
+    return rate(lambda: queue.enqueue("operator.neg", 1), 1)
+
+
+def work_off(link: redis.Redis) -> float:
+    queue = Queue(connection=link)
+    jobs = [queue.enqueue("operator.neg", number) for number in range(JOBS)]
+    began_s = time.perf_counter()
+    SimpleWorker([queue], connection=link).work(burst=True, logging_level="ERROR")
+    passed_s = time.perf_counter() - began_s
+    assert jobs[-1].return_value() == 1 - JOBS
+    return JOBS / passed_s
+
+
+def command_rows(children: Children) -> Iterator[Row]:
+    with LocalCluster(1, 1) as cluster:
+        ordered, by_key = free_ports(2)
+        start_gateway(children, "ordered", cluster.manager, ordered)
+        start_gateway(children, "by-key", cluster.manager, by_key, "--order", "key")
+        ports = {"zkv": ordered, "redis": start_redis(children)}
+        for command, arguments in (("SET", (VALUE,)), ("GET", ())):
+            yield command, partial(singly, command, arguments), ports
+            yield f"100 {command}s", partial(pipelined, command, arguments), ports
+            yield f"100 {command}s, `--order key`", partial(pipelined, command, arguments), ports | {"zkv": by_key}
+            yield f"`redis-benchmark` {command}", partial(benchmark, command), ports
+
+
+def rq_rows(children: Children) -> Iterator[Row]:
+    with LocalCluster(3, 3) as cluster:
+        (port,) = free_ports(1)
+        start_gateway(children, "replicated", cluster.manager, port)
+        ports = {"zkv": port, "redis": start_redis(children, 2)}
+        yield "RQ `enqueue`", enqueue, ports
+        yield "RQ worker", work_off, ports
+
+
+PARTS: Final = {"commands": command_rows, "rq": rq_rows}
+
+
+def medians(measure: Measure, ports: Mapping[str, int], rounds: int) -> dict[str, float]:
+    """Return the median rate of each side. The first round only warms up."""
+    rates = defaultdict(list)
+    links = {side: redis.Redis(HOST, port) for side, port in ports.items()}
+    for number in range(1 + rounds):
+        for side in list(links)[:: -1 if number % 2 else 1]:
+            rates[side].append(measure(links[side]))
+    return {side: round(median(found[1:]), 1) for side, found in rates.items()}
+
+
+@experiment(__doc__)
+@click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns for each side.")
+@click.option("--part", "parts", type=click.Choice(list(PARTS)), multiple=True, default=list(PARTS))
+def main(rounds: int, parts: tuple[str, ...]) -> None:
+    has_missed = False
+    for part in parts:
+        with Children() as children:
+            for name, measure, ports in PARTS[part](children):
+                per_s = medians(measure, ports, rounds)
+                ratio = per_s["zkv"] / per_s["redis"]
+                has_missed |= ratio < LIMITS.get(name, 0)
+                click.echo(f"{name}: {per_s['zkv']:,.0f} a second, {ratio:.3f} of Redis's {per_s['redis']:,.0f}")
+                record("gateway", key=("part", "row"), part=part, row=name, per_s=per_s, peers=versions())
+    sys.exit(has_missed)
+
+
+if __name__ == "__main__":
+    main()

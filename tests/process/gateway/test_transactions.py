@@ -1,0 +1,172 @@
+"""MULTI, WATCH and pipelines: atomicity, order, limits, and failures of the cluster."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.process.support import eventually
+from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
+from zkv.gateway import limits
+
+pytestmark = pytest.mark.process
+ABORTED = Typed("*", b"-1")
+KEYS = [f"k{number}" for number in range(8)]
+IN_BATCH, IN_TRANSACTION = ["set", "out", 1], ["append", "out", 1]
+both_ways = pytest.mark.parametrize("write", [IN_BATCH, IN_TRANSACTION], ids=["batch", "transaction"])
+
+
+def execute(client, *requests):
+    return client.pipeline([["multi"], *requests, ["exec"]])[-1]
+
+
+@pytest.fixture
+def other(cluster, namespace, gateway):
+    """A client of a second gateway."""
+    with gateway_in_thread(cluster.manager, namespace=namespace) as second, RawClient(second.port) as client:
+        yield client
+
+
+@both_ways
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [
+        (["ping"], ["set", "w", 1]),
+        (["set", "w", 1], ["set", "w", 1]),
+        (["set", "w", 1], ["del", "w"]),
+        (["set", "w", 1], ["expire", "w", 100]),
+        (["hset", "w", "f", 1], ["hset", "w", "f", 2]),
+        (["rpush", "w", 1], ["lpop", "w"]),
+    ],
+)
+def test_exec_is_aborted_only_if_a_watched_key_has_changed(ask, other, write, before, change):
+    ask.pipeline([before, ["watch", "w", "untouched"]])
+    other(*change)
+    assert (execute(ask, write), ask("exists", "out")) == (ABORTED, 0)
+    ask("watch", "w", "untouched")
+    other.pipeline([["type", "w"], ["set", "unrelated", 1]])
+    assert (len(execute(ask, write)), ask("exists", "out")) == (1, 1)
+
+
+def test_empty_exec_checks_its_watches_and_discard_forgets_them(ask, other):
+    ask("watch", "w")
+    other("set", "w", 1)
+    assert execute(ask) == ABORTED
+    ask("watch", "w")
+    other("set", "w", 2)
+    assert ask.pipeline([["multi"], ["discard"]]) == [OK, OK]
+    assert execute(ask) == []
+
+
+def test_failed_command_does_not_undo_the_others_and_none_runs_twice(ask, kv):
+    kv.put("python", {"a": 1})
+    ask("rpush", "list", "x")
+    for failing in (
+        ["get", "list"],
+        ["get", "python"],
+        ["incr", "list"],
+        ["hset", "list", "f", 1],
+        ["incrby", "n", "x"],
+    ):
+        ask("del", "n")
+        first, error, second = execute(ask, ["incr", "n"], failing, ["incr", "n"])
+        assert (first, bool(error_of(error)), second, ask("get", "n")) == (1, True, 2, b"2")
+        assert ask.pipeline([["incr", "n"], ["incr", "n"], failing, ["incr", "n"]])[-1] == 5
+
+
+def test_exec_beyond_the_limits_is_refused_as_a_whole_and_a_pipeline_is_not(ask):
+    requests = [["set", number, number] for number in range(4100)]
+    assert "transaction=False" in error_of(execute(ask, *requests))
+    assert ask("exists", 0, 4099) == 0
+    assert ask.pipeline(requests) == [OK] * len(requests)
+
+
+def test_queue_of_multi_is_bounded(ask, monkeypatch):
+    monkeypatch.setattr(limits, "QUEUED_BYTES", 1000)
+    *_, refusal, result = ask.pipeline([["multi"], ["set", "a", 1], ["set", "b", "x" * 1000], ["exec"]])
+    assert ("transaction=False" in error_of(refusal), error_of(result)[:9]) == (True, "EXECABORT")
+    assert ask("exists", "a") == 0
+
+
+def test_commands_of_a_client_that_has_left_are_executed_but_not_its_open_multi(gateway, ask):
+    with RawClient(gateway.port) as client:
+        client.socket.sendall(b"set kept 1\r\nmulti\r\nset dropped 1\r\n")
+    eventually(lambda: ask("exists", "kept") and len(gateway.connections) == 1, "the connection has ended")
+    assert ask("exists", "dropped") == 0
+
+
+@pytest.mark.parametrize("length", [2, len(KEYS)])
+def test_no_reader_sees_the_writes_of_a_pipeline_out_of_order(ask, other, length):
+    keys, stop = KEYS[:length], threading.Event()
+
+    def write():
+        number = 0
+        while not stop.is_set():
+            other.pipeline([["set", key, number := number + 1] for key in keys])
+
+    ask("mset", *(word for key in keys for word in (key, 0)))
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            for _ in range(40):
+                read = map(int, ask.pipeline([["get", key] for key in reversed(keys)]))
+                rounds = [(number + length - 1) // length for number in read]
+                assert rounds == sorted(rounds)
+        finally:
+            stop.set()
+        writer.result()
+
+
+def test_watched_increments_through_two_gateways_lose_no_update(ask, other):
+    def increment(client):
+        done = 0
+        while done < 15:
+            _, value = client.pipeline([["watch", "n"], ["get", "n"]])
+            done += execute(client, ["set", "n", int(value) + 1], ["rpush", "log", value]) != ABORTED
+
+    ask("set", "n", 0)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(increment, [ask, other]))
+    assert ask("lrange", "log", 0, -1) == [b"%d" % number for number in range(30)]
+
+
+def test_failover_is_invisible_and_applies_each_write_once(steady_cluster, monkeypatch):
+    monkeypatch.setattr(limits, "DEADLINE_S", 30.0)
+    cluster = steady_cluster(3, 2, shards=8)
+    with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as ask, ThreadPoolExecutor(1) as pool:
+        killing, number = None, 0
+        while number < 10 or not killing.done():
+            number += 1
+            assert execute(ask, *(["incr", key] for key in KEYS)) == [number] * len(KEYS)
+            assert ask("rpush", "log", number) == number
+            killing = killing or pool.submit(cluster.kill, "server1")
+        killing.result()
+        assert ask("mget", *KEYS) == [b"%d" % number] * len(KEYS)
+
+
+def test_outage_gives_unknown_or_tryagain_and_keeps_the_connection(steady_cluster, monkeypatch):
+    cluster = steady_cluster(1, 1, shards=4)
+    with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as ask:
+        eventually(lambda: ask("set", "n", 0) == OK, "the first write")
+        cluster.pause("server1")
+        try:
+            monkeypatch.setattr(gateway.accounts.anonymous.database().client, "timeout_s", 0.3)
+            write, read = map(error_of, ask.pipeline([["incr", "n"], ["get", "n"]]))
+        finally:
+            cluster.resume("server1")
+        assert read.startswith("TRYAGAIN")
+        assert write.startswith(("UNKNOWN", "TRYAGAIN"))
+        value = eventually(lambda: (reply := ask("get", "n")) in (b"0", b"1") and reply, "the node answers")
+        assert value == b"0" or write.startswith("UNKNOWN")
+
+
+def test_full_node_refuses_exec_as_a_whole_and_still_deletes(steady_cluster, monkeypatch):
+    monkeypatch.setattr(limits, "DEADLINE_S", 30.0)
+    cluster = steady_cluster(1, 1, shards=4, memory_limit="1MiB")
+    with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as ask:
+        value = "x" * 50_000
+        stored = next(number for number in range(100) if error_of(ask("set", number, value)).startswith("OOM"))
+        for write in (IN_BATCH, IN_TRANSACTION):
+            assert error_of(execute(ask, write, ["set", "large", value])).startswith("OOM")
+        assert ask("exists", "out", "large") == 0
+        assert ask("del", *range(stored)) == stored
