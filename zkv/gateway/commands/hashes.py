@@ -7,8 +7,8 @@ from math import isfinite
 from typing import Any, Final
 
 from zkv import AsyncTransaction
+from zkv.gateway.commands.members import Choice, text_of
 from zkv.gateway.data import INT_MAX, INT_MIN, all_stored, bulk, bulks, integer, pairs, real, stored
-from zkv.gateway.members import Choice, text_of
 from zkv.gateway.plans import Call, Plan, Steps
 from zkv.gateway.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session

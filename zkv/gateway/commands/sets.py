@@ -8,9 +8,9 @@ from typing import Any
 
 from zkv import AsyncTransaction
 from zkv.gateway import limits
+from zkv.gateway.commands.members import Choice, at_least, pop_count, text_of
 from zkv.gateway.data import Name, all_stored, bulks, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.members import Choice, at_least, pop_count, text_of
 from zkv.gateway.plans import Call, Plan, Steps
 from zkv.gateway.replies import CommandError, Members, Reply
 from zkv.gateway.session import Session

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.errors import WrongType
+from zkv.gateway.commands.members import at_least, scored, text_of
 from zkv.gateway.commands.sorted_sets.ranges import store
 from zkv.gateway.data import Name, all_stored, integer, real, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.members import at_least, scored, text_of
 from zkv.gateway.plans import Plan, Steps
 from zkv.gateway.replies import CommandError, Reply
 from zkv.gateway.session import Session

@@ -8,10 +8,10 @@ from typing import Final
 
 from zkv import AsyncTransaction
 from zkv.gateway.commands.lists import is_first_of
+from zkv.gateway.commands.members import Choice, pop_count, scored, unless_failed
 from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.data import Name, all_stored, real, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.members import Choice, pop_count, scored, unless_failed
 from zkv.gateway.plans import Call, Calls, Plan, Steps
 from zkv.gateway.replies import CommandError, Pairs, Reply
 from zkv.gateway.session import Session

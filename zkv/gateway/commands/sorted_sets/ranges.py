@@ -10,10 +10,10 @@ from operator import itemgetter
 from typing import Any
 
 from zkv import AsyncTransaction
+from zkv.gateway.commands.members import scored, text_of, unless_failed
 from zkv.gateway.commands.sorted_sets.intervals import Interval, by_name, by_score
 from zkv.gateway.data import INT_MAX, Name, integer, stored
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.members import scored, text_of, unless_failed
 from zkv.gateway.plans import Call, Calls, Plan, Steps
 from zkv.gateway.replies import CommandError, Reply
 from zkv.gateway.session import Session
