@@ -15,14 +15,14 @@ WAIT_S = 60.0
 
 
 @contextmanager
-def gateway_in_thread(manager, **options):
-    """Yield a `Gateway` that listens on a free port."""
+def gateway_in_thread(manager, port=0, **options):
+    """Yield a `Gateway` that listens on loopback, by default on a free port."""
     started = Future()
 
     async def serve():
         stop = asyncio.Event()
         try:
-            async with Gateway(manager, port=0, **options) as gateway:
+            async with Gateway(manager, port=port, **options) as gateway:
                 started.set_result((gateway, asyncio.get_running_loop(), stop))
                 await stop.wait()
         except Exception as error:
