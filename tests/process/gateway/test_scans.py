@@ -71,6 +71,12 @@ def test_commands_that_are_not_atomic_are_refused_in_multi(ask):
         assert request[0] in error_of(ask.pipeline([["multi"], request, ["discard"]])[1])
 
 
+def test_script_lists_keys_only_before_its_writes(ask):
+    ask("mset", "a1", 1, "a2", 2, "b", 3)
+    assert ask("eval", "return redis.call('del', unpack(redis.call('keys', 'a*')))", 0) == 2
+    assert "only before" in error_of(ask("eval", "redis.call('set', 'c', 1) return redis.call('keys', '*')", 0))
+
+
 def test_patterns_match_as_in_redis(redis_port):
     rng = random.Random(1)
     names = list({bytes(rng.choices(b"ab-]^\\[*\n", k=rng.randrange(4))) for _ in range(300)})

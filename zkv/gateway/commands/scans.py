@@ -129,7 +129,7 @@ def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
     return Action(run)
 
 
-@command("keys", "noscript", "no_multi", keys=NO_KEYS)
+@command("keys", "no_multi", keys=NO_KEYS)
 def keys(session: Session, text: bytes) -> Plan:
     pattern = Pattern(text)
 
@@ -143,7 +143,7 @@ def keys(session: Session, text: bytes) -> Plan:
                 raise CommandError("ERR too many keys match the pattern: use SCAN")
         return list(found)
 
-    return Action(run)
+    return Action(run, Steps([], lambda tx: run()))  # scripts that delete by pattern are common
 
 
 @command("dbsize", "noscript", "no_multi", keys=NO_KEYS)

@@ -150,6 +150,7 @@ class _Run:
     def __init__(self, session: Session, tx: AsyncTransaction, may_write: bool) -> None:
         self._session, self._tx, self._may_write = session, tx, may_write
         self._logged = 0
+        self._has_written = False
 
     async def serve(self, kind: bytes, number: int, *words: bytes) -> Any:
         """`number` is the level of a line for the log, or the version of RESP for a command."""
@@ -173,6 +174,9 @@ class _Run:
         if "noscript" not in found.flags:
             if "write" in found.flags and not self._may_write:
                 raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+            self._has_written |= "write" in found.flags
+            if found.name == "keys" and self._has_written:  # it reads outside the transaction, and would miss them
+                raise CommandError("ERR the zkv gateway allows 'keys' in a script only before the script's writes")
             if type(plan := found.plan(self._session, request)) is not Action:
                 return plan
             if plan.inside is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 
 from zkv import __version__
@@ -10,8 +11,9 @@ from zkv.gateway.replies import Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import COMMANDS, NO_KEYS, command
 
+_BITS = sys.maxsize.bit_length() + 1
 _SECTIONS = {
-    "Server": ["redis_version:7.0.0", f"zkv_version:{__version__}", "redis_mode:standalone"],
+    "Server": ["redis_version:7.0.0", f"zkv_version:{__version__}", "redis_mode:standalone", f"arch_bits:{_BITS}"],
     "Persistence": ["loading:0"],
     "Replication": ["role:master"],
     "Cluster": ["cluster_enabled:0"],
