@@ -88,7 +88,7 @@ TRANSACTION: Final = "It has the collections of [`Client`](#client), and these m
 
 LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
 """The methods of a transaction that return what the client's do."""
-TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's, without the keyword-only arguments."
+TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's. Their only option is `as_integer`."
 
 COLLECTIONS: Final = "`Hash`, `Deque`, `Set`, `SortedSet` and `Stream` have these methods, in addition to their own:"
 AS_IN_PYTHON: Final = "A method without a description works as in Python's own types, and `contains` as `in`."
@@ -166,7 +166,7 @@ def to_markdown() -> str:
     sections = {
         "Client": client,
         "AsyncClient": ["## AsyncClient", ASYNC],
-        "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute"])],
+        "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute", "expect"])],
         "Handle": [*_class(Handle, _doc(Handle), signature=False), *_methods(Handle, _public(Handle))],
         "Transaction": [
             *_class(Transaction, _doc(Transaction), [TRANSACTION_KEYS, TRANSACTION], signature=False),

@@ -7,7 +7,7 @@ import pytest
 
 from tests.process.client.front_ends import script_call
 from tests.process.support import STEADY
-from zkv import AsyncClient, Client, LocalCluster, TimedOut, UsageError, WrongType
+from zkv import AsyncClient, Client, LocalCluster, TimedOut, TooLarge, UsageError, WrongType
 
 pytestmark = pytest.mark.process
 CLUSTER_NODES = 1
@@ -141,3 +141,21 @@ def test_update_does_not_change_a_default_that_the_function_mutates(kv):
     default = []
     assert [kv.update(key, append_one, default) for key in "ab"] == [[1], [1]]
     assert default == []
+
+
+def test_incr_as_integer_counts_from_text_in_every_kind_of_call(kv, setup_client):
+    kv.mput({"a": "5", "b": 5.0, "half": 0.5, "last": 2**63 - 1}, ttl_s=600), setup_client.hash("h").put("a", b"-5")
+    with kv.pipeline(atomic=True) as pipeline:
+        pipeline.incr("b", as_integer=True), pipeline.hash("h").incr("a", 2, as_integer=True)
+    assert repr([kv.incr("a", as_integer=True), *pipeline.results]) == "[6, 6, -3]"
+    assert kv.ttl("a") <= 600
+    for key, error in ("half", WrongType), ("h", WrongType), ("last", TooLarge):
+        with pytest.raises(error):
+            kv.incr(key, as_integer=True)
+    for options in {"by": 1.0}, {"by": 2**63}, {"ttl_s": 1}, {"if_present": True}:
+        with pytest.raises(UsageError):
+            kv.incr("a", as_integer=True, **options)
+
+
+def test_incr_as_integer_in_a_transaction_sees_its_writes(setup_client):
+    assert setup_client.transact(lambda tx: (tx.put("a", "41"), tx.incr("a", as_integer=True))) == (None, 42)

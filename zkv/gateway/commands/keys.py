@@ -7,7 +7,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.errors import ZkvError
+from zkv.errors import TooLarge, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.data import Name, all_stored, integer, stored
 from zkv.gateway.database import execute_inside
@@ -55,8 +55,9 @@ def _exists(key: Name) -> Call:
 @command("del", "write", keys=ALL_KEYS)
 def delete(session: Session, key: bytes, *keys: bytes) -> Plan:
     names = list(dict.fromkeys(all_stored((key, *keys))))
+    together = _counted(list(map(_delete, names)))
     if len(names) <= limits.DELETED_KEYS:
-        return _counted(list(map(_delete, names)))
+        return together
 
     async def in_parts() -> Reply:
         total = 0
@@ -69,10 +70,7 @@ def delete(session: Session, key: bytes, *keys: bytes) -> Plan:
             raise
         return total
 
-    async def together(tx: AsyncTransaction) -> Reply:
-        return sum([await execute_inside(_delete(name), tx) for name in names])
-
-    return Action(in_parts, Steps(names, together))
+    return Action(in_parts, together)
 
 
 @command("touch", keys=ALL_KEYS)
@@ -183,12 +181,15 @@ def persist(session: Session, key: bytes) -> Plan:
 async def _copy(tx: AsyncTransaction, kind: str, source: Name, target: Name, name: str) -> None:
     """Replace `target` by a copy of `source`, which holds this kind, with the same expiry."""
     left_s = await tx.ttl(source)
-    if kind == "value":
-        await tx.put(target, await tx.get(source))
-    elif kind in ("hash", "deque", "set", "sorted set", "stream"):
-        await _copy_collection(tx, kind, source, target, name)
-    else:
+    if kind not in ("value", "hash", "deque", "set", "sorted set", "stream"):
         raise CommandError(f"ERR the zkv gateway cannot {name} a {kind}")
+    try:
+        if kind == "value":
+            await tx.put(target, await tx.get(source))
+        else:
+            await _copy_collection(tx, kind, source, target, name)
+    except TooLarge as error:  # a part may have been written, so the whole transaction must fail
+        raise TooLarge(f"the zkv gateway cannot {name} this key: {error}") from None
     if left_s != inf:
         await tx.touch(target, max(left_s or 0, _SHORTEST_TTL_S))
 
