@@ -122,7 +122,10 @@ OPTIONS: Final = """\
 [`ZkvError`](#errors).
 """
 
-ONE_KEY: Final = "Each of these methods also takes the keyword argument `timeout_s`, and each that writes takes `ack`."
+ONE_KEY: Final = """\
+Each of these methods also takes the keyword argument `timeout_s`, and each that writes takes `ack`. With `as_integer`,
+`incr` counts like Redis: in signed 64-bit ints, also from decimal text or a whole float.
+"""
 
 MANY_KEYS: Final = "Each of these methods also takes the keyword argument `timeout_s`."
 
@@ -166,7 +169,10 @@ def to_markdown() -> str:
     sections = {
         "Client": client,
         "AsyncClient": ["## AsyncClient", ASYNC],
-        "Pipeline": [*_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False), *_methods(Pipeline, ["execute", "expect"])],
+        "Pipeline": [
+            *_class(Pipeline, _doc(Pipeline), [PIPELINE], signature=False),
+            *_methods(Pipeline, ["execute", "expect"]),
+        ],
         "Handle": [*_class(Handle, _doc(Handle), signature=False), *_methods(Handle, _public(Handle))],
         "Transaction": [
             *_class(Transaction, _doc(Transaction), [TRANSACTION_KEYS, TRANSACTION], signature=False),

@@ -115,6 +115,5 @@ def test_evaluated_writes_return_results_that_are_validated(kv):
         return tx.deque("blind").append(1), tx.hash("hash").update(a=1, b=2), tx.stream("log").add(1)
 
     kv.put("text", "a")
-    jobs = len(kv.queue("jobs"))
     assert (kv.transact(run), runs) == ((2, 2, None), [1, 2])
-    assert (list(kv.deque("list")), len(kv.stream("log")), len(kv.queue("jobs"))) == (["other", "own"], 1, jobs + 1)
+    assert (list(kv.deque("list")), len(kv.stream("log")), kv.queue("jobs").counts().ready) == (["other", "own"], 1, 1)

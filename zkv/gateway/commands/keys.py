@@ -10,7 +10,6 @@ from zkv import AsyncTransaction
 from zkv.errors import TooLarge, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.data import Name, all_stored, integer, stored
-from zkv.gateway.database import execute_inside
 from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, any_ttl_s_of
 from zkv.gateway.failures import SYNTAX, quoted
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps

@@ -1,3 +1,5 @@
+import re
+
 WORDS = {
     "by": [b"0", b"1", b"-1", b"5", b"-9223372036854775808", b"9223372036854775807"],
     "half": [b"0.5", b"-1.25", b"3", b"2e1", b"inf"],
@@ -30,3 +32,16 @@ TEMPLATES = [
     "setbit <key> <bit> 0|1",
     "bitcount <key> [<index> <index> [bit|byte]]",
 ]
+
+
+def _as_double(request, reply):
+    """Redis computes with long doubles, and writes no exponent."""
+    return (
+        float(reply) if isinstance(reply, bytes) and re.fullmatch(rb"-?([0-9]{17,}|[0-9.]+e\+[0-9]+)", reply) else reply
+    )
+
+
+NORMALIZERS = {
+    "incrbyfloat": _as_double,
+    "get": lambda request, reply: _as_double(request, reply) if request[1:] == [b"float"] else reply,
+}
