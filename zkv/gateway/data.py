@@ -57,6 +57,14 @@ def integer(text: bytes, error: str = NOT_INTEGER) -> int:
     raise CommandError(error)
 
 
+def incremented(value: Any, by: int, error: str = NOT_INTEGER) -> int:
+    """Return the sum that `incr(as_integer=True)` would store in place of `value`, or raise the error of Redis."""
+    text = bulk(int(value) if type(value) is float and value.is_integer() else value)
+    if not INT_MIN <= (total := integer(text or b"", error) + by) <= INT_MAX:
+        raise CommandError("ERR increment or decrement would overflow")
+    return total
+
+
 def real(text: bytes, error: str = NOT_FLOAT) -> float:
     """Return the number that `text` spells, or raise `error`. It may be infinite, but must not overflow."""
     if match := _FLOAT.fullmatch(text):

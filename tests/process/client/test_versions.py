@@ -116,4 +116,5 @@ def test_evaluated_writes_return_results_that_are_validated(kv):
 
     kv.put("text", "a")
     assert (kv.transact(run), runs) == ((2, 2, None), [1, 2])
-    assert (list(kv.deque("list")), len(kv.stream("log")), kv.queue("jobs").counts().ready) == (["other", "own"], 1, 1)
+    assert (list(kv.deque("list")), len(kv.stream("log"))) == (["other", "own"], 1)
+    assert kv.queue("jobs").counts()["ready"] == 1

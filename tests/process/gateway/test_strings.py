@@ -43,6 +43,7 @@ def test_common_commands_need_no_transaction(ask, monkeypatch):
     requests = [line.split() for line in lines]
     assert [ask(*request) for request in requests] == [OK, 7, b"1", 0, 1, 1, 1]
     assert ask.pipeline([["multi"], *requests, ["exec"]])[-1] == [OK, 7, b"2", 0, 1, 1, 1]
+    assert (ask("hset", "h", "n", 5), ask("hincrby", "h", "n", 2)) == (1, 7)
 
 
 def test_large_offsets_long_keys_and_distant_expiries_are_refused(ask, kv):

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.gateway.commands.members import Choice, text_of
-from zkv.gateway.data import INT_MAX, INT_MIN, all_stored, bulk, bulks, integer, pairs, real, stored
+from zkv.gateway.data import all_stored, bulk, bulks, incremented, integer, pairs, real, stored
 from zkv.gateway.plans import Call, Plan, Steps
 from zkv.gateway.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
@@ -114,13 +114,17 @@ def hincrby(session: Session, key: bytes, field: bytes, increment: bytes) -> Pla
     name, by = stored(key), integer(increment)
 
     async def procedure(tx: AsyncTransaction) -> Reply:
-        text = bulk(await tx.hash(name).get(stored(field), 0)) or b""
-        if not INT_MIN <= (total := integer(text, "ERR hash value is not an integer") + by) <= INT_MAX:
-            raise CommandError("ERR increment or decrement would overflow")
+        total = incremented(await tx.hash(name).get(stored(field), 0), by, "ERR hash value is not an integer")
         await tx.hash(name).put(stored(field), total)
         return total
 
-    return Steps([name], procedure)
+    return Call(
+        name,
+        lambda kv: kv.hash(name).incr(stored(field), by, as_integer=True),
+        int,
+        is_direct=True,
+        procedure=procedure,
+    )
 
 
 @command("hincrbyfloat", "write")

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.core.limits import MIB, TRANSACTION_BYTES
-from zkv.gateway.data import INT_MAX, INT_MIN, Name, all_stored, bulk, integer, pairs, real, stored
+from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, incremented, integer, pairs, real, stored
 from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Call, Calls, Plan, Steps
@@ -189,10 +189,7 @@ def _increment(key: bytes, by: int) -> Call:
     name = stored(key)
 
     async def run(tx: AsyncTransaction) -> Reply:
-        value = await tx.get(name, 0)
-        text = bulk(int(value) if type(value) is float and value.is_integer() else value)
-        if not INT_MIN <= (total := integer(text or b"") + by) <= INT_MAX:
-            raise CommandError("ERR increment or decrement would overflow")
+        total = incremented(await tx.get(name, 0), by)
         await tx.put(name, total, keep_ttl=True)
         return total
 
