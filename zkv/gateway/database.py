@@ -130,13 +130,15 @@ class Database:
     async def execute_by_key(self, calls: Sequence[Call]) -> list[Reply]:
         """Execute calls in their order for each key. Only the last on a key may be one that is ever run again."""
         pipeline = self.client.pipeline(return_exceptions=True)
+        are_gets = all(call.is_get for call in calls)
         try:
-            for call in calls:
+            for call in () if are_gets else calls:
                 call.send(pipeline)
         except ZkvError:  # one is too large for a pipeline
             return [await self.execute(call) for call in calls]
         try:
-            results = await pipeline.execute()
+            keys = [call.key for call in calls]
+            results = await (self.client.mget(keys, return_exceptions=True) if are_gets else pipeline.execute())
         except ZkvError as error:
             return [reply_to(error)] * len(calls)
         return [

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from zkv.core.users import User, UserTable
+from zkv.core.users import Removal, User, UserTable
 from zkv.runtime.transport.identities import Identities
 from zkv.runtime.transport.secret import CLIENT, MEMBER, Secret
 
@@ -15,7 +15,9 @@ KEYS = {role: SECRET.connector_keys(role).own.public for role in (MEMBER, CLIENT
 
 
 @pytest.mark.parametrize("holder", KEYS)
-@pytest.mark.parametrize("table", [UserTable({"shop": SHOP}), UserTable({}, {101: 2})], ids=["a user", "none left"])
+@pytest.mark.parametrize(
+    "table", [UserTable({"shop": SHOP}), UserTable({}, {101: Removal("old", 101, 2, 1)})], ids=["a user", "none left"]
+)
 def test_rule_56_no_reply_once_a_silent_peer_may_have_taken_the_route(holder, table):
     identities = Identities(SECRET)
     identities.use_table(UserTable({"shop": SHOP}), is_complete=True)
