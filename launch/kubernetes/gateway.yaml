@@ -27,7 +27,7 @@ spec:
         - name: gateway
           image: zkv
           # On an IPv6 network: "--bind=[::]:6379"
-          command: [zkv-gateway, "--bind=0.0.0.0:6379", --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
+          command: [zkv, gateway, "--bind=0.0.0.0:6379", --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
           env:
             - {name: ZKV_MANAGER, valueFrom: {configMapKeyRef: {name: zkv, key: ZKV_MANAGER}}}
           ports: [{name: redis, containerPort: 6379}]
