@@ -304,7 +304,7 @@ def setbit(session: Session, key: bytes, offset: bytes, value: bytes) -> Plan:
         text = bytearray(_padded(old, index + 1))
         before = text[index] & mask
         text[index] = text[index] | mask if value == b"1" else text[index] & ~mask
-        return None if text == old else bytes(text), int(before != 0)
+        return None if bytes(text) == old else bytes(text), int(before != 0)
 
     return _rewrite(key, change)
 
