@@ -30,7 +30,6 @@ class Connection(asyncio.Protocol):
         self._problem: BadRequest | None = None
         self._turn_ends_s = 0.0
         self._is_yielding = False
-        self.opened_s = now_s()
         self.request_bytes = 0
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.session = Session(host, self, number)

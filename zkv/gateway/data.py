@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from decimal import Decimal
 from math import isinf
 from typing import Any, Final
 
-from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, WRONG_TYPE, wrong_arity
+from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, unreadable, wrong_arity
 from zkv.gateway.replies import CommandError, float_text
 
 Name = str | bytes
@@ -41,8 +42,14 @@ def bulk(value: Any) -> bytes | None:
     if kind is int:
         return b"%d" % value
     if kind is float:
-        return float_text(value)
-    raise CommandError(WRONG_TYPE)
+        return decimal_text(value)
+    raise unreadable(value)
+
+
+def decimal_text(number: float) -> bytes:
+    """Return a number as INCRBYFLOAT writes it. Unlike a score, it never has an exponent."""
+    text = float_text(number)
+    return format(Decimal(text.decode()), "f").encode() if b"e" in text else text
 
 
 def bulks(values: Iterable[Any]) -> list[bytes | None]:

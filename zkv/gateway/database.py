@@ -83,15 +83,21 @@ class Database:
         try:
             if type(plan) is not Call:
                 return (await self.execute_atomically([plan]))[0]
+            sent = None
             try:
                 if plan.is_direct:
                     return await _finish(plan, await plan.send(self.client), self.client)
                 plan.send(pipeline := self.client.pipeline())
-                return await _finish(plan, (await pipeline.execute())[0], self.client)
+                sent = pipeline.execute()
+                return await _finish(plan, (await sent)[0], self.client)
             except ZkvError as error:
                 if not _is_rejection(error) or (plan.procedure is None and isinstance(error, WrongType)):
                     raise
-            return await self.transact([plan.key], lambda tx: execute_inside(plan, tx), until_s)
+                too_large = error if sent is not None and isinstance(error, TooLarge) else None
+            try:
+                return await self.transact([plan.key], lambda tx: execute_inside(plan, tx), until_s)
+            except TooLarge as error:  # if it fitted into one request, the limit that it met there is the cause
+                return reply_to(too_large if too_large and not error.outcome_unknown else error)
         except ZkvError as error:
             return reply_to(error)
 

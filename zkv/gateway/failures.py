@@ -25,6 +25,11 @@ def wrong_arity(name: str) -> CommandError:
     return CommandError(f"ERR wrong number of arguments for '{name}' command")
 
 
+def unreadable(value: object) -> CommandError:
+    """Return the error for a value that a Python program has stored, and that Redis has no form for."""
+    return CommandError(f"WRONGTYPE the key holds a Python {type(value).__name__} where Redis needs text or a number")
+
+
 def reply_to(error: ZkvError) -> CommandError:
     """Return the reply for an error of the client. Only UNKNOWN leaves open whether the command has taken effect."""
     if error.outcome_unknown:
@@ -36,7 +41,7 @@ def reply_to(error: ZkvError) -> CommandError:
     if isinstance(error, OutOfMemory):
         return CommandError(f"OOM command not allowed: {error}")
     if isinstance(error, AccessDenied):
-        return CommandError(f"NOPERM {error}")
+        return CommandError(f"NOPERM {error.args[0]}")
     return CommandError(f"ERR {error}")
 
 

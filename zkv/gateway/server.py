@@ -115,7 +115,7 @@ class Gateway:
             if self.connections:
                 await self.accounts.discover()
             for connection in self.connections if self.accounts.need_password else ():
-                if connection.session.account is None and now_s() - connection.opened_s > limits.LOGIN_S:
+                if connection.session.account is None and now_s() - connection.session.login_from_s > limits.LOGIN_S:
                     connection.close()
             await self.accounts.close_unused({connection.session.account for connection in self.connections})
 

@@ -20,6 +20,7 @@ from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
 from zkv.gateway.replies import CommandError, Reply, Status
 from zkv.gateway.requests import Request
 from zkv.gateway.subscriptions import Subscriptions
+from zkv.runtime.clock import now_s
 
 _LOG: Final = logging.getLogger("zkv.gateway")
 _QUEUED: Final = Status("QUEUED")
@@ -72,6 +73,8 @@ class Session:
         self.host, self.peer, self.id = host, peer, number
         self.account = host.accounts.anonymous
         self.failed_logins = 0
+        self.login_from_s = now_s()
+        """When the time for AUTH began."""
         self.protocol = 2
         self.database_number = 0
         self.name = b""

@@ -30,7 +30,8 @@ def test_connection_acts_as_its_user(cluster, namespace, ask, monkeypatch):
     for wrong in (["x"], ["blog", password], [one_line_of([Secret.new()])]):
         assert error_of(ask("auth", *wrong)).startswith("WRONGPASS")
     assert ask.pipeline([["auth", "shop", password], ["set", "a", "1"], ["select", 1]]) == [OK] * 3
-    assert error_of(ask("get", "a")).startswith("NOPERM")
+    assert error_of(ask("get", "a")) == f"NOPERM the user shop may not read the namespace '{namespace}.1'"
+    assert error_of(ask.pipeline([["reset"], ["get", "a"]])[1]).startswith("NOAUTH")
     assert ask("hello", 3, "auth", "default", password).kind == "%"
 
 
@@ -44,6 +45,16 @@ def test_connection_without_auth_is_closed(cluster, monkeypatch):
     monkeypatch.setattr(limits, "LOGIN_S", 0.1)
     with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as client, pytest.raises(EOFError):
         client.read()
+
+
+def test_reset_gives_new_time_for_auth_only_to_a_connection_that_had_logged_in(cluster, gateway, ask):
+    ask("ping")
+    (session,) = gateway.sessions()
+    opened_s = session.login_from_s
+    ask("reset")
+    assert session.login_from_s == opened_s
+    assert ask.pipeline([["auth", Path(cluster.secret).read_text()], ["reset"]])[0] == OK
+    assert session.login_from_s > opened_s
 
 
 def test_gateway_speaks_tls(cluster, tmp_path):

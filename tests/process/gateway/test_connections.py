@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.gateway import OK
+from tests.support.gateway import OK, Typed
 
 pytestmark = pytest.mark.process
 
@@ -17,3 +17,13 @@ def test_client_list_shows_what_the_client_has_said(ask):
 def test_server_describes_itself(ask):
     assert b"redis_version:7.0" in ask("info")
     assert ask("command", "count") == sum(b"|" not in name for name in ask("command", "list"))
+
+
+def test_reset_makes_the_connection_like_a_new_one(ask):
+    ask.pipeline([["set", "a", 0], ["client", "setname", "a"], ["select", 1], ["watch", "a"], ["set", "a", 1]])
+    for state in (["subscribe", "news"], ["multi"], ["hello", 3]):
+        ask(*state)
+        assert ask("reset") == Typed("+", b"RESET")
+        assert ask.pipeline([["multi"], ["get", "a"], ["publish", "news", "x"], ["exec"]])[-1] == [b"0", 0]
+    assert b" name= " in ask("client", "info")
+    assert b" resp=2" in ask("client", "info")

@@ -58,3 +58,21 @@ def test_large_offsets_long_keys_and_distant_expiries_are_refused(ask, kv):
         assert error_of(ask(*request)).startswith("ERR"), request[0]
     assert kv.keys() == []
     assert ask("set", "k" * 4000, 1, "ex", 2**31) == OK
+
+
+def test_error_names_the_python_type_that_redis_cannot_show(ask, kv):
+    kv.hash("session").update(user="ada", admin=True)
+    kv.deque("jobs").append({"id": 1})
+    assert "a Python bool " in error_of(ask("hgetall", "session"))
+    assert "a Python dict " in error_of(ask("blpop", "jobs", 0))
+
+
+@pytest.mark.parametrize("text", [b"0.00001", b"-0.000000025", b"100000000000000000000"])
+def test_sum_of_floats_has_no_exponent(ask, text):
+    assert [ask("incrbyfloat", "a", text), ask("get", "a"), ask("strlen", "a")] == [text, text, len(text)]
+    assert [ask("hincrbyfloat", "h", "f", text), ask("hget", "h", "f")] == [text, text]
+
+
+def test_value_that_is_too_large_is_refused_with_the_limit_of_values(ask):
+    assert "--value-limit-bytes" in error_of(ask("set", "a", bytes(17 * 2**20)))
+    assert "at most 4MiB" in error_of(ask("rpush", "b", *[bytes(2**20)] * 5))

@@ -462,6 +462,8 @@ def _print_ready(
             f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
         )
         lines.append(as_typed("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE"))
+        if "gateway" in status:
+            lines.append(as_typed("For Redis clients, grant `redis`; the password is: zkv admin secret text FILE"))
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:

@@ -11,6 +11,7 @@ from zkv.gateway.plans import Action, Plan
 from zkv.gateway.replies import OK, CommandError, Reply, Status, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
+from zkv.runtime.clock import now_s
 
 
 @command("ping", "subscribed", keys=NO_KEYS)
@@ -91,6 +92,19 @@ def leave(session: Session, *ignored: bytes) -> Plan:
     async def run() -> Reply:
         session.peer.close()
         return OK
+
+    return Action(run)
+
+
+@command("reset", "noscript", "no_auth", "unqueued", "subscribed", keys=NO_KEYS)
+def reset(session: Session) -> Plan:
+    async def run() -> Reply:
+        session.end_subscriptions()
+        session.queued, session.watched = None, {}
+        session.protocol, session.database_number, session.name = 2, 0, b""
+        if session.account is not None:
+            session.account, session.login_from_s = session.host.accounts.anonymous, now_s()
+        return Status("RESET")
 
     return Action(run)
 

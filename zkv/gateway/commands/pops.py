@@ -12,7 +12,7 @@ from zkv import AsyncTransaction
 from zkv.errors import WrongType
 from zkv.gateway.data import Name, all_stored, bulk, integer
 from zkv.gateway.database import execute_inside
-from zkv.gateway.failures import SYNTAX, WRONG_TYPE
+from zkv.gateway.failures import SYNTAX, unreadable
 from zkv.gateway.plans import Call, Steps
 from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply
 
@@ -20,7 +20,7 @@ from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply
 def item(value: Any) -> bytes:
     """Return a value that exists as bytes. Python's None must not look like a missing item."""
     if (text := bulk(value)) is None:
-        raise CommandError(WRONG_TYPE)
+        raise unreadable(value)
     return text
 
 

@@ -17,7 +17,7 @@ from zkv.gateway.commands.blocking.lines import RETRY_S
 from zkv.gateway.commands.blocking.waits import abandon, check_keys, checked_wait_s, is_transient, sleep
 from zkv.gateway.commands.pops import item
 from zkv.gateway.data import Name, all_stored, integer, pairs, stored
-from zkv.gateway.failures import SYNTAX, WRONG_TYPE, wrong_arity
+from zkv.gateway.failures import SYNTAX, unreadable, wrong_arity
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
 from zkv.gateway.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
 from zkv.gateway.session import Session
@@ -50,7 +50,7 @@ def _fields(value: Any) -> list[bytes]:
     elif type(value) is not list:
         return [b"value", item(value)]
     if not all(type(pair) in (list, tuple) and len(pair) == 2 for pair in value):
-        raise CommandError(WRONG_TYPE)
+        raise unreadable(value)
     return [item(part) for pair in value for part in pair]
 
 

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.core.limits import MIB, TRANSACTION_BYTES
-from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, incremented, integer, pairs, real, stored
+from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incremented, integer, pairs, real, stored
 from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Call, Calls, Plan, Steps
-from zkv.gateway.replies import OK, CommandError, Reply, float_text
+from zkv.gateway.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
 
@@ -226,11 +226,11 @@ def incrbyfloat(session: Session, key: bytes, increment: bytes) -> Plan:
         if not isfinite(total := real(bulk(await tx.get(name, 0)) or b"") + real(increment)):
             raise CommandError("ERR increment would produce NaN or Infinity")
         await tx.put(name, total, keep_ttl=True)
-        return float_text(total)
+        return decimal_text(total)
 
     with suppress(CommandError):  # Redis reports a wrong type before a wrong increment
         if isfinite(by := real(increment)):
-            return Call(name, lambda kv: kv.incr(name, by), float_text, is_direct=True, procedure=run)
+            return Call(name, lambda kv: kv.incr(name, by), decimal_text, is_direct=True, procedure=run)
     return Steps([name], run)
 
 
