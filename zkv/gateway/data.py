@@ -15,6 +15,8 @@ Name = str | bytes
 """A key, field or member."""
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1
+_TEXT_BITS: Final = 14_000
+"""Python refuses to turn a much longer int into decimal text."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _FLOAT: Final = re.compile(rb"[+-]?(?:(?P<digits>[0-9]++\.?[0-9]*+|\.[0-9]+)(?:e[+-]?[0-9]+)?|inf(?:inity)?)", re.I)
 
@@ -39,7 +41,7 @@ def bulk(value: Any) -> bytes | None:
         return bytes(value, "utf-8", "surrogatepass")
     if kind is bytes or value is None:
         return value  # type: ignore[no-any-return]
-    if kind is int:
+    if kind is int and value.bit_length() <= _TEXT_BITS:
         return b"%d" % value
     if kind is float:
         return decimal_text(value)

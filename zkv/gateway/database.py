@@ -8,8 +8,8 @@ transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import islice
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -32,6 +32,16 @@ def _is_rejection(error: ZkvError) -> bool:
     return isinstance(error, _REJECTIONS) and not error.outcome_unknown
 
 
+@asynccontextmanager
+async def _until(until_s: float, reason: str) -> AsyncIterator[None]:
+    """Bound a wait that comes before the commit."""
+    try:
+        async with asyncio.timeout(until_s - now_s()):
+            yield
+    except TimeoutError as error:
+        raise TimedOut(str(error) or reason, outcome_unknown=False) from None
+
+
 def _calls_of(plan: Plan) -> Sequence[Call]:
     return (plan,) if type(plan) is Call else plan.calls if type(plan) is Calls else ()
 
@@ -41,15 +51,20 @@ def keys_of(plan: Plan) -> Sequence[Name]:
     return plan.keys if type(plan) is Steps else [call.key for call in _calls_of(plan)]
 
 
-async def _finish(call: Call, result: Any, kv: AsyncClient | AsyncTransaction) -> Reply:
-    """Return the reply for the result of a call, which may be its error."""
-    if isinstance(result, ZkvError):
-        return reply_to(result)
+async def _finish_inside(call: Call, result: Any, tx: AsyncTransaction) -> Reply:
     try:
         return call.convert(result)
-    except CommandError as error:
+    except CommandError:
         if call.undo is not None:
-            await call.undo(kv, result)
+            await call.undo(tx, result)
+        raise
+
+
+def _converted(call: Call, result: Any) -> Reply:
+    """Return the reply for the result of a call, which may be its error."""
+    try:
+        return reply_to(result) if isinstance(result, ZkvError) else call.convert(result)
+    except CommandError as error:
         return error
 
 
@@ -62,7 +77,7 @@ async def execute_inside(plan: Plan, tx: AsyncTransaction) -> Reply:
             return plan
         if plan.procedure is not None:
             return await plan.procedure(tx)
-        return await _finish(plan, await plan.send(tx), tx)
+        return await _finish_inside(plan, await plan.send(tx), tx)
     except CommandError as error:
         return error
     except WrongType:
@@ -83,17 +98,19 @@ class Database:
         try:
             if type(plan) is not Call:
                 return (await self.execute_atomically([plan]))[0]
-            sent = None
+            fits_one_request = False
             try:
                 if plan.is_direct:
-                    return await _finish(plan, await plan.send(self.client), self.client)
-                plan.send(pipeline := self.client.pipeline())
-                sent = pipeline.execute()
-                return await _finish(plan, (await sent)[0], self.client)
+                    result = await plan.send(self.client)
+                else:
+                    plan.send(pipeline := self.client.pipeline())
+                    fits_one_request = True
+                    (result,) = await pipeline.execute()
+                return _converted(plan, result) if plan.undo is None else (await self._finish([plan], [result]))[0]
             except ZkvError as error:
                 if not _is_rejection(error) or (plan.procedure is None and isinstance(error, WrongType)):
                     raise
-                too_large = error if sent is not None and isinstance(error, TooLarge) else None
+                too_large = error if fits_one_request and isinstance(error, TooLarge) else None
             try:
                 return await self.transact([plan.key], lambda tx: execute_inside(plan, tx), until_s)
             except TooLarge as error:  # if it fitted into one request, the limit that it met there is the cause
@@ -150,25 +167,23 @@ class Database:
         return [
             await self.execute(call)
             if isinstance(result, ZkvError) and _is_rejection(result) and not is_final(call)
-            else await _finish(call, result, self.client)
-            for call, result in zip(calls, results, strict=True)
+            else reply
+            for call, result, reply in zip(calls, results, await self._finish(calls, results), strict=True)
         ]
 
     async def transact(self, keys: Iterable[Name], procedure: Procedure, until_s: float | None = None) -> Reply:
         """Run a transaction when it is its turn on all of `keys`, and return its result."""
         until_s = until_s or now_s() + limits.DEADLINE_S
 
-        def run(tx: AsyncTransaction) -> Awaitable[Reply]:
+        async def run(tx: AsyncTransaction) -> Reply:
             tx.evaluate_writes()
-            return procedure(tx)
+            async with _until(until_s, "its transaction did not finish in time"):  # a script waits for more than `tx`
+                return await procedure(tx)
 
         async with AsyncExitStack() as turns:
-            try:
-                async with asyncio.timeout(until_s - now_s()):
-                    for key in sorted(set(keys), key=repr):
-                        await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
-            except TimeoutError:
-                raise TimedOut("other commands kept its keys busy", outcome_unknown=False) from None
+            async with _until(until_s, "other commands kept its keys busy"):
+                for key in sorted(set(keys), key=repr):
+                    await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
             return await self.client.transact(run, timeout_s=max(until_s - now_s(), _SHORTEST_S))
 
     async def _try_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Reply] | None:
@@ -179,7 +194,19 @@ class Database:
             if _is_rejection(error):
                 return None
             raise
-        return [await _finish(call, result, self.client) for call, result in zip(calls, results, strict=True)]
+        return await self._finish(calls, results)
+
+    async def _finish(self, calls: Sequence[Call], results: Sequence[Any]) -> list[Reply]:
+        """Return the replies to calls that have been executed. It raises nothing, so that none is executed again."""
+        replies = list(map(_converted, calls, results))
+        for at in reversed(range(len(calls))):  # items go back in the opposite order
+            undo, result = calls[at].undo, results[at]
+            if undo is not None and type(replies[at]) is CommandError and not isinstance(result, ZkvError):
+                try:
+                    await undo(self.client, result)
+                except ZkvError as error:
+                    replies[at] = CommandError(f"UNKNOWN the item is of another type, and was not put back: {error}")
+        return replies
 
     async def _send_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Any]:
         if not versions and all(call.is_get for call in calls):

@@ -80,8 +80,8 @@ class Session:
         self.name = b""
         self.library = {b"lib-name": b"", b"lib-ver": b""}
         self.queued: Queued | None = None
-        self.watched: dict[tuple[int, Name], int] = {}
-        """(database, key) -> the version that WATCH has seen."""
+        self.watched: dict[tuple[int, Name], int | None] = {}
+        """(database, key) -> the version that WATCH has seen, or None if it has failed."""
         self.subscriptions = 0
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""

@@ -53,7 +53,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         raise CommandError("EXECABORT Transaction discarded because it watches keys of another database.")
     plans = [queued_command.plan(session, request) for queued_command, request in queued.requests]
     plans = [plan.inside or plan if type(plan) is Action else plan for plan in plans]
-    versions = {key: version for (_, key), version in watched.items()}
+    versions = {key: version for (_, key), version in watched.items() if version is not None}
+    if len(versions) < len(watched):  # a client that has pipelined its WATCH has not seen the error
+        return NULL_ARRAY
     session.after_commit.clear()
     try:
         replies = await session.database.execute_atomically(plans, versions, session.after_commit.clear)
@@ -70,11 +72,12 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
     if session.queued is not None:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     number = session.database_number
-    new = [name for name in dict.fromkeys(all_stored((key, *keys))) if (number, name) not in session.watched]
+    new = [name for name in dict.fromkeys(all_stored((key, *keys))) if session.watched.get((number, name)) is None]
     if len(session.watched) + len(new) > TRANSACTION_KEYS:
         raise CommandError(f"ERR a connection may watch at most {TRANSACTION_KEYS:,} keys")
 
     async def run() -> Reply:
+        session.watched.update(((number, name), None) for name in new)
         versions = await asyncio.gather(*map(session.database.client.version, new))
         session.watched.update(((number, name), version) for name, version in zip(new, versions, strict=True))
         return OK
