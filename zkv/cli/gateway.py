@@ -114,7 +114,9 @@ def main(
     from zkv.gateway.accounts import namespace_of
     from zkv.gateway.limits import DATABASES
     from zkv.gateway.server import Gateway, tls_context
+    from zkv.runtime.descriptors import raise_limit
 
+    raise_limit()
     tls = None if tls_cert is None else tls_context(tls_cert, tls_key)
     checked_namespace(namespace_of(checked_namespace(namespace), DATABASES - 1))
     with listen(host, port, "--bind") if listen_fd is None else socket.socket(fileno=listen_fd) as listener:

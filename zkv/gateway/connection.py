@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
+from contextlib import suppress
 from typing import Final, cast
 
 from zkv.gateway import limits
+from zkv.gateway.capacity import Connections
 from zkv.gateway.replies import CommandError, Reply, encode
 from zkv.gateway.requests import BadRequest, Request, RequestParser
 from zkv.gateway.session import Host, Session
@@ -20,11 +23,16 @@ _HTTP: Final = frozenset((b"POST", b"Host:", b"host:"))
 class Connection(asyncio.Protocol):
     """Feeds a session with requests. Those that have arrived are executed even if the client has left."""
 
-    def __init__(self, host: Host, connections: set[Connection], number: int) -> None:
-        self._connections = connections
+    def __init__(
+        self, host: Host, connections: Connections[Connection], number: int, tls: ssl.SSLContext | None
+    ) -> None:
+        self._connections, self._tls = connections, tls
         self._loop = asyncio.get_running_loop()
         self._parser = RequestParser()
         self._output: list[bytes] = []
+        self._output_bytes = self._executing_bytes = 0
+        self._most_unread = limits.UNAUTHENTICATED_BYTES
+        self._is_shaking_hands = self._is_aborted = self._is_lost = self._is_served = False
         self._arrival: asyncio.Future[None] | None = None
         self._has_input = self._is_paused = self._is_closing = False
         self._problem: BadRequest | None = None
@@ -37,57 +45,108 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.address = "{}:{}".format(*(transport.get_extra_info("peername") or ("?", 0)))
-        if len(self._connections) >= limits.CONNECTIONS:
-            self._transport.write(b"-ERR max number of clients reached\r\n")
+        if not self._connections.admit(self):
+            if self._tls is None:
+                self._transport.write(b"-ERR max number of clients reached\r\n")
             self._transport.close()
             return
-        self._connections.add(self)
         self.task = self._loop.create_task(self._serve())
 
     def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
         self._parser.feed(data)
-        if self._arrival is None and self._parser.unparsed_bytes > limits.BACKLOG_BYTES and not self._is_paused:
-            self._is_paused = True
-            self._transport.pause_reading()
+        if self._arrival is None and self._parser.unparsed_bytes > limits.BACKLOG_BYTES:
+            if self.session.is_blocked:
+                if self._parser.unparsed_bytes > limits.REQUEST_BYTES:
+                    self.abort()
+            elif not self._is_paused:
+                self._is_paused = True
+                self._transport.pause_reading()
+        self._connections.measure(self)
         self._wake()
 
     def eof_received(self) -> bool:
-        self.connection_lost(None)
-        return self._transport.can_write_eof()  # the client may still read its replies
+        self._end()
+        return self._tls is None  # the client may still read its replies
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self.ended.done():
-            self.ended.set_result(None)
-        self._wake()
+        self._is_lost = True
+        self._end()
+        self._leave()
 
     def next_request(self) -> Request | None:
-        """Return the next request, or None if no complete one has arrived."""
-        if self._is_closing:
-            return None
-        if self._parser.unparsed_bytes and now_s() > self._turn_ends_s:
-            self._has_input = self._is_yielding = True
-            return None
-        try:
-            request = self._parser.next_request(self.session.account is not None)
-        except BadRequest as problem:
-            self._problem, self._is_closing = problem, True
-            return None
-        if request and request[0] in _HTTP:
-            self.close()
-            return None
-        self.request_bytes = self._parser.request_bytes
-        return request
+        """Return the next request, or None if no complete one has arrived or it is the turn of other connections."""
+        while self._parser.can_advance and not self._is_closing:
+            if now_s() > self._turn_ends_s:
+                self._has_input = self._is_yielding = True
+                break
+            try:
+                request = self._parser.next_request(self.session.account is not None)
+            except BadRequest as problem:
+                self._problem, self._is_closing = problem, True
+                break
+            if request and request[0] in _HTTP:
+                self.close()
+            elif request:
+                self.request_bytes = self._parser.request_bytes
+                self._executing_bytes += self.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(request)
+                return request
+        return None
 
     def send(self, reply: Reply) -> None:
         """Send a reply before the gateway next waits for anything."""
-        if not self._output:
+        if self._is_aborted:
+            return
+        if not (start := len(self._output)):
             self._loop.call_soon(self._flush)
         encode(reply, self.session.protocol, self._output)
+        self._output_bytes += sum(map(len, self._output[start:]))
+        if self.session.account is not None:
+            self._most_unread = limits.UNREAD_BYTES
+        if self._output_bytes > limits.BACKLOG_BYTES:
+            self._flush()
+
+    def keep_reading(self) -> None:
+        """Read from the socket again, if the backlog has stopped that."""
+        if self._is_paused:
+            self._is_paused = False
+            if not self._transport.is_closing():
+                self._transport.resume_reading()
 
     def close(self) -> None:
         """Accept no further request, and close the connection after the replies to the earlier ones."""
         self._is_closing = True
-        self.connection_lost(None)
+        if self._is_shaking_hands:
+            self.task.cancel()
+        self._end()
+
+    def abort(self) -> None:
+        """Close the connection at once, and drop its input and its replies."""
+        self._is_aborted = True
+        self._parser, self._output, self._output_bytes = RequestParser(), [], 0
+        self.close()
+        if not self._is_lost:
+            self._transport.abort()
+
+    def held_bytes(self) -> int:
+        """Return the memory that aborting the connection would free."""
+        if self._is_aborted:
+            return 0
+        queued = self.session.queued.size if self.session.queued and self.session.queued.requests else 0
+        return self._parser.held_bytes + self._executing_bytes + queued + self._unread_bytes()
+
+    def _unread_bytes(self) -> int:
+        return 0 if self._is_lost else self._output_bytes + self._transport.get_write_buffer_size()
+
+    def _end(self) -> None:
+        if not self.ended.done():
+            self.ended.set_result(None)
+        self._wake()
+
+    def _leave(self) -> None:
+        if self._is_lost and self._is_served:
+            self._connections.discard(self)
 
     def _wake(self) -> None:
         self._has_input = True
@@ -98,27 +157,46 @@ class Connection(asyncio.Protocol):
     def _flush(self) -> None:
         if not self._output:
             return
-        data, self._output = b"".join(self._output), []
-        if self._transport.is_closing():
+        if self._unread_bytes() > self._most_unread:
+            self.abort()
             return
-        most = limits.UNAUTHENTICATED_BYTES if self.session.account is None else limits.UNREAD_BYTES
-        if self._transport.get_write_buffer_size() > most:
-            self.close()
-            self._transport.abort()
-        else:
-            self._transport.write(data)
+        output, self._output, self._output_bytes = self._output, [], 0
+        if not self._is_lost and not self._transport.is_closing():
+            self._transport.write(b"".join(output))
+            self._connections.measure(self)
 
     def _abort_unread(self) -> None:
-        if self._transport.get_write_buffer_size():
-            self._transport.abort()
+        if self._unread_bytes():
+            self.abort()
+
+    async def _start_tls(self, tls: ssl.SSLContext) -> None:
+        """Shake hands. The server does not do that, because the connection must count against the limits meanwhile."""
+        self._is_shaking_hands, secure = True, None
+        try:
+            with suppress(OSError, asyncio.CancelledError):  # `close` cancels
+                secure = await self._loop.start_tls(
+                    self._transport,
+                    self,
+                    tls,
+                    server_side=True,
+                    ssl_handshake_timeout=limits.LOGIN_S,
+                    ssl_shutdown_timeout=limits.CLOSING_S,
+                )
+        finally:
+            self._is_shaking_hands = False
+            if secure is None:
+                self.abort()
+                self._is_lost = True  # the loop does not always report that
+            else:
+                self._transport = secure
 
     async def _serve(self) -> None:
         try:
+            if self._tls is not None and not self.ended.done():
+                await self._start_tls(self._tls)
             while not self._is_closing and (self._has_input or not self.ended.done()):
                 if not self._has_input:
-                    if self._is_paused:
-                        self._is_paused = False
-                        self._transport.resume_reading()
+                    self.keep_reading()
                     self._arrival = self._loop.create_future()
                     await self._arrival
                 elif self._is_yielding:
@@ -126,6 +204,7 @@ class Connection(asyncio.Protocol):
                 self._has_input = self._is_yielding = False
                 self._turn_ends_s = now_s() + limits.TURN_S
                 await self.session.serve()
+                self._executing_bytes = 0
                 self._flush()
             if self._problem is not None:
                 self.send(CommandError(f"ERR Protocol error: {self._problem}"))
@@ -134,8 +213,9 @@ class Connection(asyncio.Protocol):
         finally:
             self._flush()
             self.close()
-            if not self._transport.is_closing():
+            if not self._is_lost and not self._transport.is_closing():
                 if self._transport.get_write_buffer_size():
                     self._loop.call_later(limits.CLOSING_S, self._abort_unread)
                 self._transport.close()
-            self._connections.discard(self)
+            self._is_served = True
+            self._leave()

@@ -10,6 +10,12 @@ DEADLINE_S: Final = 3.0
 """The time for one command. It must be shorter than the timeouts of clients: redis-py resends a command after 5 s."""
 DATABASES: Final = 16
 CONNECTIONS: Final = 10_000
+RESERVED_DESCRIPTORS: Final = 4096
+"""File descriptors that connections leave to the gateway's own clients, or half of all if that is less."""
+CONNECTIONS_BYTES: Final = 1024 * MIB
+"""The requests and replies of all connections together. Beyond it, those that hold the most are closed."""
+DESCRIBED_NAMES: Final = 1000
+"""The arguments of COMMAND INFO, COMMAND DOCS and CONFIG GET."""
 CLIENT_NAME_BYTES: Final = 1 * KIB
 ACCOUNTS: Final = 256
 UNUSED_ACCOUNT_S: Final = 30.0
@@ -26,12 +32,19 @@ TURN_S: Final = 0.02
 """How long one connection's pipeline is executed before the others are served."""
 REQUEST_BYTES: Final = 64 * MIB
 REQUEST_ARGUMENTS: Final = 1024 * 1024
+COMMAND_ARGUMENTS: Final = 128 * 1024
+"""A longer request is read but refused, because planning it would hold up all connections."""
+REPLY_BYTES: Final = 64 * MIB
+"""The values in one reply."""
 UNAUTHENTICATED_BYTES: Final = 16 * KIB
 UNAUTHENTICATED_ARGUMENTS: Final = 10
 LINE_BYTES: Final = 64 * KIB
 """The length of an inline command."""
 BACKLOG_BYTES: Final = 1 * MIB
-"""Input behind a command that is being executed. Beyond it, the gateway stops reading from the connection."""
+"""Input behind a command that is being executed. Beyond it, the gateway stops reading from the connection.
+
+Behind a blocked command it reads on, so as to notice that the client leaves, and closes it beyond `REQUEST_BYTES`.
+"""
 UNREAD_BYTES: Final = 128 * MIB
 """Replies that a client has not read. Beyond it, the connection is closed."""
 RUN_COMMANDS: Final = 512

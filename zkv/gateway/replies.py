@@ -87,6 +87,8 @@ _AGGREGATES: Final[dict[type, bytes]] = {
     Members: b"~%d\r\n",
     Push: b">%d\r\n",
 }
+_COPIED_BYTES: Final = 512
+"""A longer string is not copied, because a reply may repeat it many times before its size is checked."""
 _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
 
 
@@ -96,7 +98,10 @@ def encode(reply: Reply, protocol: int, output: list[bytes]) -> None:
     if protocol == 2 and kind in _SIMPLIFIED:
         kind = type(reply := simplified(reply))
     if kind is bytes:
-        output.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+        if len(reply) < _COPIED_BYTES:
+            output.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+        else:
+            output += b"$%d\r\n" % len(reply), reply, b"\r\n"
     elif kind is int:
         output.append(b":%d\r\n" % reply)
     elif kind is Status or kind is CommandError:

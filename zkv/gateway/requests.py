@@ -14,6 +14,10 @@ from zkv.gateway import limits
 Request = list[bytes]
 _HEADER_BYTES: Final = 24
 """No valid line with a length is longer."""
+_STEP_ARGUMENTS: Final = 4096
+_SMALL_CHUNK_BYTES: Final = 4096
+"""Input is merged up to this size, because each piece costs about 40 bytes more."""
+_HTTP_REQUEST: Final = re.compile(rb"\S++ /\S*+ HTTP/\d\.\d")
 _ARRAY: Final = ord("*")
 _BULK: Final = ord("$")
 _WORD: Final = re.compile(
@@ -45,26 +49,38 @@ class RequestParser:
         self.request_bytes = 0
         """The size of the arguments of the current request, or of the one that was just returned."""
 
+    @property
+    def can_advance(self) -> bool:
+        """Whether `next_request` has something to do without more input."""
+        return self.unparsed_bytes >= self._needed
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory for the input that has not been returned as a request."""
+        arguments = self.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(self._arguments) if self._lacking else 0
+        return self._start + self.unparsed_bytes + arguments
+
     def feed(self, data: bytes) -> None:
         """Add input."""
-        self._chunks.append(data)
+        if self._chunks and len(self._chunks[-1]) + len(data) <= _SMALL_CHUNK_BYTES:
+            self._chunks[-1] += data
+        else:
+            self._chunks.append(data)
         self.unparsed_bytes += len(data)
 
     def next_request(self, is_trusted: bool) -> Request | None:
-        """Return the next request, or None if it is not complete. Raises BadRequest."""
-        while self.unparsed_bytes >= self._needed:
-            if self._chunks:
-                rest = self._data[self._start :]
-                self._data, self._start = b"".join([rest, *self._chunks] if rest else self._chunks), 0
-                self._chunks.clear()
-            is_array = self._lacking or self._data[self._start] == _ARRAY
-            request = self._parse_array(is_trusted) if is_array else self._parse_line(is_trusted)
-            self.unparsed_bytes = len(self._data) - self._start
-            if not self.unparsed_bytes:
-                self._data, self._start = b"", 0
-            if request:
-                return request
-        return None
+        """Parse briefly, and return a request if that completes one. Needs `can_advance`. Raises BadRequest."""
+        if len(self._data) - self._start < self._needed:
+            rest = self._data[self._start :]
+            self._data, self._start = b"".join([rest, *self._chunks] if rest else self._chunks), 0
+            self._chunks.clear()
+        start = self._start
+        is_array = self._lacking or self._data[start] == _ARRAY
+        request = self._parse_array(is_trusted) if is_array else self._parse_line(is_trusted)
+        self.unparsed_bytes -= self._start - start
+        if self._start == len(self._data):
+            self._data, self._start = b"", 0
+        return request or None
 
     def _parse_array(self, is_trusted: bool) -> Request | None:
         data, start = self._data, self._start
@@ -80,7 +96,8 @@ class RequestParser:
             start, self._lacking, self._arguments, self.request_bytes = end + 2, max(count, 0), [], 0
         most = limits.REQUEST_BYTES if is_trusted else limits.UNAUTHENTICATED_BYTES
         arguments, lacking, size, self._needed = self._arguments, self._lacking, self.request_bytes, 1
-        while lacking and start < len(data):
+        later = lacking - _STEP_ARGUMENTS if lacking > _STEP_ARGUMENTS else 0
+        while lacking > later and start < len(data):
             if data[start] != _BULK:
                 raise BadRequest(f"expected '$', got '{chr(data[start])}'")
             if (end := data.find(b"\r\n", start, start + _HEADER_BYTES)) < 0:
@@ -92,10 +109,15 @@ class RequestParser:
             if (stop := end + length + 4) > len(data):
                 self._needed = stop - start
                 break
+            if data[stop - 2 : stop] != b"\r\n":
+                raise BadRequest("expected CRLF after a bulk string")
             arguments.append(data[end + 2 : stop - 2])
             start, size, lacking = stop, size + length, lacking - 1
         self._start, self._lacking, self.request_bytes = start, lacking, size
-        return None if lacking else arguments
+        if lacking:
+            return None
+        self._arguments = []
+        return arguments
 
     def _parse_line(self, is_trusted: bool) -> Request | None:
         most = limits.LINE_BYTES if is_trusted else limits.UNAUTHENTICATED_BYTES
@@ -103,6 +125,8 @@ class RequestParser:
             self._await_line(most, "too big inline request")
             return None
         line, self._start, self._needed = self._data[self._start : end].strip(), end + 1, 1
+        if _HTTP_REQUEST.fullmatch(line):
+            raise BadRequest("this port does not speak HTTP")
         self.request_bytes = len(line)
         return _split_words(line)
 

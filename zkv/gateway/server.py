@@ -13,6 +13,7 @@ from typing import Any, Self
 from zkv.errors import SettingError, Unavailable
 from zkv.gateway import limits
 from zkv.gateway.accounts import Accounts
+from zkv.gateway.capacity import Connections
 from zkv.gateway.commands import MODULES
 from zkv.gateway.connection import Connection
 from zkv.gateway.lua.pool import Pool
@@ -56,7 +57,7 @@ class Gateway:
         """`orders_by_key` keeps the order of a pipeline only for each key. Port 0 is replaced by a free one."""
         self.host, self.port, self.orders_by_key = host, port, orders_by_key
         self.accounts, self._tls, self._insecure = Accounts(manager, namespace), tls, insecure
-        self.connections: set[Connection] = set()
+        self.connections = Connections[Connection]()
         self.scripts, self.interpreters = ScriptStore(), Pool()
         self.subscriptions = Subscriptions()
         self._numbers = count(1)
@@ -71,14 +72,8 @@ class Gateway:
             await self.accounts.close()
             raise
         address: dict[str, Any] = {"sock": self._listener} if self._listener else {"host": self.host, "port": self.port}
-        if self._tls is not None:
-            address |= {
-                "ssl": self._tls,
-                "ssl_handshake_timeout": limits.LOGIN_S,
-                "ssl_shutdown_timeout": limits.CLOSING_S,
-            }
         self._server = await asyncio.get_running_loop().create_server(
-            lambda: Connection(self, self.connections, next(self._numbers)), **address, backlog=511
+            lambda: Connection(self, self.connections, next(self._numbers), self._tls), **address, backlog=511
         )
         self.port = self._server.sockets[0].getsockname()[1]
         self._sweeper = asyncio.create_task(self._sweep())

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
 
+from zkv.gateway import limits
 from zkv.gateway.failures import quoted, wrong_arity
 from zkv.gateway.plans import Plan
 from zkv.gateway.replies import CommandError
@@ -82,4 +83,6 @@ def find(request: Sequence[bytes]) -> Command:
         raise CommandError(f"ERR unknown command '{quoted(request[0])}': the zkv gateway does not offer it")
     if len(request) < found.least or (found.most is not None and len(request) > found.most):
         raise wrong_arity(found.name)
+    if len(request) > limits.COMMAND_ARGUMENTS:
+        raise CommandError(f"ERR a command may have at most {limits.COMMAND_ARGUMENTS:,} arguments")
     return found

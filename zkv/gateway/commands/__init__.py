@@ -17,4 +17,5 @@ MODULES: Final = (
     "scripts",
     "connections",
     "server",
+    "introspection",
 )

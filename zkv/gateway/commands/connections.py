@@ -81,8 +81,8 @@ async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
         if session.failed_logins >= limits.FAILED_LOGINS:
             session.peer.close()
         raise
-    if session.subscriptions and account is not session.account:
-        raise CommandError("ERR a connection with subscriptions cannot change its user")
+    if account is not session.account:
+        session.end_subscriptions()  # they were made with the rights of the other user
     session.account = account
     return OK
 

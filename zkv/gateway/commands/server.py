@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import sys
+import asyncio
 import time
 
 from zkv import __version__
-from zkv.gateway.plans import Plan
-from zkv.gateway.replies import Text
+from zkv.gateway import limits
+from zkv.gateway.capacity import most_connections
+from zkv.gateway.patterns import Pattern
+from zkv.gateway.plans import Action, Plan
+from zkv.gateway.replies import CommandError, Reply, Text
 from zkv.gateway.session import Session
-from zkv.gateway.table import COMMANDS, NO_KEYS, command
+from zkv.gateway.table import NO_KEYS, command
 
 _BITS = sys.maxsize.bit_length() + 1
 _SECTIONS = {
@@ -33,11 +37,24 @@ def clock(session: Session) -> Plan:
     return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
 
 
-@command("command|count", keys=NO_KEYS)
-def command_count(session: Session) -> Plan:
-    return len({name.partition(b"|")[0] for name in COMMANDS})
+@command("config|get", "noscript", keys=NO_KEYS)
+def config_get(session: Session, pattern: bytes, *patterns: bytes) -> Plan:
+    """Report only the settings of Redis that have a true value for a gateway."""
+    settings = {
+        b"cluster-enabled": b"no",
+        b"databases": b"%d" % limits.DATABASES,
+        b"maxclients": b"%d" % most_connections(),
+        b"notify-keyspace-events": b"",
+        b"timeout": b"0",
+    }
 
+    async def run() -> Reply:
+        names = []
+        for text in dict.fromkeys((pattern, *patterns)):
+            names += await Pattern(text.lower()).select(list(settings))
+            await asyncio.sleep(0)  # compiling is slow
+        return {name: settings[name] for name in names}
 
-@command("command|list", keys=NO_KEYS)
-def command_list(session: Session) -> Plan:
-    return sorted({*COMMANDS, *(name.partition(b"|")[0] for name in COMMANDS)})
+    if len(patterns) >= limits.DESCRIBED_NAMES:
+        raise CommandError(f"ERR CONFIG GET accepts at most {limits.DESCRIBED_NAMES:,} patterns")
+    return Action(run)

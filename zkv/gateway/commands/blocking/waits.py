@@ -55,6 +55,7 @@ async def sleep(session: Session, event: asyncio.Future[Any], until_s: float) ->
     """Wait until `event` is done, the connection ends, or the time has come."""
     timeout_s = None if until_s == inf else max(0.0, until_s - now_s())
     session.is_blocked = True
+    session.peer.keep_reading()  # or the end of the connection would go unseen
     try:
         await asyncio.wait((event, session.peer.ended), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
