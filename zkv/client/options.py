@@ -292,7 +292,7 @@ def _has_feature(user: ConnectionUser, feature: str) -> bool:
     return any(host.core.state.gate.has(feature) for host in user.connections[-1:])
 
 
-def _encoding(raw: bool, codec: Codec | None) -> Encoding:
+def _encoding(raw: bool, codec: Codec | Encoding | None) -> Encoding:
     """Return the value encoding for the options `raw` and `codec`. Raise UsageError if they are invalid."""
     if codec is None:
         return RAW if raw else TYPED

@@ -1,19 +1,20 @@
 """A server that speaks the protocol of Redis, and keeps its data in a cluster. It uses only the public client.
 
-server      listens, and owns the connections
-connection  one client's socket, with the limits on its input and output
-requests    parses requests
-replies     the types of replies, and their encoding in RESP2 and RESP3
-session     one client's state, and the order in which its commands are executed
-accounts    the clients of the cluster, by credential and database
-table       the table of commands
-commands/   their functions, each of which turns arguments into a plan
-lua/        runs scripts in child processes
-plans       what a command does, independent of whether it runs alone, in a batch or in a transaction
-database    executes plans
+server         listens, and owns the connections
+connection     one client's socket, with the limits on its input and output
+capacity       the limits on all connections together
+resp/          parses requests and encodes replies
+session        one client's state, and the order in which its commands are executed
+accounts       the clients of the cluster, by credential and database
+table          the table of commands
+commands/      their functions, each of which turns arguments into a plan
+lua/           runs scripts in child processes
+plans          what a command does, independent of whether it runs alone, in a batch or in a transaction
+database       executes plans
 subscriptions  who is subscribed to what, and the delivery of messages
-patterns    glob patterns
-data        converts between the bytes of Redis and the values of zkv
-failures    converts the errors of zkv
-limits      all limits
+patterns       glob patterns
+data           converts between the bytes of Redis and the values of zkv
+expiry         converts the times of expiry
+failures       converts the errors of zkv
+limits         all limits
 """

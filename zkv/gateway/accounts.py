@@ -15,7 +15,7 @@ from zkv.codecs import Codec
 from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.database import Database
-from zkv.gateway.replies import CommandError
+from zkv.gateway.resp.replies import CommandError
 from zkv.runtime.clock import now_s
 from zkv.values.opaque import KEEPING_OPAQUE
 

@@ -10,8 +10,8 @@ from typing import Final, cast
 
 from zkv.gateway import limits
 from zkv.gateway.capacity import Connections
-from zkv.gateway.replies import CommandError, Reply, encode
-from zkv.gateway.requests import BadRequest, Request, RequestParser
+from zkv.gateway.resp.replies import CommandError, Reply, encode
+from zkv.gateway.resp.requests import BadRequest, Request, RequestParser
 from zkv.gateway.session import Host, Session
 from zkv.runtime.clock import now_s
 

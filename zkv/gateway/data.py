@@ -9,7 +9,7 @@ from math import isinf
 from typing import Any, Final
 
 from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, unreadable, wrong_arity
-from zkv.gateway.replies import CommandError, float_text
+from zkv.gateway.resp.replies import CommandError, float_text
 
 Name = str | bytes
 """A key, field or member."""

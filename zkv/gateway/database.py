@@ -20,7 +20,7 @@ from zkv.gateway import limits
 from zkv.gateway.data import Name
 from zkv.gateway.failures import WRONG_TYPE, reply_to
 from zkv.gateway.plans import Call, Calls, Plan, Procedure, Steps
-from zkv.gateway.replies import CommandError, Reply
+from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.runtime.clock import now_s
 
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed

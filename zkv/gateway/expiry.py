@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from zkv.gateway import limits
 from zkv.gateway.data import INT_MAX, INT_MIN, integer
-from zkv.gateway.replies import CommandError
+from zkv.gateway.resp.replies import CommandError
 
 
 class Unit(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.errors import AccessDenied, OutOfMemory, TimedOut, TooLarge, Unavailable, WrongType, ZkvError, without_secrets
-from zkv.gateway.replies import CommandError
+from zkv.gateway.resp.replies import CommandError
 
 SYNTAX: Final = "ERR syntax error"
 NOT_INTEGER: Final = "ERR value is not an integer or out of range"

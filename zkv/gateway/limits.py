@@ -34,8 +34,6 @@ REQUEST_BYTES: Final = 64 * MIB
 REQUEST_ARGUMENTS: Final = 1024 * 1024
 COMMAND_ARGUMENTS: Final = 128 * 1024
 """A longer request is read but refused, because planning it would hold up all connections."""
-REPLY_BYTES: Final = 64 * MIB
-"""The values in one reply."""
 UNAUTHENTICATED_BYTES: Final = 16 * KIB
 UNAUTHENTICATED_ARGUMENTS: Final = 10
 LINE_BYTES: Final = 64 * KIB

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from zkv.gateway import limits
-from zkv.gateway.replies import CommandError
+from zkv.gateway.resp.replies import CommandError
 
 _TOKEN: Final = re.compile(rb"\[(?P<negated>\^?)(?P<items>(?:\\.|[^\]]-.|[^\]])*+)\]?|\\.|.", re.DOTALL)
 """A class, which need not be closed, an escaped byte, or any other byte."""

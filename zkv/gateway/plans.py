@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from zkv import AsyncTransaction
 from zkv.gateway.data import Name
-from zkv.gateway.replies import Reply
+from zkv.gateway.resp.replies import Reply
 
 Plan: TypeAlias = Any
 Procedure = Callable[[AsyncTransaction], Awaitable[Reply]]

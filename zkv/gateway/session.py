@@ -17,8 +17,8 @@ from zkv.gateway.failures import reply_to
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
-from zkv.gateway.replies import CommandError, Reply, Status
-from zkv.gateway.requests import Request
+from zkv.gateway.resp.replies import CommandError, Reply, Status
+from zkv.gateway.resp.requests import Request
 from zkv.gateway.subscriptions import Subscriptions
 from zkv.runtime.clock import now_s
 

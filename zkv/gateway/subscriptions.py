@@ -19,7 +19,7 @@ from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.replies import CommandError, Push
+from zkv.gateway.resp.replies import CommandError, Push
 from zkv.runtime.clock import now_s
 
 _LOG: Final = logging.getLogger("zkv.gateway")

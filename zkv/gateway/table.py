@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple, TypeVar
 from zkv.gateway import limits
 from zkv.gateway.failures import quoted, wrong_arity
 from zkv.gateway.plans import Plan
-from zkv.gateway.replies import CommandError
+from zkv.gateway.resp.replies import CommandError
 
 Flag = Literal["write", "blocking", "noscript", "no_multi", "no_auth", "unqueued", "subscribed"]
 """Most are the flags of Redis. An "unqueued" command is executed at once after MULTI, and a "subscribed" one is allowed

@@ -8,7 +8,7 @@ from zkv.gateway import limits
 from zkv.gateway.data import integer
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Action, Plan
-from zkv.gateway.replies import OK, CommandError, Reply, Status, Text
+from zkv.gateway.resp.replies import OK, CommandError, Reply, Status, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 from zkv.runtime.clock import now_s

@@ -10,7 +10,7 @@ from zkv import AsyncTransaction
 from zkv.gateway.commands.members import Choice, text_of
 from zkv.gateway.data import all_stored, bulk, bulks, incremented, integer, pairs, real, stored
 from zkv.gateway.plans import Call, Plan, Steps
-from zkv.gateway.replies import OK, CommandError, Reply
+from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import command
 

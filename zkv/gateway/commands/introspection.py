@@ -9,7 +9,7 @@ from typing import Final
 from zkv.gateway import limits, table
 from zkv.gateway.data import integer
 from zkv.gateway.plans import Plan
-from zkv.gateway.replies import CommandError, Members, Reply, Status
+from zkv.gateway.resp.replies import CommandError, Members, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import COMMANDS, NO_KEYS, command
 

@@ -13,7 +13,7 @@ from zkv.gateway.data import Name, all_stored, integer, stored
 from zkv.gateway.expiry import EX, EXAT, PX, PXAT, Unit, any_ttl_s_of
 from zkv.gateway.failures import SYNTAX, quoted
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
-from zkv.gateway.replies import OK, CommandError, Reply, Status
+from zkv.gateway.resp.replies import OK, CommandError, Reply, Status
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, TWO_KEYS, command
 

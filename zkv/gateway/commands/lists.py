@@ -11,7 +11,7 @@ from zkv.gateway.commands.pops import ListPop, first_of, items, keys_and_count
 from zkv.gateway.data import Name, all_stored, integer, stored
 from zkv.gateway.failures import SYNTAX, wrong_arity
 from zkv.gateway.plans import Call, Plan, Steps
-from zkv.gateway.replies import NULL_ARRAY, OK, CommandError, Reply
+from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, TWO_KEYS, command
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from zkv.gateway import limits
 from zkv.gateway.data import INT_MAX, bulk, integer
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.replies import CommandError, Pairs, Reply
+from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 
 
 def text_of(member: Any) -> bytes:

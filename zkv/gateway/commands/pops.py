@@ -14,7 +14,7 @@ from zkv.gateway.data import Name, all_stored, bulk, integer
 from zkv.gateway.database import execute_inside
 from zkv.gateway.failures import SYNTAX, unreadable
 from zkv.gateway.plans import Call, Steps
-from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply
+from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 
 
 def item(value: Any) -> bytes:

@@ -8,7 +8,7 @@ from typing import Any, cast
 from zkv.gateway import limits
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.plans import Action, Call, Calls, Plan
-from zkv.gateway.replies import CommandError, Reply, Several
+from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.gateway.subscriptions import CHANNEL, MESSAGES, PATTERN, SHARD_CHANNEL, Kind, message_stream
 from zkv.gateway.table import NO_KEYS, command

@@ -20,7 +20,7 @@ from zkv.gateway.data import Name, bulk, integer, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.plans import Action, Plan, Steps
-from zkv.gateway.replies import OK, CommandError, Reply
+from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 

@@ -15,7 +15,7 @@ from zkv.gateway.failures import quoted
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
 from zkv.gateway.plans import Action, Plan, Steps
-from zkv.gateway.replies import OK, CommandError, Reply
+from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 

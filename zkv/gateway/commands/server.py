@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 import asyncio
+import sys
 import time
 
 from zkv import __version__
@@ -11,7 +11,7 @@ from zkv.gateway import limits
 from zkv.gateway.capacity import most_connections
 from zkv.gateway.patterns import Pattern
 from zkv.gateway.plans import Action, Plan
-from zkv.gateway.replies import CommandError, Reply, Text
+from zkv.gateway.resp.replies import CommandError, Reply, Text
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 

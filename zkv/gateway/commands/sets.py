@@ -12,7 +12,7 @@ from zkv.gateway.commands.members import Choice, at_least, pop_count, text_of
 from zkv.gateway.data import Name, all_stored, bulks, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Call, Plan, Steps
-from zkv.gateway.replies import CommandError, Members, Reply
+from zkv.gateway.resp.replies import CommandError, Members, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, TWO_KEYS, command
 

@@ -19,7 +19,7 @@ from zkv.gateway.commands.pops import item
 from zkv.gateway.data import Name, all_stored, integer, pairs, stored
 from zkv.gateway.failures import SYNTAX, unreadable, wrong_arity
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
-from zkv.gateway.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
+from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 from zkv.runtime.clock import now_s

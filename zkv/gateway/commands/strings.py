@@ -13,7 +13,7 @@ from zkv.gateway.data import INT_MIN, Name, all_stored, bulk, decimal_text, incr
 from zkv.gateway.expiry import EX, PX, UNITS, ttl_s_of
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Call, Calls, Plan, Steps
-from zkv.gateway.replies import OK, CommandError, Reply
+from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import ALL_KEYS, command
 

@@ -9,7 +9,7 @@ from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway.data import all_stored
 from zkv.gateway.failures import reply_to_exec
 from zkv.gateway.plans import Action, Plan
-from zkv.gateway.replies import NULL_ARRAY, OK, CommandError, Reply
+from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, command
 

@@ -22,7 +22,7 @@ from zkv.errors import TimedOut, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.lua import child
 from zkv.gateway.lua.values import from_lua
-from zkv.gateway.replies import CommandError, Reply
+from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.runtime.clock import now_s
 
 _INHERITED: Final = "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.gateway.replies import NULL_ARRAY, ByProtocol, CommandError, Members, Reply, Status, Text, simplified
+from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Members, Reply, Status, Text, simplified
 
 
 def to_lua(reply: Reply, protocol: int) -> Any:

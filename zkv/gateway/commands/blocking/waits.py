@@ -14,7 +14,7 @@ from zkv.gateway.commands.blocking.lines import Waiter
 from zkv.gateway.commands.pops import Pop, first_of
 from zkv.gateway.data import INT_MAX, Name
 from zkv.gateway.plans import Action, Call, Steps
-from zkv.gateway.replies import NULL_ARRAY, CommandError, Reply, Several
+from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s
 

@@ -14,7 +14,7 @@ from zkv.gateway.commands.sorted_sets.ranges import store
 from zkv.gateway.data import Name, all_stored, integer, real, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Plan, Steps
-from zkv.gateway.replies import CommandError, Reply
+from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 

@@ -7,7 +7,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv.gateway.data import real
-from zkv.gateway.replies import CommandError
+from zkv.gateway.resp.replies import CommandError
 
 Interval = dict[str, Any]
 """The keyword arguments `low`, `high`, `exclude_low` and `exclude_high`."""

@@ -13,7 +13,7 @@ from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.data import Name, all_stored, real, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Call, Calls, Plan, Steps
-from zkv.gateway.replies import CommandError, Pairs, Reply
+from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 

@@ -15,7 +15,7 @@ from zkv.gateway.commands.sorted_sets.intervals import Interval, by_name, by_sco
 from zkv.gateway.data import INT_MAX, Name, integer, stored
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Call, Calls, Plan, Steps
-from zkv.gateway.replies import CommandError, Reply
+from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import TWO_KEYS, command
 
