@@ -46,7 +46,7 @@ def _info(name: bytes) -> Reply:
     subcommands = [_info(subcommand) for subcommand in _families().get(name, ())]
     if (row := COMMANDS.get(name)) is None:
         return [name, -2, Members(), *NO_KEYS, Members(), Members(), Members(), subcommands]
-    flags = [flag for flag in _REDIS_FLAGS if flag in row.flags]
+    flags: list[str] = [flag for flag in _REDIS_FLAGS if flag in row.flags]
     has_movable_keys = row.name in _KEY_COUNT_AT or row.name == "xread"
     if "write" not in row.flags and (row.keys != NO_KEYS or has_movable_keys):
         flags.append("readonly")
