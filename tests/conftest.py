@@ -19,7 +19,7 @@ for variable in [name for name in os.environ if name.startswith("ZKV_")]:
     del os.environ[variable]
 
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
-pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.stalls"]
+pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.signal_state", "tests.support.stalls"]
 
 EXTENDED = (
     "tests/compat/test_collections_with_release.py",

@@ -165,12 +165,17 @@ async def _serve(gateway: Gateway, announce: Callable[[], None]) -> None:
     import asyncio
 
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGHUP, stop.set if hangup_means_exit() else lambda: None)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
-    async with gateway:
-        announce()
-        await stop.wait()
+    previous = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
+    for number in previous:
+        loop.add_signal_handler(number, stop.set if number != signal.SIGHUP or hangup_means_exit() else lambda: None)
+    try:
+        async with gateway:
+            announce()
+            await stop.wait()
+    finally:
+        for number, handler in previous.items():  # uvloop would leave its own handlers, which ignore the signals
+            loop.remove_signal_handler(number)
+            signal.signal(number, handler)
 
 
 if __name__ == "__main__":
