@@ -17,7 +17,7 @@ from tests.docs.pages import ROOT
 from tests.process.support import STEADY, WAIT_S, eventually, run, succeed
 from tests.support.browser import CHROMIUM, MISSING, browsing
 from tests.support.wording import check_wording
-from zkv import CallReport, LocalCluster, TimedOut, WrongType
+from zkv import AccessDenied, CallReport, LocalCluster, TimedOut, WrongType
 from zkv.monitor.canary import PREFIX, Canary
 from zkv.monitor.fault_guards import fault_lock
 
@@ -223,6 +223,9 @@ def test_metrics_are_public_and_page_requires_token() -> None:
             path.read_text() for path in [*ROOT.glob("launch/monitoring/*"), ROOT / "docs/operating/monitoring.md"]
         )
         eventually(lambda: total("zkv_top_key_info"), "the largest keys are known")
+        with cluster.client(secret=cluster.add_user("nobody"), timeout_s=WAIT_S) as nobody, pytest.raises(AccessDenied):
+            nobody.put("key", 1)
+        eventually(lambda: total("zkv_denied_requests_total", user="nobody"), "the refusal is counted")
         assert set(re.findall(r"\bzkv_\w+", used)) <= {
             name for sample in samples() for name in (sample.name, sample.name.removesuffix("_sum"))
         }
