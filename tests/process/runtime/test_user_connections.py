@@ -1,6 +1,7 @@
 """The connections of users on real sockets (SAFETY 56, 57). tests/scenario/access covers the requests themselves."""
 
 from contextlib import ExitStack, closing, suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -130,9 +131,14 @@ def test_rule_57_removal_closes_the_connections_of_that_user_only(cluster, users
 
 def test_rule_57_full_node_confirms_changes_of_users():
     with LocalCluster(1, shards=16, secure=True, memory_limit="2MiB", **STEADY) as full, full.client() as kv:
-        with suppress(OutOfMemory):
-            for number in range(200):
-                kv.put(f"{number:x>100}", bytes(20_000), timeout_s=WAIT_S)
-        eventually(lambda: "xxxx" in str(full.health()), "the manager learns the largest key")
+        numbers = count()
+
+        def is_reported():
+            with suppress(OutOfMemory):  # the status names the key only while the node keeps refusing writes
+                for number in numbers:
+                    kv.put(f"{number:x>100}", bytes(20_000), timeout_s=WAIT_S)
+            return "xxxx" in str(full.health())
+
+        eventually(is_reported, "the manager learns the largest key")
         with full._users() as users:
             assert users.add("shop", {"shop": True})[1] == users.remove("shop") == []
