@@ -127,8 +127,10 @@ def first_of(keys: Sequence[Name], pop: Pop) -> Call | Steps:
         return pop.plan(keys[0])
 
     async def run(tx: AsyncTransaction) -> Reply:
-        reads = (getattr(tx, pop.kind)(key).length() for key in keys)
-        lengths = await asyncio.gather(*reads, return_exceptions=True)
+        async def length_of(key: Name) -> Any:  # an invalid key must not leave the calls before it unawaited
+            return await getattr(tx, pop.kind)(key).length()
+
+        lengths = await asyncio.gather(*map(length_of, keys), return_exceptions=True)
         for length in lengths:
             if isinstance(length, BaseException) and not isinstance(length, WrongType):
                 raise length

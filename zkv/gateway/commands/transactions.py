@@ -6,7 +6,7 @@ import asyncio
 
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
-from zkv.gateway.data import all_stored
+from zkv.gateway.data import Name, all_stored
 from zkv.gateway.failures import reply_to_exec
 from zkv.gateway.plans import Action, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
@@ -76,9 +76,12 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
     if len(session.watched) + len(new) > TRANSACTION_KEYS:
         raise CommandError(f"ERR a connection may watch at most {TRANSACTION_KEYS:,} keys")
 
+    async def version_of(name: Name) -> int:  # an invalid key must not leave the calls before it unawaited
+        return await session.database.client.version(name)
+
     async def run() -> Reply:
         session.watched.update(((number, name), None) for name in new)
-        versions = await asyncio.gather(*map(session.database.client.version, new))
+        versions = await asyncio.gather(*map(version_of, new))
         session.watched.update(((number, name), version) for name, version in zip(new, versions, strict=True))
         return OK
 
