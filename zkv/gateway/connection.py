@@ -18,6 +18,8 @@ from zkv.runtime.clock import now_s
 _LOG: Final = logging.getLogger("zkv.gateway")
 _HTTP: Final = frozenset((b"POST", b"Host:", b"host:"))
 """A web page can make a browser send commands in the body of a request. One of these words comes before them."""
+_FEW_ARGUMENTS: Final = 100
+"""Parsing makes a short argument several times larger, so a connection is measured again after more than these."""
 
 
 class Connection(asyncio.Protocol):
@@ -86,11 +88,15 @@ class Connection(asyncio.Protocol):
             except BadRequest as problem:
                 self._problem, self._is_closing = problem, True
                 break
-            if request and request[0] in _HTTP:
+            if not request:
+                self._connections.measure(self)
+            elif request[0] in _HTTP:
                 self.close()
-            elif request:
+            else:
                 self.request_bytes = self._parser.request_bytes
                 self._executing_bytes += self.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(request)
+                if len(request) > _FEW_ARGUMENTS:
+                    self._connections.measure(self)
                 return request
         return None
 
