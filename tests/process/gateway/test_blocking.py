@@ -57,6 +57,15 @@ def test_command_times_out_or_is_woken_by_python(ask, block, kv, text, reply):
     assert client.read() == reply
 
 
+def test_info_counts_the_connected_and_the_blocked_clients(ask, block):
+    assert ask("info", "clients").split() == [b"#", b"Clients", b"connected_clients:1", b"blocked_clients:0"]
+    waiter = block("blpop a 0")
+    assert ask("info", "clients").split()[2:] == [b"connected_clients:2", b"blocked_clients:1"]
+    ask("rpush", "a", "x")
+    assert waiter.read() == [b"a", b"x"]
+    assert b"blocked_clients:0" in ask("info")
+
+
 def test_waiters_are_served_in_order_with_one_pop_each(block, kv, monkeypatch):
     clients, plans, execute = [block("blpop a 0") for _ in range(30)], [], Database.execute
     monkeypatch.setattr(Database, "execute", lambda self, plan: plans.append(plan) or execute(self, plan))

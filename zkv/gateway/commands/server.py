@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from collections.abc import Callable
 
 from zkv import __version__
 from zkv.gateway import limits
@@ -16,11 +17,20 @@ from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 
 _BITS = sys.maxsize.bit_length() + 1
-_SECTIONS = {
-    "Server": ["redis_version:7.0.0", f"zkv_version:{__version__}", "redis_mode:standalone", f"arch_bits:{_BITS}"],
-    "Persistence": ["loading:0"],
-    "Replication": ["role:master"],
-    "Cluster": ["cluster_enabled:0"],
+_SERVER = ["redis_version:7.0.0", f"zkv_version:{__version__}", "redis_mode:standalone", f"arch_bits:{_BITS}"]
+
+
+def _clients(session: Session) -> list[str]:
+    sessions = session.host.sessions()
+    return [f"connected_clients:{len(sessions)}", f"blocked_clients:{sum(other.is_blocked for other in sessions)}"]
+
+
+_SECTIONS: dict[str, Callable[[Session], list[str]]] = {
+    "Server": lambda _: _SERVER,
+    "Clients": _clients,
+    "Persistence": lambda _: ["loading:0"],
+    "Replication": lambda _: ["role:master"],
+    "Cluster": lambda _: ["cluster_enabled:0"],
 }
 
 
@@ -29,7 +39,7 @@ def info(session: Session, *sections: bytes) -> Plan:
     wanted = {section.lower() for section in sections}
     is_all = not wanted or not wanted.isdisjoint((b"all", b"default", b"everything"))
     titles = [title for title in _SECTIONS if is_all or title.lower().encode() in wanted]
-    return Text("\r\n".join("\r\n".join([f"# {title}", *_SECTIONS[title], ""]) for title in titles))
+    return Text("\r\n".join("\r\n".join([f"# {title}", *_SECTIONS[title](session), ""]) for title in titles))
 
 
 @command("time", keys=NO_KEYS)
