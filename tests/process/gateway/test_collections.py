@@ -63,6 +63,13 @@ def test_random_choices_reach_every_member(ask):
     assert "would exceed" in error_of(ask("hrandfield", "large", -limits.RANDOM_ITEMS, "withvalues"))
 
 
+@pytest.mark.parametrize(("name", "option"), [("hrandfield", "withvalues"), ("zrandmember", "withscores")])
+def test_random_choice_of_pairs_refuses_the_counts_that_redis_refuses(ask, name, option):
+    assert ask(name, "missing", 2**62 - 1, option) == ask(name, "missing", 2**62) == []
+    for count in (2**62, -(2**62)):
+        assert error_of(ask(name, "missing", count, option)) == "ERR value is out of range"
+
+
 def test_commands_cover_collections_of_several_pages(ask, kv):
     names = [b"%05d" % number for number in range(MAX_ITEMS + 100)]
     kv.set("s").update(map(bytes.decode, names))

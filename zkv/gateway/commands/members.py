@@ -59,6 +59,8 @@ class Choice(NamedTuple):
             raise CommandError(f"ERR value is out of range, value must between {-INT_MAX} and {INT_MAX}")
         if [word.lower() for word in arguments[1:]] not in ([], [option]):
             raise CommandError(SYNTAX)
+        if len(arguments) > 1 and abs(count) > INT_MAX // 2:  # in Redis, the length of the reply would overflow
+            raise CommandError("ERR value is out of range")
         if count < -limits.RANDOM_ITEMS:
             raise CommandError(
                 f"ERR value is out of range: the zkv gateway repeats up to {limits.RANDOM_ITEMS:,} items"
