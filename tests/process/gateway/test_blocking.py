@@ -66,6 +66,14 @@ def test_info_counts_the_connected_and_the_blocked_clients(ask, block):
     assert b"blocked_clients:0" in ask("info")
 
 
+def test_waiter_for_several_items_is_not_overtaken_by_later_waiters(ask, block):
+    first, second, third = map(block, ("blpop a 0", "blmpop 0 1 a right count 10", "brpop a 0"))
+    ask("rpush", "a", "x", "y", "z")
+    assert (first.read(), second.read()) == ([b"a", b"x"], [b"a", [b"z", b"y"]])
+    ask("rpush", "a", "later")
+    assert third.read() == [b"a", b"later"]
+
+
 def test_waiters_are_served_in_order_with_one_pop_each(block, kv, monkeypatch):
     clients, plans, execute = [block("blpop a 0") for _ in range(30)], [], Database.execute
     monkeypatch.setattr(Database, "execute", lambda self, plan: plans.append(plan) or execute(self, plan))

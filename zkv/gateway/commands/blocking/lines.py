@@ -29,8 +29,9 @@ _LINES: Final[dict[_Place, _Line]] = {}
 class Waiter:
     """A command that waits for an item in one of several collections of one kind."""
 
-    def __init__(self, client: AsyncClient, kind: str, keys: Sequence[Name]) -> None:
+    def __init__(self, client: AsyncClient, kind: str, keys: Sequence[Name], *, takes_several: bool) -> None:
         self._places = [(client, kind, key) for key in keys]
+        self.takes_several = takes_several
         self._has_joined = False
         self._renew()
 
@@ -82,7 +83,12 @@ class _Line:
             except ZkvError as error:
                 await self._wake(len(self.waiters), error)
             else:
-                await self._wake(min(number, _AT_ONCE), None)
+                await self._wake(self._next_together(min(number, _AT_ONCE)), None)
+
+    def _next_together(self, most: int) -> int:
+        """Return how many waiters to wake. One that takes several items pops alone, or later ones would overtake it."""
+        first = enumerate(islice(self.waiters, most))
+        return next((max(at, 1) for at, waiter in first if waiter.takes_several), most)
 
     async def _wake(self, number: int, error: ZkvError | None) -> None:
         if waiters := list(islice(self.waiters, number)):

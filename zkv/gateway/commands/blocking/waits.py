@@ -70,7 +70,7 @@ def blocking_pop(session: Session, keys: Sequence[Name], pop: Pop, wait_s: float
     attempts = [pop.plan(keys[0]), whole] if len(keys) > 1 and pop.count == 1 else [whole]
 
     async def run() -> Reply:
-        reply = await _serve(session, pop.kind, keys, attempts, wait_s)
+        reply = await _serve(session, pop.kind, keys, attempts, wait_s, takes_several=pop.count > 1)
         if type(reply) is not list or not session.peer.ended.done():
             return reply
         try:
@@ -105,10 +105,16 @@ async def _has_other_type(session: Session, kind: str, keys: Sequence[Name]) -> 
 
 
 async def _serve(
-    session: Session, kind: str, keys: Sequence[Name], attempts: Sequence[Call | Steps], wait_s: float
+    session: Session,
+    kind: str,
+    keys: Sequence[Name],
+    attempts: Sequence[Call | Steps],
+    wait_s: float,
+    *,
+    takes_several: bool = False,
 ) -> Reply:
     """Repeat the attempts whenever it is their turn. The reply is empty only if one has found all keys empty."""
-    until_s, waiter = now_s() + wait_s, Waiter(session.database.client, kind, keys)
+    until_s, waiter = now_s() + wait_s, Waiter(session.database.client, kind, keys, takes_several=takes_several)
     reply, is_due = None, True
     try:
         if waiter.is_behind():
