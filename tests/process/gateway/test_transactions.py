@@ -81,6 +81,12 @@ def test_exec_beyond_the_limits_is_refused_as_a_whole_and_a_pipeline_is_not(ask)
     assert ask.pipeline(requests) == [OK] * len(requests)
 
 
+def test_exec_with_an_argument_discards_the_transaction(ask):
+    *_, refusal, value = ask.pipeline([["multi"], ["set", "a", 1], ["exec", "x"], ["exists", "a"]])
+    assert error_of(refusal).startswith("EXECABORT Transaction discarded because of: wrong number of arguments")
+    assert value == 0
+
+
 def test_queue_of_multi_is_bounded(ask, monkeypatch):
     monkeypatch.setattr(limits, "QUEUED_BYTES", 1000)
     *_, refusal, result = ask.pipeline([["multi"], ["set", "a", 1], ["set", "b", "x" * 1000], ["exec"]])

@@ -39,7 +39,13 @@ def discard(session: Session) -> Plan:
 
 
 @command("exec", "noscript", "unqueued", keys=NO_KEYS)
-def execute(session: Session) -> Plan:
+def execute(session: Session, *unexpected: bytes) -> Plan:
+    async def abort() -> Reply:
+        session.queued, session.watched = None, {}
+        raise CommandError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
+
+    if unexpected:  # a client assumes that any reply to EXEC has ended the transaction
+        return Action(abort)
     if (queued := session.queued) is None:
         raise CommandError("ERR EXEC without MULTI")
     return Action(lambda: _execute(session, queued))
