@@ -136,3 +136,9 @@ def test_child_ends_when_its_socket_closes(gateway, ask):
     interpreter._writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
     assert interpreter.process.wait(WAIT_S) == 0
     assert ask("eval", "return 2", 0) == 2
+
+
+def test_unpack_returns_as_many_values_as_in_redis(ask):
+    script = "local list = {}; for at = 1, ARGV[1] do list[at] = at end; return redis.call('rpush', 'a', unpack(list))"
+    assert ask("eval", script, 0, 7999) == 7999
+    assert error_of(ask("eval", script, 0, 8000)).startswith("ERR user_script:1: too many results to unpack")

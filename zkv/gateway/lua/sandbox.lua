@@ -10,6 +10,7 @@ local find, format, gsub, sub = string.find, string.format, string.gsub, string.
 local CHUNK_NAME = "@user_script"
 local READ_ONLY = "Attempt to modify a readonly table"
 local NO_MEMORY = "not enough memory"
+local STACK_SLOTS = 8000 -- of a C function in Lua 5.1
 local LEFTOVER_KIB = 8 * 1024 -- Lua 5.1 does not collect garbage when it meets the limit of memory
 
 local scripts = {} -- hash -> {chunk, tail_line}
@@ -219,7 +220,10 @@ function globals.unpack(list, first, last)
   if type(list) ~= "table" then fail("bad argument #1 to 'unpack' (table expected, got %s)", type(list)) end
   first, last = support.number(first or 1, 2, "unpack"), support.number(last or #list, 3, "unpack")
   if first > last then return end
-  if not (first > -2 ^ 30 and last < 2 ^ 30) then fail("too many results to unpack") end
+  local is_whole = first == 1 and last == #list
+  local slots = last - first + 1 + (is_whole and 1 or 3) -- the arguments of the original take slots too
+  if not (first > -2 ^ 30 and last < 2 ^ 30 and slots <= STACK_SLOTS) then fail("too many results to unpack") end
+  if is_whole then return unpack(list) end
   return unpack(list, first, last)
 end
 
