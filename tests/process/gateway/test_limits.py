@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import socket
+import tracemalloc
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 
 from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread, packed
-from zkv.core.limits import KIB, MIB
+from zkv.core.limits import KIB, MIB, TRANSACTION_KEYS
 from zkv.gateway import capacity, limits
 from zkv.gateway.database import Database
 
@@ -146,6 +147,31 @@ def test_script_with_a_large_reply_or_call_writes_nothing(ask, monkeypatch, code
     monkeypatch.setattr(limits, "SCRIPT_MESSAGE_BYTES", 1000)
     assert "larger than" in error_of(ask("eval", f"redis.call('set', 'a', 1) {code}", 0))
     assert ask("eval", "return redis.call('exists', 'a')", 0) == 0
+
+
+def test_repeated_input_of_a_union_counts_each_time(ask, monkeypatch):
+    monkeypatch.setattr(limits, "COMBINED_MEMBERS", 4)
+    ask("zadd", "a", 1, "x", 2, "y")
+    assert "at most" in error_of(ask("zunion", 3, "a", "a", "a"))
+    assert ask("zunion", 2, "a", "a", "withscores") == [b"x", b"2", b"y", b"4"]
+
+
+def test_pop_from_too_many_keys_is_refused_before_it_reads_them(ask):
+    keys = range(TRANSACTION_KEYS + 1)
+    assert "pop from at most" in error_of(ask("lmpop", len(keys), *keys, "left"))
+
+
+def test_mget_of_one_key_many_times_holds_one_copy_of_its_value(ask, connect, monkeypatch):
+    monkeypatch.setattr(limits, "UNREAD_BYTES", MIB)
+    ask("set", "a", "x" * 100 * KIB)
+    client, _ = connect()
+    tracemalloc.start()
+    try:
+        client.send("mget", *["a"] * 1000)
+        assert replies_until_end(client) == []
+        assert tracemalloc.get_traced_memory()[1] < 20 * MIB
+    finally:
+        tracemalloc.stop()
 
 
 def test_field_may_have_32_kib(ask):

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from zkv import AsyncTransaction
+from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import WrongType
 from zkv.gateway.data import Name, all_stored, bulk, integer
 from zkv.gateway.database import execute_inside
@@ -155,6 +156,8 @@ def keys_and_count(
     """Parse `numkeys key… end [COUNT count]`. Return the distinct keys, `is_first` of the end, and the count."""
     if (at := _positive(number, "numkeys")) >= len(rest):
         raise CommandError(SYNTAX)
+    if at > TRANSACTION_KEYS:  # the transaction would refuse them only after starting a read for each
+        raise CommandError(f"ERR a command may pop from at most {TRANSACTION_KEYS:,} keys")
     end, options, count = is_first(rest[at]), rest[at + 1 :], 1
     if len(options) > 1 and options[0].lower() == b"count":
         options, count = options[2:], _positive(options[1], "count")

@@ -83,10 +83,14 @@ def get(session: Session, key: bytes) -> Plan:
 
 @command("mget", keys=ALL_KEYS)
 def mget(session: Session, key: bytes, *keys: bytes) -> Plan:
-    def combine(replies: list[Reply]) -> Reply:
-        return [None if type(reply) is CommandError else reply for reply in replies]
+    names = all_stored((key, *keys))
+    distinct = dict.fromkeys(names)  # a value that is asked for many times must not be copied as often
 
-    return Calls([_get(name) for name in all_stored((key, *keys))], combine)
+    def combine(replies: list[Reply]) -> Reply:
+        found = {name: reply for name, reply in zip(distinct, replies, strict=True) if type(reply) is not CommandError}
+        return list(map(found.get, names))
+
+    return Calls(list(map(_get, distinct)), combine)
 
 
 @command("set", "write")

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from zkv import AsyncTransaction
 from zkv.errors import WrongType
+from zkv.gateway import limits
 from zkv.gateway.commands.members import at_least, scored, text_of
 from zkv.gateway.commands.sorted_sets.ranges import store
 from zkv.gateway.data import Name, all_stored, integer, real, stored
@@ -99,10 +100,8 @@ def _intersection(inputs: list[_Scores], options: _Options) -> _Scores:
 
 
 def _difference(inputs: list[_Scores], options: _Options) -> _Scores:
-    result = inputs[0]
-    for scores in inputs[1:]:
-        result = {member: score for member, score in result.items() if member not in scores}
-    return result
+    removed = {member for scores in inputs[1:] for member in scores}
+    return {member: score for member, score in inputs[0].items() if member not in removed}
 
 
 def _plan(
@@ -122,7 +121,12 @@ def _plan(
     async def procedure(tx: AsyncTransaction) -> Reply:
         found = {key: await _read(tx, key) for key in dict.fromkeys(keys)}
         options = _parse(arguments[count + 1 :], count, allowed)  # Redis reports a wrong type first
-        result = algebra([found[key] for key in keys], options)
+        inputs = [found[key] for key in keys]
+        if sum(map(len, inputs)) > limits.COMBINED_MEMBERS:
+            raise CommandError(
+                f"ERR the inputs of '{name}' may have at most {limits.COMBINED_MEMBERS:,} members in all"
+            )
+        result = algebra(inputs, options)
         if destination is not None:
             return await store(tx, stored(destination), list(result.items()))
         if b"limit" in allowed:
