@@ -171,11 +171,10 @@ def check(gateway, command, request, mode, protocol):
         "script": [[b"eval", SCRIPT % protocol, 0, *request]],
     }[mode]
     may_block = mode in ("alone", "pipeline") and ("blocking" in command.flags or command.name == "xread")
-    requests = requests[:1] if may_block else requests
+    is_last = may_block or (command.name == "quit" and mode != "script")  # input after QUIT may reset the connection
+    requests = requests[: requests.index(request) + 1] if is_last else requests
     count = count_replies(gateway, requests, protocol, may_block)
-    if command.name == "quit":
-        assert 1 <= count <= len(requests)
-    elif command.name.endswith("subscribe") and mode in ("alone", "pipeline"):
+    if command.name.endswith("subscribe") and mode in ("alone", "pipeline"):
         assert count in (len(requests), len(requests) * max(1, len(request) - 1))
     else:
         assert count in (len(requests), None)
