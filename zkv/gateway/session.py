@@ -17,7 +17,7 @@ from zkv.gateway.failures import reply_to
 from zkv.gateway.lua.pool import Pool
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
-from zkv.gateway.resp.replies import CommandError, Reply, Status
+from zkv.gateway.resp.replies import CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import Request
 from zkv.gateway.subscriptions import Subscriptions
 from zkv.runtime.clock import now_s
@@ -108,8 +108,7 @@ class Session:
         while plan is not _NOTHING:
             run, following = self._gather_run(plan) if type(plan) is Call else ([plan], _NOTHING)
             if len(run) > 1 and (replies := await self._execute_together(run)) is not None:
-                for reply in replies:
-                    self.peer.send(reply)
+                self.peer.send(Several(replies))
             else:
                 for single in run:
                     self.peer.send(await self.execute(single))

@@ -38,7 +38,7 @@ class Push(list[Reply]):
 
 
 class Several(list[Reply]):
-    """Any number of replies to one request, as SUBSCRIBE has."""
+    """Replies that follow each other, such as those to one SUBSCRIBE or to a pipeline."""
 
 
 class ByProtocol(NamedTuple):
