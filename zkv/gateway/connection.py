@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, cast
 
 from zkv.gateway import limits
+from zkv.gateway.budget import RepliesTooLarge
 from zkv.gateway.capacity import Connections
 from zkv.gateway.resp.replies import CommandError, Reply, encode
 from zkv.gateway.resp.requests import BadRequest, Request, RequestParser
@@ -214,6 +215,8 @@ class Connection(asyncio.Protocol):
                 self._flush()
             if self._problem is not None:
                 self.send(CommandError(f"ERR Protocol error: {self._problem}"))
+        except RepliesTooLarge:
+            self.abort()
         except Exception:  # noqa: BLE001 - other connections continue
             _LOG.exception("a command has failed unexpectedly, so its connection is closed")
         finally:

@@ -15,8 +15,10 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, WrongType, ZkvError
 from zkv.gateway import limits
+from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.data import Name
 from zkv.gateway.failures import WRONG_TYPE, reply_to
 from zkv.gateway.plans import Call, Calls, Plan, Procedure, Steps
@@ -126,6 +128,9 @@ class Database:
         `on_run` is called before each run of a transaction.
         """
         until_s = now_s() + limits.DEADLINE_S
+        keys = {*versions, *(key for plan in plans for key in keys_of(plan))}
+        if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
+            raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         if not any(type(plan) is Steps for plan in plans):
             calls = [call for plan in plans for call in _calls_of(plan)]
             if (replies := await self._try_batch(calls, versions)) is not None:
@@ -137,10 +142,10 @@ class Database:
             for key, version in versions.items():
                 if await tx.version(key) != version:
                     raise ConditionFailed("a watched key has changed")
-            return [await execute_inside(plan, tx) for plan in plans]
+            budget = ReplyBudget()
+            return [budget.charge(await execute_inside(plan, tx)) for plan in plans]
 
-        keys = [key for plan in plans for key in keys_of(plan)]
-        return list(await self.transact([*versions, *keys], run, until_s))
+        return list(await self.transact(keys, run, until_s))
 
     async def execute_in_order(self, calls: Sequence[Call]) -> list[Reply] | None:
         """Execute the calls of a pipeline at one moment. Return None, and change nothing, if one of them fails."""
@@ -160,8 +165,7 @@ class Database:
         except ZkvError:  # one is too large for a pipeline
             return [await self.execute(call) for call in calls]
         try:
-            keys = [call.key for call in calls]
-            results = await (self.client.mget(keys, return_exceptions=True) if are_gets else pipeline.execute())
+            results = await (self._get_all(calls, return_exceptions=True) if are_gets else pipeline.execute())
         except ZkvError as error:
             return [reply_to(error)] * len(calls)
         return [
@@ -197,8 +201,8 @@ class Database:
         return await self._finish(calls, results)
 
     async def _finish(self, calls: Sequence[Call], results: Sequence[Any]) -> list[Reply]:
-        """Return the replies to calls that have been executed. It raises nothing, so that none is executed again."""
-        replies = list(map(_converted, calls, results))
+        """Return the replies to calls that have been executed. It raises no ZkvError, so none is executed again."""
+        replies = list(map(ReplyBudget().charge, map(_converted, calls, results)))
         for at in reversed(range(len(calls))):  # items go back in the opposite order
             undo, result = calls[at].undo, results[at]
             if undo is not None and type(replies[at]) is CommandError and not isinstance(result, ZkvError):
@@ -208,9 +212,16 @@ class Database:
                     replies[at] = CommandError(f"UNKNOWN the item is of another type, and was not put back: {error}")
         return replies
 
+    async def _get_all(self, calls: Sequence[Call], **options: Any) -> list[Any]:
+        """Return the value of each call's key. A key that is named many times is fetched and decoded once."""
+        keys = [call.key for call in calls]
+        distinct = list(dict.fromkeys(keys))
+        values = await self.client.mget(distinct, **options)
+        return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
+
     async def _send_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Any]:
         if not versions and all(call.is_get for call in calls):
-            return await self.client.mget([call.key for call in calls], atomic=True) if calls else []
+            return await self._get_all(calls, atomic=True) if calls else []
         pipeline = self.client.pipeline(atomic=True, return_exceptions=True)
         for call in calls:
             call.send(pipeline)

@@ -45,6 +45,8 @@ Behind a blocked command it reads on, so as to notice that the client leaves, an
 """
 UNREAD_BYTES: Final = 128 * MIB
 """Replies that a client has not read. Beyond it, the connection is closed."""
+ELEMENT_OVERHEAD_BYTES: Final = 8
+"""What an element of a reply counts against that, besides its bytes, before it is encoded."""
 RUN_COMMANDS: Final = 512
 """Commands of a pipeline that are executed together."""
 DIRECT_ARGUMENTS: Final = 500

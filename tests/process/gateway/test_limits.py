@@ -161,14 +161,30 @@ def test_pop_from_too_many_keys_is_refused_before_it_reads_them(ask):
     assert "pop from at most" in error_of(ask("lmpop", len(keys), *keys, "left"))
 
 
-def test_mget_of_one_key_many_times_holds_one_copy_of_its_value(ask, connect, monkeypatch):
+@pytest.mark.parametrize("command", ["exists", "mget", "sunion"])
+def test_command_on_too_many_keys_is_refused_before_it_reads_them(ask, command):
+    assert "this one has 4,097" in error_of(ask(command, *range(TRANSACTION_KEYS + 1)))
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [["mget", *["a"] * 1000]],
+        [["get", "a"]] * 500,
+        [["multi"], *[["get", "a"]] * 1000, ["exec"]],
+        [["multi"], ["append", "b", "x"], *[["getrange", "a", 1, -1]] * 1000, ["exec"]],
+        [["multi"], *[["command"]] * 1000, ["exec"]],
+    ],
+    ids=["mget", "pipeline", "batch", "transaction", "command"],
+)
+def test_replies_beyond_the_limit_are_never_built(ask, connect, monkeypatch, requests):
     monkeypatch.setattr(limits, "UNREAD_BYTES", MIB)
     ask("set", "a", "x" * 100 * KIB)
     client, _ = connect()
     tracemalloc.start()
     try:
-        client.send("mget", *["a"] * 1000)
-        assert replies_until_end(client) == []
+        client.socket.sendall(b"".join(packed(*request) for request in requests))
+        assert sum(1 for _ in replies_until_end(client)) < len(requests)
         assert tracemalloc.get_traced_memory()[1] < 20 * MIB
     finally:
         tracemalloc.stop()

@@ -6,6 +6,7 @@ import asyncio
 
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
+from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.failures import reply_to_exec
 from zkv.gateway.plans import Action, Plan
@@ -57,7 +58,8 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     if any(number != session.database_number for number, _ in watched):
         raise CommandError("EXECABORT Transaction discarded because it watches keys of another database.")
-    plans = [queued_command.plan(session, request) for queued_command, request in queued.requests]
+    budget = ReplyBudget()  # some plans are already replies
+    plans = [budget.charge(queued_command.plan(session, request)) for queued_command, request in queued.requests]
     plans = [plan.inside or plan if type(plan) is Action else plan for plan in plans]
     versions = {key: version for (_, key), version in watched.items() if version is not None}
     if len(versions) < len(watched):  # a client that has pipelined its WATCH has not seen the error
@@ -70,7 +72,10 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     except ZkvError as error:
         return reply_to_exec(error)
     await session.finish_commit()
-    return [await session.execute(reply) if type(reply) is Action else reply for reply in replies]
+    for at, reply in enumerate(replies):
+        if type(reply) is Action:
+            replies[at] = budget.charge(await session.execute(reply))
+    return replies
 
 
 @command("watch", "noscript", "unqueued", keys=ALL_KEYS)
