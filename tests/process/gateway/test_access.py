@@ -35,6 +35,16 @@ def test_connection_acts_as_its_user(cluster, namespace, ask, monkeypatch):
     assert ask("hello", 3, "auth", "default", password).kind == "%"
 
 
+@pytest.mark.parametrize("may_publish", [False, True])
+def test_publish_in_exec_outside_database_0_needs_the_right_to_write_it(cluster, namespace, ask, may_publish):
+    secret = cluster.add_user(f"user-{namespace}", write=[f"{namespace}.1", *[namespace] * may_publish])
+    assert ask.pipeline([["auth", Path(secret).read_text()], ["select", 1]]) == [OK] * 2
+    for number in (1, 2):
+        count, receivers = ask.pipeline([["multi"], ["incr", "a"], ["publish", "news", "x"], ["exec"]])[-1]
+        assert count == number
+        assert receivers == 0 if may_publish else error_of(receivers).startswith("NOPERM")
+
+
 def test_wrong_passwords_end_the_connection(ask):
     ask.pipeline([["auth", "x"]] * limits.FAILED_LOGINS)
     with pytest.raises(EOFError):

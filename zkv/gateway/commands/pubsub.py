@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, cast
 
+from zkv.errors import AccessDenied
 from zkv.gateway import limits
+from zkv.gateway.failures import reply_to
 from zkv.gateway.patterns import Pattern
-from zkv.gateway.plans import Action, Call, Calls, Plan
+from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
 from zkv.gateway.resp.replies import CommandError, Reply, Several
 from zkv.gateway.session import Session
 from zkv.gateway.subscriptions import CHANNEL, MESSAGES, PATTERN, SHARD_CHANNEL, Kind, message_stream
@@ -38,8 +40,9 @@ def _unsubscribe(session: Session, kind: Kind, *names: bytes) -> Plan:
 
 def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Plan:
     _check_names([channel])
-    assert session.account is not None
-    database = session.account.database()
+    account = session.account
+    assert account is not None
+    database = account.database()
 
     def add(kv: Any) -> Any:
         return message_stream(kv).add([kind == SHARD_CHANNEL, channel, message])
@@ -51,9 +54,20 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
         session.after_commit.append(lambda: add(database.client))
         return count(None)
 
+    async def check_and_postpone(_: object) -> Reply:
+        try:
+            await database.client.delete((*MESSAGES, "no such key"))
+        except AccessDenied as error:
+            raise reply_to(error) from None
+        account.may_publish = True
+        return postpone(None)
+
     call = Call(cast("Any", MESSAGES), add, count, is_direct=True)
-    # A transaction stays within one namespace.
-    return Action(lambda: database.execute(call), Calls([], postpone)) if session.database_number else call
+    if not session.database_number:
+        return call
+    # A transaction stays within one namespace, so the message follows its commit, when a refusal would come too late.
+    inside = Calls([], postpone) if account.may_publish else Steps((), check_and_postpone)
+    return Action(lambda: database.execute(call), inside)
 
 
 def _report(session: Session, report: Callable[[], Awaitable[Reply]]) -> Plan:
