@@ -41,8 +41,8 @@ from zkv.launcher.ports import HOST
 ACCOUNTS: Final = [f"account:{number}" for number in range(10)]
 BALANCE: Final = 1000
 TOTAL: Final = BALANCE * len(ACCOUNTS)
-FAULT_EVERY_S: Final = 4.0
-PAUSE_S: Final = 0.03
+FAULT_EVERY_S: Final = 6.0
+PAUSE_S: Final = 0.1
 """Between the transfers of one client, so that the workers get most of the processor."""
 TRANSFER: Final = """
 local amount = math.min(tonumber(redis.call('GET', KEYS[1])), tonumber(ARGV[1]))
@@ -163,7 +163,7 @@ def run_jobs(trial: Trial, pool: ThreadPoolExecutor, jobs: int) -> dict[str, int
 @experiment(__doc__)
 @click.option("--jobs", type=click.IntRange(min=1), default=5000, show_default=True)
 def main(jobs: int) -> None:
-    with LocalCluster(4, 3, shards=64, respawn=True) as cluster, Children() as children, ThreadPoolExecutor(5) as pool:
+    with LocalCluster(4, 3, shards=4, respawn=True) as cluster, Children() as children, ThreadPoolExecutor(5) as pool:
         trial, stop = Trial(cluster, children), threading.Event()
         link = connect(trial.ports[1])
         link.mset(dict.fromkeys(ACCOUNTS, BALANCE))

@@ -1,7 +1,8 @@
 """Measure the gateway beside Redis, in turn.
 
 Single commands and pipelines come from redis-py, and `redis-benchmark` uses 50 connections. Their cluster has one node.
-The RQ worker, which does not fork, uses a cluster of three nodes and three replicas, and Redis has two replicas then.
+RQ uses a cluster of three nodes and three replicas, and Redis has two replicas then. Its default worker forks for each
+job, and its `SimpleWorker` does not. The rows for one shard show the cost of transactions across shards.
 Each figure is the median of the rounds. The exit status is 1 if a ratio is below its limit.
 
 \b
@@ -24,7 +25,7 @@ from typing import Final
 
 import click
 import redis
-from rq import Queue, SimpleWorker
+from rq import Queue, SimpleWorker, Worker
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import start_gateway
@@ -81,14 +82,16 @@ def enqueue(link: redis.Redis) -> float:
     return rate(lambda: queue.enqueue("operator.neg", 1), 1)
 
 
-def work_off(link: redis.Redis) -> float:
+def work_off(worker_class: type[Worker], link: redis.Redis) -> float:
+    """Return the rate between the starts of the first and the last job, which leaves out the worker's own start."""
     queue = Queue(connection=link)
     jobs = [queue.enqueue("operator.neg", number) for number in range(JOBS)]
-    began_s = time.perf_counter()
-    SimpleWorker([queue], connection=link).work(burst=True, logging_level="ERROR")
-    passed_s = time.perf_counter() - began_s
-    assert jobs[-1].return_value() == 1 - JOBS
-    return JOBS / passed_s
+    worker = worker_class([queue], connection=link)
+    worker.subscribe = lambda: None  # the thread for its control channel can take a minute to stop, also on Redis
+    worker.work(burst=True, logging_level="ERROR")
+    first, last = (queue.fetch_job(job.id) for job in (jobs[0], jobs[-1]))
+    assert last.return_value() == 1 - JOBS
+    return (JOBS - 1) / (last.started_at - first.started_at).total_seconds()
 
 
 def command_rows(children: Children) -> Iterator[Row]:
@@ -105,12 +108,15 @@ def command_rows(children: Children) -> Iterator[Row]:
 
 
 def rq_rows(children: Children) -> Iterator[Row]:
-    with LocalCluster(3, 3) as cluster:
-        (port,) = free_ports(1)
-        start_gateway(children, "replicated", cluster.manager, port)
-        ports = {"zkv": port, "redis": start_redis(children, 2)}
-        yield "RQ `enqueue`", enqueue, ports
-        yield "RQ worker", work_off, ports
+    redis_port = start_redis(children, 2)
+    for suffix, options in (("", {}), (", one shard", {"shards": 1})):
+        with LocalCluster(3, 3, **options) as cluster:
+            (port,) = free_ports(1)
+            start_gateway(children, f"replicated{port}", cluster.manager, port)
+            ports = {"zkv": port, "redis": redis_port}
+            yield f"RQ `enqueue`{suffix}", enqueue, ports
+            yield f"RQ worker{suffix}", partial(work_off, Worker), ports
+            yield f"RQ `SimpleWorker`{suffix}", partial(work_off, SimpleWorker), ports
 
 
 PARTS: Final = {"commands": command_rows, "rq": rq_rows}
