@@ -132,3 +132,13 @@ def test_rule_25_copy_of_a_refused_write_is_not_executed_after_a_grant():
     world.ask("reader", single(PUT), batch=50)
     assert world.ask("reader", Order(ops.GET, [KEY_S])).values in (None, [None])
     assert world.ask("reader", single(PUT), batch=51).status == "OK"
+
+
+def test_rule_25_copy_of_a_refused_write_is_not_executed_after_its_user_is_added():
+    world = GuardedNode()
+    world.users["new"] = world.users["owner"]._replace(name="new", id=999)
+    assert world.ask("new", single(PUT), batch=50).status == DENIED
+    world.set_grants("new", {"shop2": True})
+    world.ask("new", single(PUT), batch=50)
+    assert world.ask("new", Order(ops.GET, [KEY_S])).values in (None, [None])
+    assert world.ask("new", single(PUT), batch=51).status == "OK"
