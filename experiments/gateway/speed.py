@@ -33,6 +33,7 @@ from experiments.shared.record import experiment, record
 from experiments.shared.redis_servers import start_redis, versions
 from tests.support.processes import Children, free_ports
 from zkv import LocalCluster
+from zkv.core.settings import ClusterSettings
 from zkv.launcher.ports import HOST
 
 KEYS: Final = [f"key{number}" for number in range(100)]
@@ -109,8 +110,8 @@ def command_rows(children: Children) -> Iterator[Row]:
 
 def rq_rows(children: Children) -> Iterator[Row]:
     redis_port = start_redis(children, 2)
-    for suffix, options in (("", {}), (", one shard", {"shards": 1})):
-        with LocalCluster(3, 3, **options) as cluster:
+    for suffix, shards in (("", ClusterSettings().shards), (", one shard", 1)):
+        with LocalCluster(3, 3, shards=shards) as cluster:
             (port,) = free_ports(1)
             start_gateway(children, f"replicated{port}", cluster.manager, port)
             ports = {"zkv": port, "redis": redis_port}
