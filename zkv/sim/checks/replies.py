@@ -54,6 +54,8 @@ class ReplyChecker:
         self._commits, self._leases = commits, leases
         self._requests: dict[tuple[Any, int, int], SeenRequest] = {}
         """(route, request number, attempt) -> the request."""
+        self._arrivals_ms: dict[tuple[int, int, int, int], int] = {}
+        """(boot id, client, request number, attempt) -> the cluster time at which its first copy arrived."""
         self._shown: list[tuple[int, int]] = []
         """(shard, version) of each entry that was returned to a reader in this step."""
         self._read: list[tuple[int, int, int]] = []
@@ -66,9 +68,12 @@ class ReplyChecker:
         if batch:
             self._commits.attempts[client, batch].add(attempt)
         shows = op not in operations.SHARD_READS and op != operations.AWAIT
-        # If the network delivers a request twice, the reply may belong to the first copy.
+        # If a request arrives twice, the reply may belong to the first copy. That of a write may even have come on the
+        # client's other connection, because its result is stored.
         earlier = self._requests.get((route, number, attempt))
         cluster_ms = core.state.cluster_ms if earlier is None else earlier.cluster_ms
+        if batch:
+            cluster_ms = self._arrivals_ms.setdefault((core.boot, client, number, attempt), cluster_ms)
         # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
         # That to an AWAIT has no data: it only prompts the client to try a pop.
         leased = () if op in (operations.GET_STALE, operations.SURVEY, *operations.LONG_POLLS) else of
