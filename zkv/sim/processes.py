@@ -429,6 +429,8 @@ class ManagerProcess(SimulatedProcess):
         """(boot id, True) for each node whose port has refused a probe since the last step."""
         self.knows_time = False
         """Whether the manager knew cluster time at the last check."""
+        self.member_offsets_ms: dict[NodeProcess, float] = {}
+        """The largest offset of each node's cluster time from its own clock, until the manager knew that time."""
         self.crash_in_effects = False
         """Whether to crash between two effects of the next step that changes the map (SAFETY 1, 30)."""
         self.wake_in(0.0)

@@ -7,6 +7,7 @@ comparison detects.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final, Protocol
 
 from zkv.checkers.linearizability import CLOCK_SKEW_MS
@@ -28,8 +29,8 @@ from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Simula
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 MAX_HOLD_MS: Final = 3000.0
 """The longest time for which a partition holds frames back."""
-MAX_AHEAD_MS: Final = 50
-"""How far clocks with different rates can drift apart in a few seconds."""
+MAX_AHEAD_MS: Final = 10
+"""How far a new manager may be ahead of its members, besides the drift since it has first heard from one."""
 
 
 class CheckedCluster(Protocol):
@@ -159,19 +160,24 @@ class StepChecker:
     def check_manager(self, process: ManagerProcess) -> None:
         """Check cluster time once a restarted manager has learned it.
 
-        Heartbeats can only arrive late, so the manager must not be ahead of all members (SAFETY 28).
+        Heartbeats can only arrive late, so the manager must not be ahead of all members (SAFETY 28). A member may set
+        its clock back after a heartbeat, so the largest offset that it has had in the manager's lifetime counts.
         """
         clock, cluster = process.core.clock, process.core.map.cluster
-        if process.knows_time or not clock.is_known:
+        if process.knows_time:
+            return
+        offsets_ms = process.member_offsets_ms
+        for node in self._sim.by_boot.values():
+            if node.core.map.cluster == cluster and (cluster_ms := node.core.state.clock.at(node.now_ms())):
+                offsets_ms[node] = max(offsets_ms.get(node, -inf), cluster_ms - node.now_ms())
+        if not clock.is_known:
             return
         process.knows_time = True
         if clock._first_heard_ms is None:
             return  # no member knew the time, so the manager started it again
-        members = [node for node in self._sim.by_boot.values() if node.core.map.cluster == cluster]
-        known_ms = [ms for node in members if (ms := node.core.state.clock.at(node.now_ms()))]
-        settings = self._sim.settings
-        stopped_ms = max(0.0, process.now_ms() - clock._first_heard_ms - settings.dead_ms)  # its clock drifts meanwhile
-        if known_ms and clock.at(process.now_ms()) > max(known_ms) + MAX_AHEAD_MS + settings.drift_margin * stopped_ms:
+        known_ms = [int(node.now_ms() + offset_ms) for node, offset_ms in offsets_ms.items()]
+        drift_ms = self._sim.settings.drift_margin * (process.now_ms() - clock._first_heard_ms)
+        if known_ms and clock.at(process.now_ms()) > max(known_ms) + MAX_AHEAD_MS + drift_ms:
             raise Violation(
                 "clock-skew",
                 f"a new manager starts at cluster time {clock.at(process.now_ms())}, "
