@@ -215,7 +215,9 @@ def test_client_in_a_new_event_loop_closes_its_old_connection_for_waits(cluster)
 
 
 def test_watch_that_is_dropped_without_close_gives_up_its_waits(kv):
-    assert kv.watch("dropped").poll(0.01) is None
+    watches = [kv.watch("dropped")]
+    eventually(lambda: watches[0].poll(0.01) is None and waiting(kv)[0], "the watch waits")
+    watches.clear()
     gc.collect()
-    assert not kv.wait_for_change("k", timeout_s=0.01)
-    assert waiting(kv)[0] == 0
+    # A wait drives the connection, unless its timeout has passed before it gets there.
+    eventually(lambda: not kv.wait_for_change("k", timeout_s=0.01) and not waiting(kv)[0], "the waits are given up")
