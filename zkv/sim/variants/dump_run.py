@@ -46,6 +46,8 @@ ATTEMPTS: Final = 5
 """After the last fault, a dump and a load must each succeed within this many attempts."""
 ATTEMPT_MS: Final = 8000.0
 """Time limit of each attempt."""
+HEALTHY_LATENCY_MS: Final = 0.05, 2.0
+"""The network for those attempts. In some runs, a round trip would otherwise outlast the shortened timeout of scans."""
 
 
 @contextmanager
@@ -86,7 +88,6 @@ class DumpRun(SimRun):
 
     def _form(self) -> None:
         super()._form()
-        self._latency_ms = self.sim.network.latency_ms
         setter = ClientProcess(self.sim, "client-setter", subscribed=True)
         self.sim.processes[setter.pid] = setter
         self._put_long_lived(setter)
@@ -210,7 +211,7 @@ class DumpRun(SimRun):
     def _check_restore(self) -> None:
         """Dump the healed cluster, load the dump, and check that every entry is present."""
         sim = self.sim
-        sim.network.latency_ms = self._latency_ms  # a rare schedule makes a round trip outlast the scan timeout
+        sim.network.latency_ms = HEALTHY_LATENCY_MS
         if not any(self._succeeds(self._dump()) for _ in range(ATTEMPTS)):
             raise Violation(
                 "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
