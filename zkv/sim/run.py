@@ -33,7 +33,7 @@ from zkv.sim.faults.overrides import (
     versions_nearly_exhausted,
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher, start_watchers
+from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher, lost_poll_ms, start_watchers
 from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
@@ -553,7 +553,8 @@ class SimRun:
             shard = shard_of(key, shards)
             newest[shard] = max(newest.get(shard, 0), *versions, 0)
         late = self._lagging_watch(newest)
-        while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
+        limit_ms = max(WATCH_PROGRESS_MS, lost_poll_ms(watcher.client for watcher in self.watchers))
+        while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, limit_ms):
             before, late = late, self._lagging_watch(newest)
             if late == before:
                 raise Violation("no-convergence", before)

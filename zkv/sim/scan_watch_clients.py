@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from zkv.checkers.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
@@ -18,6 +18,11 @@ from zkv.sim.processes import ClientProcess
 PAGE_MS: Final = 2000.0
 POLL_MS: Final = 1200.0
 """Timeouts of a scan's request for pages and of a watch's long poll."""
+AFTER_POLL_MS: Final = 3000.0
+"""Time limit for catching up after the timeout of a poll, by which a client notices that the poll is lost.
+
+The timeout is `POLL_TIMEOUT_MS` until a client has learned that the simulated cluster allows only shorter ones.
+"""
 RETRY_MS: Final = 20.0
 REPOLL_MS: Final = 5.0
 """Delays before a watch's next poll, after a failed poll and after a successful one."""
@@ -157,6 +162,17 @@ def start_watchers(sim: SimCluster, client: ClientProcess) -> list[Watcher]:
     if rng.random() < 0.5:
         return [Watcher(sim, client)]
     return [SharingWatcher(sim, client, prefix) for prefix in rng.sample(PREFIXES, rng.choice((1, 2, 3)))]
+
+
+def lost_poll_ms(clients: Iterable[ClientProcess]) -> float:
+    """Return how long these clients may need from now on to catch up, if their shared polls have been lost."""
+    left_ms = [
+        call.deadline_ms - client.now_ms()
+        for client in clients
+        for call in client.core.calls
+        if call.op == operations.POLL
+    ]
+    return max(left_ms, default=0.0) + AFTER_POLL_MS
 
 
 class Watcher:

@@ -20,23 +20,18 @@ from zkv.client.plans import Pause, Procedure
 from zkv.client.streams.followers import FollowerOperations
 from zkv.client.streams.ids import StreamEntry, id_text, packed_id
 from zkv.client.streams.stream import StreamOperations
-from zkv.core import operations
 from zkv.core.keys import is_member
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.streams import STREAM_ID_BYTES
 from zkv.core.shardmap import shard_of
 from zkv.errors import EntriesLost, ZkvError
 from zkv.sim.processes import ClientProcess, NodeProcess
+from zkv.sim.scan_watch_clients import lost_poll_ms
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, GaveUp, RecordingTransaction
 from zkv.sim.transactions.model_calls import CLIENT
 
 CATCH_UP_MS: Final = 6000.0
 """Time limit after healing for a follower to get all entries, unless it has a longer poll in flight."""
-AFTER_POLL_MS: Final = 3000.0
-"""Time limit for that after the timeout of a poll, which is when a client notices that the poll or its reply is lost.
-
-The timeout is `POLL_TIMEOUT_MS` until a client has learned that the simulated cluster allows only shorter ones.
-"""
 POLLS_S: Final = (inf, inf, inf, 0.03, 0.4)
 """How long a follower waits for an entry. One that waits indefinitely never recovers from a lost wake-up."""
 READER_PAUSES_S: Final = (0.002, 0.05, 0.4)
@@ -260,13 +255,7 @@ class StreamFollowers:
 
     def _catch_up_ms(self) -> float:
         """Return how long the followers may need from now on, if the polls in flight have been lost."""
-        left_ms = [
-            call.deadline_ms - reader.client.now_ms()
-            for reader in self._readers
-            for call in reader.client.core.calls
-            if call.op == operations.POLL
-        ]
-        return max(CATCH_UP_MS, max(left_ms, default=0.0) + AFTER_POLL_MS)
+        return max(CATCH_UP_MS, lost_poll_ms(reader.client for reader in self._readers))
 
     def check(self, *, is_complete: bool) -> None:
         """Check the committed entries against what the producers were told. `is_complete`: no shard was lost."""
