@@ -205,7 +205,8 @@ def forged_frames(target: Target) -> None:
 
 def writing_reader(target: Target) -> None:
     """Send every kind of write with a read-only CURVE key."""
-    frames = [target.request(op, target.small) for op in operations.WRITES]
+    sender = SENDER_ID - 1  # with the id of a write that `flood` has made, the node would answer MAYBE (SAFETY 25)
+    frames = [target.request(op, target.small, sender) for op in operations.WRITES]
     pour([target.dial_node(READER)], cycle(frames), may_get=False)
 
 
