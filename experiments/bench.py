@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes about 45 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes about 80 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. An experiment that records nothing keeps its previous results.
 
@@ -36,6 +36,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "waiting": [("speed/waiting.py", 600)],
     "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],
+    "gateway": [("gateway/speed.py", 400), ("gateway/faults.py", 2400)],
     "throughput": [("speed/throughput.py", 450)],
     "durability": [("speed/durability.py", 70)],
     "latency": [("latency/latency.py --seconds 0.7", 180)],

@@ -30,6 +30,7 @@ USED: Final = (
     "collections",
     "waiting",
     "celery",
+    "gateway",
     "throughput",
     "durability",
     "latency",
@@ -278,6 +279,23 @@ def celery() -> str:
     )
 
 
+def gateway() -> str:
+    rates = {line["row"]: line["per_s"] for line in lines_of("gateway") if "per_s" in line}
+    rows = [
+        (name, number(per_s["zkv"]), number(per_s["redis"]), number(per_s["zkv"] / per_s["redis"]))
+        for name, per_s in rates.items()
+    ]
+    (faults,) = lines_of("gateway", part="faults")
+    kills, transfers = faults["kills"], faults["transfers"]
+    return f"{table(['per second', 'gateway', 'Redis', 'ratio'], rows)}\n\n" + fill(
+        f"Of {faults['jobs']:,} RQ jobs, {faults['lost']} are lost, {faults['requeued']} must be requeued and "
+        f"{faults['repeated']} run twice while a node is killed {kills['node']} times and one of two gateways "
+        f"{kills['gateway']} times. Meanwhile {transfers['done']:,} transfers by MULTI and by script leave "
+        f"{transfers.get('wrong totals', 0)} wrong totals.",
+        120,
+    )
+
+
 def throughput() -> str:
     lines = recorded("throughput")
     counts = sorted({line["replicas"] for line in lines})
@@ -445,6 +463,7 @@ def page() -> str:
         collections,
         waiting,
         celery,
+        gateway,
         throughput,
         latency,
         failover,
