@@ -335,18 +335,18 @@ def test_unread_replies_count_towards_the_total_and_read_ones_do_not(gateway, as
 @pytest.mark.parametrize("after_reset", [False, True])
 def test_request_before_auth_must_be_small(secure_cluster, secure_port, data, after_reset):
     password, value = Path(secure_cluster.secret).read_text(), bytes(2 * limits.UNAUTHENTICATED_BYTES)
-    with RawClient(secure_port) as stranger, RawClient(secure_port) as user:
+    with RawClient(secure_port) as anonymous, RawClient(secure_port) as user:
         if after_reset:
-            assert stranger.pipeline([["auth", password], ["reset"]])[0] == OK
-        stranger.socket.sendall(data)
-        (refusal,) = replies_until_end(stranger)
+            assert anonymous.pipeline([["auth", password], ["reset"]])[0] == OK
+        anonymous.socket.sendall(data)
+        (refusal,) = replies_until_end(anonymous)
         assert error_of(refusal).startswith("ERR Protocol error")
         assert user.pipeline([["auth", password], ["echo", value], ["exists", *range(20)]]) == [OK, value, 0]
 
 
 def test_client_that_reads_no_replies_before_auth_is_closed(secure_port):
-    with RawClient(secure_port) as stranger:
-        send_until_closed(stranger, packed("x" * 128))
+    with RawClient(secure_port) as anonymous:
+        send_until_closed(anonymous, packed("x" * 128))
 
 
 def test_credential_beyond_the_limit_is_refused_and_known_ones_are_not(secure_cluster, secure_port, monkeypatch):
