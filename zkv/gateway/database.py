@@ -8,6 +8,7 @@ transaction.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import islice
@@ -18,13 +19,14 @@ from zkv import AsyncClient, AsyncTransaction
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, WrongType, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.budget import ReplyBudget
+from zkv.gateway.budget import RepliesTooLarge, ReplyBudget
 from zkv.gateway.data import Name
 from zkv.gateway.failures import WRONG_TYPE, reply_to
 from zkv.gateway.plans import Call, Calls, Plan, Procedure, Steps
 from zkv.gateway.resp.replies import CommandError, Reply
 from zkv.runtime.clock import now_s
 
+_LOG: Final = logging.getLogger("zkv.gateway")
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed
 """The failures of a call that a transaction can avoid, or can turn into the reply of Redis."""
 _SHORTEST_S: Final = 0.001
@@ -133,7 +135,7 @@ class Database:
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         if not any(type(plan) is Steps for plan in plans):
             calls = [call for plan in plans for call in _calls_of(plan)]
-            if (replies := await self._try_batch(calls, versions)) is not None:
+            if (replies := await self._try_batch(calls, versions, is_pipeline=False)) is not None:
                 rest = iter(replies)
                 return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
 
@@ -150,7 +152,7 @@ class Database:
     async def execute_in_order(self, calls: Sequence[Call]) -> list[Reply] | None:
         """Execute the calls of a pipeline at one moment. Return None, and change nothing, if one of them fails."""
         try:
-            return await self._try_batch(calls, {})
+            return await self._try_batch(calls, {}, is_pipeline=True)
         except ZkvError as error:
             is_outage = error.outcome_unknown or isinstance(error, TimedOut)
             return [reply_to(error)] * len(calls) if is_outage else None
@@ -190,7 +192,9 @@ class Database:
                     await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
             return await self.client.transact(run, timeout_s=max(until_s - now_s(), _SHORTEST_S))
 
-    async def _try_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Reply] | None:
+    async def _try_batch(
+        self, calls: Sequence[Call], versions: Mapping[Name, int], *, is_pipeline: bool
+    ) -> list[Reply] | None:
         """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""
         try:
             results = await self._send_batch(calls, versions)
@@ -198,11 +202,15 @@ class Database:
             if _is_rejection(error):
                 return None
             raise
-        return await self._finish(calls, results)
+        return await self._finish(calls, results, is_pipeline=is_pipeline)
 
-    async def _finish(self, calls: Sequence[Call], results: Sequence[Any]) -> list[Reply]:
+    async def _finish(self, calls: Sequence[Call], results: Sequence[Any], *, is_pipeline: bool = True) -> list[Reply]:
         """Return the replies to calls that have been executed. It raises no ZkvError, so none is executed again."""
-        replies = list(map(ReplyBudget().charge, map(_converted, calls, results)))
+        try:
+            replies = list(map(ReplyBudget().charge, map(_converted, calls, results)))
+        except RepliesTooLarge:
+            await self._put_back_unsent(calls, results, is_pipeline=is_pipeline)
+            raise
         for at in reversed(range(len(calls))):  # items go back in the opposite order
             undo, result = calls[at].undo, results[at]
             if undo is not None and type(replies[at]) is CommandError and not isinstance(result, ZkvError):
@@ -211,6 +219,17 @@ class Database:
                 except ZkvError as error:
                     replies[at] = CommandError(f"UNKNOWN the item is of another type, and was not put back: {error}")
         return replies
+
+    async def _put_back_unsent(self, calls: Sequence[Call], results: Sequence[Any], *, is_pipeline: bool) -> None:
+        """Undo the pops whose replies are dropped. An EXEC stays applied as a whole, so only its failed pops are."""
+        for call, result in zip(reversed(calls), reversed(results), strict=True):
+            if call.undo is None or not result or isinstance(result, ZkvError):
+                continue
+            if is_pipeline or type(_converted(call, result)) is CommandError:
+                try:
+                    await call.undo(self.client, result)
+                except ZkvError as error:
+                    _LOG.warning("an item was popped for a connection that is closed, and was not put back: %s", error)
 
     async def _get_all(self, calls: Sequence[Call], **options: Any) -> list[Any]:
         """Return the value of each call's key. A key that is named many times is fetched and decoded once."""

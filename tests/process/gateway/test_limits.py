@@ -190,6 +190,29 @@ def test_replies_beyond_the_limit_are_never_built(ask, connect, monkeypatch, req
         tracemalloc.stop()
 
 
+@pytest.mark.parametrize("orders_by_key", [False, True])
+def test_pipeline_whose_replies_exceed_the_limit_puts_its_popped_items_back(gateway, ask, monkeypatch, orders_by_key):
+    monkeypatch.setattr(limits, "TURN_S", 600.0)  # the pops are executed together
+    gateway.orders_by_key, values = orders_by_key, [b"%d" % number * 1000 for number in range(5)]
+    ask("rpush", "a", *values)
+    with monkeypatch.context() as patch, RawClient(gateway.port) as client:
+        patch.setattr(limits, "UNREAD_BYTES", 2500)
+        client.socket.sendall(packed("lpop", "a") * 3 + packed("rpop", "a") + packed("lpop", "missing"))
+        assert replies_until_end(client) == []
+    assert (ask("lrange", "a", 0, -1), ask("exists", "missing")) == (values, 0)
+
+
+def test_exec_whose_replies_exceed_the_limit_undoes_only_a_pop_that_has_failed(ask, connect, kv, monkeypatch):
+    kv.deque("python").append({"a": 1})
+    ask("rpush", "a", *["x" * 1000] * 3)
+    monkeypatch.setattr(limits, "UNREAD_BYTES", 2500)
+    client, _ = connect()
+    client.pipeline([["multi"], ["incr", "n"], *[["lpop", "a"]] * 3, ["lpop", "python"]])
+    client.send("exec")
+    assert replies_until_end(client) == []
+    assert ask.pipeline([["get", "n"], ["llen", "a"], ["llen", "python"]]) == [b"1", 0, 1]
+
+
 def test_field_may_have_32_kib(ask):
     assert ask("hset", "a", bytes(32 * KIB), 1) == 1
     assert error_of(ask("hset", "a", "y", 1, "x" * 65 * KIB, 1)).startswith("ERR")
