@@ -13,6 +13,9 @@ NOT_FLOAT: Final = "ERR value is not a valid float"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 NAME_BYTES: Final = 128
 """How much of an argument an error quotes."""
+LONG_EXEC_COMMANDS: Final = 500
+"""From this length on, an EXEC may run out of time in a healthy cluster."""
+_BULK_LOAD: Final = "for a bulk load with redis-py, use pipeline(transaction=False)"
 
 
 def quoted(argument: bytes) -> str:
@@ -45,8 +48,10 @@ def reply_to(error: ZkvError) -> CommandError:
     return CommandError(f"ERR {error}")
 
 
-def reply_to_exec(error: ZkvError) -> CommandError:
-    """Return the reply for an EXEC that has failed as a whole."""
+def reply_to_exec(error: ZkvError, commands: int) -> CommandError:
+    """Return the reply for an EXEC of so many commands that has failed as a whole."""
     if isinstance(error, TooLarge) and not error.outcome_unknown:
-        return CommandError(f"ERR {error} (for a bulk load with redis-py, use pipeline(transaction=False))")
+        return CommandError(f"ERR {error} ({_BULK_LOAD})")
+    if isinstance(error, TimedOut) and not error.outcome_unknown and commands >= LONG_EXEC_COMMANDS:
+        return CommandError(f"{reply_to(error)} ({commands:,} commands may be too many for one EXEC; {_BULK_LOAD})")
     return reply_to(error)

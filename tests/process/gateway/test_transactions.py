@@ -7,7 +7,11 @@ import pytest
 
 from tests.process.support import eventually
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
+from zkv.core.limits import TRANSACTION_BYTES, TRANSACTION_KEYS
+from zkv.errors import TimedOut
 from zkv.gateway import limits
+from zkv.gateway.database import Database
+from zkv.gateway.failures import LONG_EXEC_COMMANDS
 
 pytestmark = pytest.mark.process
 ABORTED = Typed("*", b"-1")
@@ -79,6 +83,39 @@ def test_exec_beyond_the_limits_is_refused_as_a_whole_and_a_pipeline_is_not(ask)
     assert "transaction=False" in error_of(execute(ask, *requests))
     assert ask("exists", 0, 4099) == 0
     assert ask.pipeline(requests) == [OK] * len(requests)
+
+
+@pytest.mark.parametrize(
+    ("requests", "excess"),
+    [
+        ([["xadd", "a", "*", "f", 1]] * 10_000, "10,000"),
+        ([["rpush", "a", 1], ["hset", "h", 1, 1], ["sadd", "s", 1], ["zadd", "z", 1, 1]] * 1025, "4,100"),
+        ([["xadd", "a", "*", "f", bytes(TRANSACTION_BYTES // 1000)]] * 1000, "4,197,000 bytes"),
+    ],
+    ids=["xadd", "mixed", "bytes"],
+)
+def test_exec_with_too_many_changes_of_collections_is_refused_before_it_runs(ask, requests, excess):
+    refusal = error_of(execute(ask, *requests))
+    assert refusal.startswith("ERR")
+    assert f"has {excess}" in refusal
+    assert "transaction=False" in refusal
+    assert ask("exists", "a") == 0
+
+
+def test_exec_may_write_one_string_more_often_than_a_collection(ask):
+    assert execute(ask, *[["incr", "n"]] * (TRANSACTION_KEYS + 1))[-1] == TRANSACTION_KEYS + 1
+
+
+@pytest.mark.parametrize("length", [1, LONG_EXEC_COMMANDS])
+@pytest.mark.parametrize("code", ["TRYAGAIN", "UNKNOWN"])
+def test_only_a_long_exec_that_was_not_executed_in_time_is_told_to_split(ask, monkeypatch, length, code):
+    async def time_out(*_):
+        raise TimedOut("too late", outcome_unknown=code == "UNKNOWN")
+
+    monkeypatch.setattr(Database, "transact", time_out)
+    refusal = error_of(execute(ask, *[IN_TRANSACTION] * length))
+    assert refusal.startswith(code)
+    assert ("transaction=False" in refusal) == (length > 1 and code == "TRYAGAIN")
 
 
 def test_exec_with_an_argument_discards_the_transaction(ask):

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
-from zkv.core.limits import TRANSACTION_KEYS
-from zkv.errors import ConditionFailed, ZkvError
+from zkv.core.limits import MIB, TRANSACTION_BYTES, TRANSACTION_KEYS
+from zkv.errors import ConditionFailed, TooLarge, ZkvError
 from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.failures import reply_to_exec
 from zkv.gateway.plans import Action, Plan
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
+from zkv.gateway.resp.requests import Request
 from zkv.gateway.session import Queued, Session
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, command
+
+_COLLECTION_GROUPS: Final = frozenset(("blocking", "hashes", "lists", "pubsub", "sets", "sorted_sets", "streams"))
+"""The groups whose writes all count against the limits of a transaction. Of a string, only the last write does."""
 
 
 @command("multi", "noscript", "unqueued", keys=NO_KEYS)
@@ -64,18 +69,44 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     versions = {key: version for (_, key), version in watched.items() if version is not None}
     if len(versions) < len(watched):  # a client that has pipelined its WATCH has not seen the error
         return NULL_ARRAY
+    changes = [
+        request for kind, request in queued.requests if "write" in kind.flags and kind.group in _COLLECTION_GROUPS
+    ]
+
+    def on_run() -> None:
+        session.after_commit.clear()
+        _check_bytes(changes)  # only an estimate, so it must not refuse an EXEC that fits into a batch
+
     session.after_commit.clear()
     try:
-        replies = await session.database.execute_atomically(plans, versions, session.after_commit.clear)
+        _check_count(changes)
+        replies = await session.database.execute_atomically(plans, versions, on_run)
     except ConditionFailed:
         return NULL_ARRAY
     except ZkvError as error:
-        return reply_to_exec(error)
+        return reply_to_exec(error, len(plans))
     await session.finish_commit()
     for at, reply in enumerate(replies):
         if type(reply) is Action:
             replies[at] = budget.charge(await session.execute(reply))
     return replies
+
+
+def _check_count(changes: list[Request]) -> None:
+    """Raise TooLarge at once. A transaction makes a request for each change, so its time would run out first."""
+    if len(changes) > TRANSACTION_KEYS:
+        raise TooLarge(
+            f"a transaction may have at most {TRANSACTION_KEYS:,} commands that change a collection or publish, "
+            f"but this one has {len(changes):,}"
+        )
+
+
+def _check_bytes(changes: list[Request]) -> None:
+    """Do the same for the size of their arguments."""
+    if (size := sum(len(argument) for request in changes for argument in request[1:])) > TRANSACTION_BYTES:
+        raise TooLarge(
+            f"a transaction may write at most {TRANSACTION_BYTES // MIB} MiB, but this one has {size:,} bytes"
+        )
 
 
 @command("watch", "noscript", "unqueued", keys=ALL_KEYS)
