@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -19,10 +17,9 @@ from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.plans import Action, Call, Calls, Plan, Steps
 from zkv.gateway.resp.replies import CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import Request
-from zkv.gateway.subscriptions import Subscriptions
+from zkv.gateway.subscriptions import PostponedMessages, Subscriptions
 from zkv.runtime.clock import now_s
 
-_LOG: Final = logging.getLogger("zkv.gateway")
 _QUEUED: Final = Status("QUEUED")
 _NOTHING: Final = object()
 SHORTEST_BATCH: Final = 3
@@ -86,8 +83,7 @@ class Session:
         self.subscriptions = 0
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""
-        self.after_commit: list[Callable[[], Awaitable[object]]] = []
-        """What the current run of a transaction wants to do once it has committed."""
+        self.postponed = PostponedMessages()
 
     @property
     def database(self) -> Database:
@@ -124,22 +120,20 @@ class Session:
         try:
             if kind is Action:
                 return await plan.run()
-            (reply,) = await self.database.execute_atomically([plan], on_run=self.after_commit.clear)
+            (reply,) = await self.database.execute_atomically([plan], on_run=self.postponed.clear)
             await self.finish_commit()
             return reply
         except CommandError as error:
             return error
         except ZkvError as error:
             return reply_to(error)
+        finally:
+            self.postponed.clear()  # those of a transaction that has failed
 
     async def finish_commit(self) -> None:
-        """Do what a transaction that has committed has left in `after_commit`."""
-        effects, self.after_commit = self.after_commit, []
-        try:
-            for effect in effects:
-                await effect()
-        except ZkvError as error:
-            _LOG.warning("a transaction was committed, but its messages may not have been published: %s", error)
+        """Publish the messages of a transaction that has committed."""
+        assert self.account is not None
+        await self.postponed.publish(self.account)
 
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`."""

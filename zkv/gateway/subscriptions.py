@@ -15,7 +15,8 @@ from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple, Protocol
 
 from zkv import AsyncFollower
-from zkv.errors import TimedOut, Unavailable, ZkvError
+from zkv.core.limits import MIB, TRANSACTION_KEYS
+from zkv.errors import AccessDenied, TimedOut, TooLarge, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.patterns import Pattern
@@ -54,6 +55,39 @@ _KINDS: Final = CHANNEL, PATTERN, SHARD_CHANNEL
 def message_stream(kv: Any) -> Any:
     """Return the stream, as a client, a pipeline or a transaction of database 0 has it."""
     return kv.stream(MESSAGES, maxlen=limits.KEPT_MESSAGES, max_age_s=limits.KEPT_MESSAGES_S)
+
+
+class PostponedMessages:
+    """The messages that the current run of a transaction outside database 0 publishes once it has committed."""
+
+    def __init__(self) -> None:
+        self._entries: list[list[bool | bytes]] = []
+        self._bytes = 0
+
+    def add(self, kind: Kind, channel: bytes, message: bytes) -> None:
+        """Add a message. Raises TooLarge only for a script, because an EXEC has met these limits before it runs."""
+        self._bytes += len(channel) + len(message)
+        if len(self._entries) >= TRANSACTION_KEYS or self._bytes > limits.QUEUED_BYTES:
+            raise TooLarge(
+                f"a transaction may publish at most {TRANSACTION_KEYS:,} messages with {limits.QUEUED_BYTES // MIB} MiB"
+            )
+        self._entries.append([kind == SHARD_CHANNEL, channel, message])
+
+    def clear(self) -> None:
+        """Drop the messages."""
+        self._entries, self._bytes = [], 0
+
+    async def publish(self, account: Account) -> None:
+        """Send the messages in order, in as few requests as possible. A failure is only logged."""
+        if not (entries := self._entries):
+            return
+        self.clear()
+        try:
+            await message_stream(account.database().client).add_many(entries)
+        except ZkvError as error:
+            if isinstance(error, AccessDenied):  # the right was revoked, so the next PUBLISH must check it again
+                account.may_publish = False
+            _LOG.warning("a transaction was committed, but its messages may not have been published: %s", error)
 
 
 class _Feed:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import cluster_of_module
+from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.errors import SettingError
 from zkv.gateway import limits
@@ -43,6 +43,20 @@ def test_publish_in_exec_outside_database_0_needs_the_right_to_write_it(cluster,
         count, receivers = ask.pipeline([["multi"], ["incr", "a"], ["publish", "news", "x"], ["exec"]])[-1]
         assert count == number
         assert receivers == 0 if may_publish else error_of(receivers).startswith("NOPERM")
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [[["multi"], ["publish", "news", "x"], ["exec"]], [["eval", "return {redis.pcall('publish', 'news', 'x')}", 0]]],
+    ids=["exec", "script"],
+)
+def test_publish_outside_database_0_is_refused_after_the_right_is_revoked(cluster, namespace, ask, requests):
+    secret = cluster.add_user(user := f"user-{namespace}", write=[namespace, f"{namespace}.1"])
+    assert ask.pipeline([["auth", Path(secret).read_text()], ["select", 1]]) == [OK] * 2
+    assert ask.pipeline(requests)[-1] == [0]
+    with cluster._users() as users:
+        users.revoke(user, {namespace: True})
+    eventually(lambda: error_of(ask.pipeline(requests)[-1][0]).startswith("NOPERM"), "the gateway refuses PUBLISH")
 
 
 def test_wrong_passwords_end_the_connection(ask):

@@ -51,7 +51,7 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
         return session.host.subscriptions.receivers(kind, channel)
 
     def postpone(_: object) -> Reply:
-        session.after_commit.append(lambda: add(database.client))
+        session.postponed.add(kind, channel, message)
         return count(None)
 
     async def check_and_postpone(_: object) -> Reply:

@@ -74,10 +74,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     ]
 
     def on_run() -> None:
-        session.after_commit.clear()
+        session.postponed.clear()
         _check_bytes(changes)  # only an estimate, so it must not refuse an EXEC that fits into a batch
 
-    session.after_commit.clear()
     try:
         _check_count(changes)
         replies = await session.database.execute_atomically(plans, versions, on_run)
