@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zkv.gateway import limits
-from zkv.gateway.resp.replies import Reply
+from zkv.gateway.resp.replies import ByProtocol, Reply
 
 
 class RepliesTooLarge(Exception):
@@ -27,6 +27,8 @@ class ReplyBudget:
 def _size_of(reply: Reply) -> int:
     if isinstance(reply, bytes | str):
         return len(reply)
+    if isinstance(reply, ByProtocol):  # both forms hold the same items, and only one is sent
+        return _size_of(reply.resp2)
     if isinstance(reply, dict):
         reply = [*reply, *reply.values()]
     if isinstance(reply, list | tuple):

@@ -213,6 +213,13 @@ def test_exec_whose_replies_exceed_the_limit_undoes_only_a_pop_that_has_failed(a
     assert ask.pipeline([["get", "n"], ["llen", "a"], ["llen", "python"]]) == [b"1", 0, 1]
 
 
+def test_reply_with_two_forms_counts_once_and_each_exec_has_its_own_budget(ask, monkeypatch):
+    monkeypatch.setattr(limits, "UNREAD_BYTES", 15_000)
+    entry = [ask("xadd", "a", "*", "f", bytes(10_000)), [b"f", bytes(10_000)]]
+    for _ in range(2):
+        assert ask.pipeline([["multi"], ["xread", "streams", "a", 0], ["exec"]])[-1] == [[[b"a", [entry]]]]
+
+
 def test_field_may_have_32_kib(ask):
     assert ask("hset", "a", bytes(32 * KIB), 1) == 1
     assert error_of(ask("hset", "a", "y", 1, "x" * 65 * KIB, 1)).startswith("ERR")
