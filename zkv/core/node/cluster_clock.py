@@ -11,7 +11,8 @@ and a clock that is slightly behind never expires a key early.
 
 A reply does not identify its request, so a late reply to an earlier request can make an exchange look faster than it
 was. The lower bound holds regardless, and no reply is older than the node's very first request. For `SETTLING_MS`, the
-offset therefore rises at once to any lower bound that is consistent with that first request.
+offset therefore rises at once to any lower bound that is consistent with that first request. This includes replies that
+arrive while no request is pending: a link that has held replies back delivers the oldest one first.
 
 Cluster time starts from the manager's wall clock when the cluster is created, and then advances with monotonic clocks.
 """
@@ -84,6 +85,7 @@ class ClusterClock:
         """Adjust the offset from the manager's reply. A `cluster_ms` of 0 means that the manager has no time yet."""
         sent_ms, self._requested_ms = self._requested_ms, None
         if sent_ms is None:
+            self._settle(cluster_ms, now_ms)
             return
         # Replies to earlier requests may still arrive. Wait, so that none is mistaken for the reply to the next one.
         self._due_ms = max(self._due_ms, now_ms + min(now_ms - sent_ms, LATE_REPLY_MS))
@@ -103,6 +105,10 @@ class ClusterClock:
             max_step_ms = self._drift * (now_ms - self._synced_ms) + self._uncertainty_ms
             self._uncertainty_ms = min(self._uncertainty_ms, highest - lowest)
             self._offset_ms += min(max(error_ms, -max_step_ms), max_step_ms)
-            if now_ms < self._settled_ms:
-                self._offset_ms = max(self._offset_ms, min(lowest, self._highest_initial_ms))
+            self._settle(cluster_ms, now_ms)
         self._synced_ms = now_ms
+
+    def _settle(self, cluster_ms: int, now_ms: float) -> None:
+        """During `SETTLING_MS`, raise the offset to the lower bound of a reply, whichever request it answers."""
+        if cluster_ms and self._offset_ms is not None and now_ms < self._settled_ms:
+            self._offset_ms = max(self._offset_ms, min(cluster_ms - now_ms, self._highest_initial_ms))

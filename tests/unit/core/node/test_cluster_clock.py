@@ -135,6 +135,24 @@ def test_initial_offset_from_late_replies_is_corrected_by_first_prompt_reply() -
     assert clock.at(2500.0) == TRUE_MS + 2500
 
 
+def test_initial_offset_from_held_replies_is_corrected_by_the_newest_of_them() -> None:
+    clock = ClusterClock(DRIFT)
+    requests_ms = range(0, 4001, 500)
+    for sent_ms in requests_ms:
+        clock.record_request(sent_ms)
+    for made_ms in requests_ms:
+        clock.record_reply(TRUE_MS + made_ms, 4000.0)
+    assert clock.at(4000.0) == TRUE_MS + 4000
+
+
+@pytest.mark.parametrize(("came_ms", "moved_ms"), [(100.0, 20), (20.0 + SETTLING_MS, 0)])
+def test_unrequested_reply_moves_clock_only_within_the_first_exchange_while_settling(came_ms, moved_ms) -> None:
+    clock = ClusterClock(DRIFT)
+    exchange(clock, 0.0, 20.0, 20.0)
+    clock.record_reply(TRUE_MS + 10**9, came_ms)
+    assert clock.at(came_ms) == TRUE_MS + came_ms + moved_ms
+
+
 def test_jump_at_manager_is_limited_after_settling_despite_slow_first_reply() -> None:
     clock = ClusterClock(DRIFT)
     exchange(clock, 0.0, 60_000.0, 60_000.0)
