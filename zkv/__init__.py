@@ -21,6 +21,9 @@ The names in `__all__` are the public interface. Each is imported on first use, 
     gateway             the server for Redis clients
     monitor, web        cluster monitoring and the dashboard
     bench               the load generator and the chaos test
+    demo                the program of `make demo`
+    pytest_plugin       the fixtures for users' tests
+    local, remote       import paths that programs and launchers of earlier releases use
 """
 
 from __future__ import annotations

@@ -67,6 +67,14 @@ def test_every_folder_is_described_and_has_at_most_16_modules():
     assert [folder for folder in sizes if not ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes()))] == []
 
 
+def test_description_of_every_folder_names_its_modules():
+    def is_named(package, name):
+        return re.search(rf"\b{name}\b", ast.get_docstring(ast.parse(FILES[package].read_bytes())))
+
+    public = [module for module in FILES if module != "zkv" and "._" not in module]
+    assert [module for module in public if not is_named(*module.rsplit(".", 1))] == []
+
+
 def test_routes_are_not_compared_by_exact_type():
     """The route of a direct connection is a subclass of its role's, so such a test would miss the role (SAFETY 38)."""
     exact = re.compile(r"type\(.*\) (is|is not|==|!=|in|not in) \(?(Client|Reader|Direct)Route")

@@ -3,6 +3,7 @@
 server         listens, and owns the connections
 connection     one client's socket, with the limits on its input and output
 capacity       the limits on all connections together
+budget         the limit on the replies that are built at once
 resp/          parses requests and encodes replies
 session        one client's state, and the order in which its commands are executed
 accounts       the clients of the cluster, by credential and database

@@ -1,1 +1,1 @@
-"""The name by which launchers start their agent on other machines. The code is in `zkv.launcher.remote`."""
+"""Holds `keeper`, by which launchers start their agent on other machines. The code is in `zkv.launcher.remote`."""

@@ -6,6 +6,7 @@ next_steps      what to do about a cluster that is not healthy
 top             the hottest and largest keys, and the share of each namespace
 start_progress  what a cluster that is starting waits for
 key_lines       keys as single lines that can be parsed back
+tuple_keys      tuple keys as JSON, in both directions
 notebook        HTML output for Jupyter notebooks
 opaque_values   display of values whose classes or codecs are not available
 """

@@ -6,6 +6,7 @@ client_context     options, argument parsing and the client, for `zkv-client`
 dump_context       options, progress and the description of a dump, for `dump`, `load` and `verify`
 launcher_context   the run directory and requests to the launcher, for `zkv-launch`
 output             terminal-safe printing and logging
+listener           the listening socket of `zkv-web` and `zkv-gateway`
 spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP
 partial_work       reports of how much a failed command completed

@@ -15,4 +15,5 @@ change_feed     a scan followed by a watch, which keeps mirrors up to date
 raw_ops         plans that bypass the client's encoding, read mode and acknowledgement level
 background      repeats a procedure in a background thread or task
 forks           detects that the process has forked
+blocks          detects that a `with` block has ended although its `__exit__` did not run
 """

@@ -12,6 +12,7 @@
 - `memory_survey`: the largest shards and the largest key of a node that is nearly full.
 - `invariants`: the checks that the simulator runs after every step.
 - `serving/`: client requests, from validation and deduplication to the reply.
+- `access/`: what each client may do.
 - `replication/`: primary, backup, leases, takeover and backfill.
 - `transactions/`: the steps of transactions, the requests that wait for locks, and the cleanup after dead clients.
 - `waits/`: the one long poll of each client that waits for something.

@@ -4,6 +4,8 @@ wire        the frame header, message kinds, statuses, and packed columns
 messages    a typed record for each message
 steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
+streams     the ids of a stream's entries, its stored state, and the result of a read
+waits       the long poll through which a client waits for anything at a node
 stand_ins   values that replace those headers for clients of zkv 0.1
 codegen     generation of the encoder and the validating decoder of a record
 addresses   how a core names the source or destination of a frame

@@ -1,4 +1,14 @@
-"""The functions of the commands, by the groups of Redis. Importing a module adds its commands to the table."""
+"""The functions of the commands, by the groups of Redis. Importing a module adds its commands to the table.
+
+strings, keys, scans           strings; keys of any kind and their expiry; the commands that visit all keys or elements
+hashes, sets, sorted_sets/     those collections; `members` has what they share
+lists, streams                 those collections
+pops, blocking/                the pops of lists and sorted sets, and those that wait for an item
+pubsub                         PUBLISH and subscriptions
+transactions, scripts          MULTI, EXEC and WATCH; EVAL and SCRIPT
+connections, server            the commands that describe or change the connection, and those that describe the server
+introspection                  COMMAND
+"""
 
 from typing import Final
 

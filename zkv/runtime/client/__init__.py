@@ -5,6 +5,9 @@ Modules:
     shared_connections  the base class of connections, and their sharing within a process
     sync_connection     runs the client core for blocking callers in any number of threads
     async_connection    runs the client core in an asyncio event loop
+    deferred_stops      delays Ctrl-C and SIGTERM during a blocking call whose result must not be lost
+    cleanups            lets asynchronous cleanups finish although their callers are cancelled
     admin_link          blocking requests to the manager, for launchers and admin commands
     admin_waits         polls the manager until a drain or a rebalance has finished
+    admin_users         reads and changes the users of a cluster
 """

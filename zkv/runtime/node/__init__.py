@@ -3,6 +3,7 @@
 Modules:
     server            the event loop: receive frames, step the core, append to the WAL, send frames
     replay            replays the WAL at the start
+    users_file        stores the table of users in the data directory
     bind_address      chooses the address to listen on and the one to advertise
     host_and_zone     detects the node's failure domains
     direct_listener   accepts direct connections, which bypass ZeroMQ for small frames

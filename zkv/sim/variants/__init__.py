@@ -3,6 +3,7 @@
 - `bulk_run`: much data, with workloads of its own and without random faults.
 - `disk_run`: all nodes crash at once and recover from their disks.
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
+- `dump_transaction_run`: dumps beside transactions, of which no complete dump may hold a part.
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `standby_run`: several managers share an unreliable state store.
 - `transaction_run`: transactions and ranges, in some seeds together with disks or standby managers.

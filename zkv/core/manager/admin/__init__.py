@@ -1,6 +1,8 @@
 """Operator commands, and the status that the manager reports.
 
 - `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
+- `user_commands`: those that read and change the table of users.
+- `refusal`: the error with which a command is refused.
 - `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.
 - `full_nodes`: whether one key, one shard or all of its data fills a node.

@@ -5,6 +5,7 @@
 - `member_order`: searches its members in order.
 - `drafts`: keeps the staged changes of open transactions between their calls.
 - `hashes`, `deques`, `sets`, `sorted_sets`, `queues`: the members of each kind, and a function for each verb.
+- `job_lines`: the jobs of a work queue, and the lines in which they wait.
 - `registry`: the index of all members, the size of each collection, and which generations are garbage.
 - `garbage`: deletes the members of collections that no longer exist.
 - `dumped_members`: selects the members that a dump needs.

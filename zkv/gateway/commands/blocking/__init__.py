@@ -1,4 +1,7 @@
-"""The pops that wait for an item. In EXEC, they do not wait."""
+"""The pops that wait for an item. In EXEC, they do not wait.
+
+`lines` keeps the waiting connections in the order of their arrival, and `waits` waits on behalf of one.
+"""
 
 from __future__ import annotations
 
