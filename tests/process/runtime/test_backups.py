@@ -91,6 +91,17 @@ def test_verify_lists_shards_without_a_complete_copy(copy) -> None:
     assert (status, result["missing_shards"], result["incomplete_shards"]) == (0, [], list(range(8)))
 
 
+@pytest.mark.parametrize("content", [b"zkv users 1\ndamaged", b"zkv users 2\n"])
+def test_verify_and_recover_report_a_table_of_users_that_stops_its_node(copy, content) -> None:
+    users = copy / "server1" / "users"
+    users.write_bytes(content)
+    for check in (verify, recover):
+        status, result = command(check, copy)
+        assert (status, result["complete"], result["keys"]) == (1, True, 1200)
+        assert [str(users) in fault for fault in result["faults"]] == [True]
+    assert users.read_bytes() == content
+
+
 def test_verify_accepts_a_dump_and_rejects_a_truncated_one(backup, tmp_path) -> None:
     status, result = command(verify, backup / "dump.zkv")
     assert (status, result["kind"], result["keys"]) == (0, "dump", 200)

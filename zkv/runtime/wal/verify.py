@@ -16,6 +16,7 @@ from zkv.core.manager.state.pages import StatePages
 from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
+from zkv.runtime.node.users_file import read_users
 from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, replay
 from zkv.runtime.wal.segments import WalDamaged
 
@@ -70,13 +71,14 @@ def _is_readable_node(path: Path) -> bool:
 
 def check_node(directory: Path) -> NodeReport:
     """Check and replay one node directory."""
-    files = inspect(directory)
+    files, held = inspect(directory), None
     if not files.problem:
         try:
-            return NodeReport(directory, files, replay(directory))
-        except (WalDamaged, OSError) as error:
+            held = replay(directory)
+            read_users(directory)  # a node does not start with a damaged table, although its keys are whole
+        except (WalDamaged, UsageError, OSError) as error:
             files = files._replace(problem=str(error))
-    return NodeReport(directory, files, None)
+    return NodeReport(directory, files, held)
 
 
 def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
