@@ -14,7 +14,7 @@ from typing import Any, Self, cast
 from zkv.client.arguments import ack_level, check_atomic_options, checked_key, checked_version
 from zkv.client.collections.calls import too_large_for_pipeline
 from zkv.client.collections.factories import QueuedCollections
-from zkv.client.collections.series import effect_of, execute_series
+from zkv.client.collections.series import effect_of, execute_series, is_write
 from zkv.client.operations import KeyOperations
 from zkv.client.plans import FullClient, Handle, Many, One, Plan, Procedure, Protected, Queueing, Step, bind_operations
 from zkv.client.results import Key
@@ -140,13 +140,20 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
 
     def _run_atomically(self, queued: _Queued) -> Generator[Step, Any, list[Any]]:
         limit_ms = self._client._timeout_ms(self._timeout_s)
-        replies: Iterable[OpResult | ZkvError]
+        plans = [plan for plan, _ in queued]
         try:
-            _, replies, shard_map = yield from execute_atomically(self._client, [plan for plan, _ in queued], limit_ms)
+            _, replies, shard_map = yield from execute_atomically(self._client, plans, limit_ms)
         except ZkvError as error:
-            replies, shard_map = [error] * len(queued), ShardMap.empty()
+            self._deliver([error] * len(queued), ShardMap.empty(), queued)
+            return self._results_of(queued)
         self._deliver(replies, shard_map, queued)
-        return self._results_of(queued)
+        try:
+            return self._results_of(queued)
+        except ZkvError as error:
+            if any(map(is_write, plans)):  # the caller must not take this error for an abort (SAFETY 25)
+                error.outcome_unknown = True
+                error.add_note("The atomic pipeline was committed, but this result cannot be returned.")
+            raise
 
     def _run_in_series(self, queued: _Queued) -> Generator[Step, Any, list[Any]]:
         plans, limit_ms = [plan for plan, _ in queued], self._client._timeout_ms(self._timeout_s)

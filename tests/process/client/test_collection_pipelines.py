@@ -94,6 +94,17 @@ def test_atomic_pipeline_executes_nothing_if_a_call_fails(kv, call, error):
     assert kv.keys() == []
 
 
+@pytest.mark.parametrize("writes", [True, False])
+def test_rule_25_result_that_fails_after_the_commit_does_not_report_an_abort(kv, writes):
+    kv.deque("line").append(1)
+    pipeline = kv.pipeline(atomic=True)
+    pipeline.get("line")
+    pipeline.incr("count") if writes else pipeline.get("count")
+    with pytest.raises(WrongType) as raised:
+        pipeline.execute()
+    assert (raised.value.outcome_unknown, kv.exists("count")) == (writes, writes)
+
+
 def test_atomic_pipeline_commits_if_calls_that_cannot_fail_find_nothing(kv):
     p = kv.pipeline(atomic=True)
     p.deque("d").popleft_many(1), p.hash("h").pop("a", None), p.set("s").discard(1), p.sorted_set("z").pop_min()

@@ -33,7 +33,8 @@ def effect_of(plan: One[Any]) -> int | None:
     return VERBS[verb_of(plan.value)].effect if plan.op == operations.COLLECTION else None
 
 
-def _writes(plan: One[Any]) -> bool:
+def is_write(plan: One[Any]) -> bool:
+    """Return whether an operation can change its key."""
     return plan.op in operations.WRITES and effect_of(plan) != READS
 
 
@@ -82,7 +83,7 @@ def execute_series(
         if plan.key not in unfinished:
             unfinished[plan.key] = _Series(plans, replies)
         unfinished[plan.key].places.append(place)
-    op = operations.SERIES if any(map(_writes, plans)) else operations.READ_SERIES
+    op = operations.SERIES if any(map(is_write, plans)) else operations.READ_SERIES
     deadline_ms, shard_map = clock() + limit_ms, ShardMap.empty()
 
     def finish(call: Call, shard_map: ShardMap) -> tuple[Replies, ShardMap]:
