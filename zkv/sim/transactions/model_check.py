@@ -129,7 +129,8 @@ class ModelCheck:
                 raise Violation("late-expiry", f"{call} used {before} at {now_ms}: {seen}")
             used.add(call.key)
             expected = evaluate(entries, call, CallContext(now_ms, new_claim))
-            has_failed = expected in FAILURES and not is_series  # so the attempt should not have written
+            fails_in_client = call.is_required and call.kind == VALUE and call.method in ("get", "entry")
+            has_failed = expected in FAILURES and not (is_series or fails_in_client)  # so it should not have written
             if has_failed if call.result is NO_RESULT else expected != call.result:
                 raise Violation(
                     "wrong-result",
