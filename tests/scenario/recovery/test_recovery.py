@@ -15,7 +15,7 @@ from zkv.core.manager.membership.foreign_nodes import CLAIM_MS
 from zkv.core.manager.state.map_recovery import NEWER_MAP_SILENCE_MS, NEWER_MAP_WAIT_MS, MapRecovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
-from zkv.core.shardmap import DEAD, DOWN, TIMELINE_GAP, UP, Member, Shard, ShardMap
+from zkv.core.shardmap import DEAD, DOWN, TIMELINE_GAP, UP, Delta, Member, Shard, ShardMap
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, SimulatedProcess
 
 KEYS = {f"key{number}": number for number in range(40)}
@@ -546,6 +546,23 @@ def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
     holder.resume()
     assert managed.until(lambda: len(managed.map.members) == 2)
     assert managed.get(client, list(KEYS)) == KEYS
+
+
+def test_manager_restored_from_an_abandoned_timeline_changes_nothing_and_names_the_remedy() -> None:
+    managed, client = _town()
+    base = managed.durable
+    unpublished = Delta(base.map.cluster, base.map.version, base.map.version + TIMELINE_GAP, {})
+    abandoned = apply_persist(base, Persist(unpublished))
+    managed.restore_manager(base)
+    managed.advance(2000)
+    managed.restore_manager(abandoned)
+    managed.advance(NEWER_MAP_WAIT_MS + 2000)
+    assert managed.durable.map.version == abandoned.map.version
+    core = managed.manager.core
+    check_wording(core.recovery.describe_wait(core.roster.members))
+    managed.restore_manager(None)
+    managed.advance(3000)
+    _survives_a_death(managed, client, "server1")
 
 
 def test_wait_for_newer_map_is_extended_but_bounded() -> None:
