@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually, succeed
+from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
 from zkv import Client, EntriesLost, LocalCluster, LockLost, Unavailable, WatchLost
 
 pytestmark = pytest.mark.process
@@ -173,3 +174,28 @@ def test_waiting_followers_outlast_a_restore_and_a_blocking_pop_loses_no_item(st
             kv.stream("quiet").add("new")
             assert waits[0].result(WAIT_S).value == "new"
             assert kv.stream("busy").follow(lost.value.resume_after).poll(WAIT_S).value == "kept"
+
+
+def test_connections_of_a_gateway_keep_nothing_of_the_undone_history(start, port, tmp_path):
+    with gateway_in_thread(f"tcp://127.0.0.1:{port}") as gateway:
+        connect = partial(RawClient, gateway.port)
+        with connect() as client, connect() as watcher, connect() as subscriber:
+            with start():
+                eventually(lambda: client("set", "price", "10") == OK, "the gateway has found the cluster")
+            shutil.copytree(tmp_path / "data", tmp_path / "backup")
+            with start():
+                eventually(lambda: client("set", "price", "0") == OK, "the gateway has found the cluster")
+                assert watcher("watch", "price") == OK
+                assert subscriber("subscribe", "news") == [b"subscribe", b"news", 1]
+                client("publish", "news", "undone")
+                assert subscriber.read() == [b"message", b"news", b"undone"]
+            with with_option(tmp_path, start):
+                eventually(lambda: client("get", "price") == b"10", "the gateway serves the restored value")
+                assert client("set", "price", "0") == OK
+                watcher("multi"), watcher("incr", "price")
+                assert (watcher("exec"), client("get", "price")) == (Typed("*", b"-1"), b"0")
+                with pytest.raises(EOFError):
+                    subscriber.read()
+                assert watcher("subscribe", "news") == [b"subscribe", b"news", 1]
+                client("publish", "news", "restored")
+                assert watcher.read() == [b"message", b"news", b"restored"]
