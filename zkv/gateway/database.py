@@ -222,10 +222,13 @@ class Database:
 
     async def _put_back_unsent(self, calls: Sequence[Call], results: Sequence[Any], *, is_pipeline: bool) -> None:
         """Undo the pops whose replies are dropped. An EXEC stays applied as a whole, so only its failed pops are."""
+        rewritten: set[Name] = set()  # an item that went back there could undo a later write, such as a DEL
         for call, result in zip(reversed(calls), reversed(results), strict=True):
+            if call.undo is None and call.writes:
+                rewritten.add(call.key)
             if call.undo is None or not result or isinstance(result, ZkvError):
                 continue
-            if is_pipeline or type(_converted(call, result)) is CommandError:
+            if (is_pipeline and call.key not in rewritten) or type(_converted(call, result)) is CommandError:
                 try:
                     await call.undo(self.client, result)
                 except ZkvError as error:

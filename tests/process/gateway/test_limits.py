@@ -202,6 +202,18 @@ def test_pipeline_whose_replies_exceed_the_limit_puts_its_popped_items_back(gate
     assert (ask("lrange", "a", 0, -1), ask("exists", "missing")) == (values, 0)
 
 
+@pytest.mark.parametrize("orders_by_key", [False, True])
+def test_pop_that_is_put_back_does_not_undo_a_later_write(gateway, ask, monkeypatch, orders_by_key):
+    monkeypatch.setattr(limits, "TURN_S", 600.0)
+    gateway.orders_by_key = orders_by_key
+    ask("rpush", "a", *["x" * 1000] * 3), ask("rpush", "deleted", 1, 2)
+    with monkeypatch.context() as patch, RawClient(gateway.port) as client:
+        patch.setattr(limits, "UNREAD_BYTES", 2500)
+        client.socket.sendall(packed("lpop", "deleted") + packed("del", "deleted") + packed("lpop", "a") * 3)
+        replies_until_end(client)
+    assert (ask("llen", "a"), ask("exists", "deleted")) == (3, 0)
+
+
 def test_exec_whose_replies_exceed_the_limit_undoes_only_a_pop_that_has_failed(ask, connect, kv, monkeypatch):
     kv.deque("python").append({"a": 1})
     ask("rpush", "a", *["x" * 1000] * 3)
