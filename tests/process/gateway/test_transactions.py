@@ -102,6 +102,12 @@ def test_exec_with_too_many_changes_of_collections_is_refused_before_it_runs(ask
     assert ask("exists", "a") == 0
 
 
+def test_messages_that_follow_the_commit_do_not_count_against_its_size(ask):
+    ask("select", 1), ask("set", "a", 1)
+    messages = [["publish", "news", bytes(TRANSACTION_BYTES // 4)]] * 5
+    assert execute(ask, ["rename", "a", "b"], *messages) == [OK, *[0] * 5]
+
+
 def test_exec_may_write_one_string_more_often_than_a_collection(ask):
     assert execute(ask, *[["incr", "n"]] * (TRANSACTION_KEYS + 1))[-1] == TRANSACTION_KEYS + 1
 

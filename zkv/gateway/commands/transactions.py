@@ -16,7 +16,7 @@ from zkv.gateway.resp.requests import Request
 from zkv.gateway.session import Queued, Session
 from zkv.gateway.table import ALL_KEYS, NO_KEYS, command
 
-_COLLECTION_GROUPS: Final = frozenset(("blocking", "hashes", "lists", "pubsub", "sets", "sorted_sets", "streams"))
+_COLLECTION_GROUPS: Final = frozenset(("blocking", "hashes", "lists", "sets", "sorted_sets", "streams"))
 """The groups whose writes all count against the limits of a transaction. Of a string, only the last write does."""
 
 
@@ -69,9 +69,11 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     versions = {key: version for (_, key), version in watched.items() if version is not None}
     if len(versions) < len(watched):  # a client that has pipelined its WATCH has not seen the error
         return NULL_ARRAY
-    changes = [
-        request for kind, request in queued.requests if "write" in kind.flags and kind.group in _COLLECTION_GROUPS
-    ]
+    writes = [(kind.group, request) for kind, request in queued.requests if "write" in kind.flags]
+    changes = [request for group, request in writes if group in _COLLECTION_GROUPS]
+    messages = [request for group, request in writes if group == "pubsub"]
+    if not session.database_number:  # in any other, messages follow the commit
+        changes += messages
 
     def on_run() -> None:
         session.postponed.clear()
@@ -79,6 +81,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
 
     try:
         _check_count(changes)
+        _check_count(messages)
         replies = await session.database.execute_atomically(plans, versions, on_run)
     except ConditionFailed:
         return NULL_ARRAY
