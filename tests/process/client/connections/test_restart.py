@@ -118,14 +118,15 @@ def test_versions_and_tokens_of_previous_cluster_are_not_reused(port: int) -> No
 
 
 def test_write_in_flight_at_cluster_stop_has_unknown_outcome(port: int) -> None:
-    """The write cannot commit while its backup is paused, and then the cluster stops."""
+    """The write cannot commit while its backup is cut off, and then the cluster stops."""
     with (
-        small_cluster(port, 2, suspect_ms=300_000, dead_ms=600_000) as cluster,  # the paused backup must stay in sync
+        small_cluster(port, 2, suspect_ms=300_000, dead_ms=600_000) as cluster,  # the backup must stay in sync
         cluster.client(timeout_s=WAIT_S) as kv,
     ):
         errors: list[ZkvError] = []
         primary = kv.put("key", 1).server
-        cluster.pause(*(name for name in cluster.names if name != primary))
+        # A paused backup would be resumed by the stop, and could acknowledge the write before the primary exits.
+        cluster.partition(*(name for name in cluster.names if name != primary), apart_from=primary)
 
         def put() -> None:
             try:
