@@ -38,13 +38,18 @@ def is_installed(server: str) -> bool:
     return all(map(importlib.util.find_spec, (program, "gevent") if worker == "gevent" else (program,)))
 
 
+def uwsgi_command(module: str, port: int) -> list[str]:
+    """Return the command with which uWSGI serves the function `wsgi` of a module."""
+    flags = f"--master --die-on-term --need-app --http-socket {HOST}:{port} --module {module}:wsgi"
+    return [str(_uwsgi()), *flags.split(), "--virtualenv", sys.prefix, "--pythonpath", str(ROOT)]
+
+
 def command_of(server: str, port: int) -> list[str]:
     """Return the command that serves the application with two workers."""
     program, _, worker = server.partition("-")
     if program == "uwsgi":
-        flags = f"--master --processes 2 --die-on-term --need-app --http-socket {HOST}:{port} --module {MODULE}:wsgi"
         threads = ["--threads", "4"] if worker else []
-        return [str(_uwsgi()), *flags.split(), *threads, "--virtualenv", sys.prefix, "--pythonpath", str(ROOT)]
+        return [*uwsgi_command(MODULE, port), "--processes", "2", *threads]
     if program == "gunicorn":
         flags = f"--preload --workers 2 --worker-class {worker} --bind {HOST}:{port} {MODULE}:wsgi"
         threads = ["--threads", "4"] if worker == "gthread" else []

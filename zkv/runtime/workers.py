@@ -1,5 +1,8 @@
 """A bounded pool of background threads for jobs that may block, such as name lookups.
 
+Invariant: a job cannot hang a forked child. It imports nothing, because the child would inherit the module's lock, and
+it gets no thread in a process that forks without the GIL (see `start_job`).
+
 Threads exist only while there are jobs, and the process does not wait for them when it exits. A signal handler may
 interrupt the caller at any line, so a lock could deadlock. Instead, each change to shared state is a single dictionary
 operation. To run a job, a thread must first claim one of `THREADS` numbered *slots*; it exits if none is free.
@@ -8,13 +11,37 @@ operation. To run a job, a thread must first claim one of `THREADS` numbered *sl
 from __future__ import annotations
 
 import _thread
+import encodings.idna  # noqa: F401 - `socket` would import it in a job
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 THREADS: Final = 8
 QUEUE_LIMIT: Final = 16_384
+
+
+def start_job(job: Callable[[], None]) -> None:
+    """Run a job in a new thread, or drop it if none can be started. In uWSGI's master, run it in the calling thread.
+
+    That master imports the application, releases the GIL, and forks. If a thread takes the GIL in between, the worker
+    waits for it forever.
+    """
+    if is_uwsgi_master():
+        job()
+        return
+    with suppress(RuntimeError):  # no thread is available, or the interpreter is exiting
+        _thread.start_new_thread(job, ())  # an interrupt could corrupt the bookkeeping of `threading`
+
+
+def is_uwsgi_master() -> bool:
+    """Return whether uWSGI may fork workers from this process."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id"):  # an application's own module may have that name
+        return False
+    return not (uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler())
 
 
 class Workers:
@@ -48,8 +75,8 @@ class Workers:
         # started for the earlier jobs, although they may not have claimed their slots yet. For a key that was already
         # queued, start a thread only if no slot is claimed.
         if (len(self._slots) < THREADS and len(self._queue) <= THREADS) if is_new else not self._slots:
-            with suppress(RuntimeError):  # no thread can be started: the next `submit` tries again
-                _thread.start_new_thread(_work, (self._queue, self._running, self._slots))
+            # If no thread can be started, the next `submit` tries again.
+            start_job(partial(_work, self._queue, self._running, self._slots))
 
     def _notice_fork(self) -> None:
         """Drop the parent's jobs after a fork, because their threads do not exist in the child.

@@ -36,7 +36,7 @@ class Denial(str):
 class PendingPeers:
     """The peers that owe a reply, and the results of probing them."""
 
-    __slots__ = ("_probe_ms", "_suspects", "absent", "awaited", "denial", "to_probe")
+    __slots__ = ("_probe_ms", "_suspects", "absent", "awaited", "denial", "probe_after_ms", "to_probe")
 
     def __init__(self) -> None:
         self.awaited: dict[int, float] = {}
@@ -45,6 +45,8 @@ class PendingPeers:
         """For each peer that is certainly gone, the reason, as a clause for an error message."""
         self.denial: Denial | None = None
         """Set once a node has denied us twice. One denial may come from another process on a dead node's port."""
+        self.probe_after_ms = PROBE_AFTER_MS
+        """A runtime whose probes block raises this."""
         self.to_probe: list[int] = []
         """Peers that the runtime must probe now."""
         self._probe_ms: dict[int, float] = {}
@@ -56,7 +58,7 @@ class PendingPeers:
         """Record that a peer was sent a request to which it should reply immediately."""
         if peer not in self.awaited:
             self.awaited[peer] = now_ms
-            self._probe_ms[peer] = now_ms if peer in self._suspects else now_ms + PROBE_AFTER_MS
+            self._probe_ms[peer] = now_ms if peer in self._suspects else now_ms + self.probe_after_ms
 
     def on_disconnect(self, peer: int, now_ms: float) -> None:
         """Schedule an immediate probe of a peer whose connection broke."""

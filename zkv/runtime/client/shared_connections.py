@@ -33,6 +33,7 @@ from zkv.runtime.transport import sockets
 from zkv.runtime.transport.diagnose import Diagnosis, start_probe
 from zkv.runtime.transport.links import Links
 from zkv.runtime.transport.secret import CLIENT, Keyring, SecretSource
+from zkv.runtime.workers import is_uwsgi_master
 
 MANY_CALLS: Final = 4
 """With this many concurrent calls or more, batching them is faster than sending each at once."""
@@ -42,6 +43,8 @@ RELEASE_WAIT_MS: Final = 250.0
 """The longest time for which closing a client waits until the nodes confirm the release of its results."""
 UNSUBSCRIBED_POLL_MS: Final = 2000.0
 """The timeout of shared polls without broadcasts of the map."""
+BLOCKING_PROBE_AFTER_MS: Final = 1000.0
+"""How long a peer may be silent before a probe that blocks the client. Most failovers finish sooner."""
 NO_DESCRIPTORS: Final = (
     "cannot connect: this process has no file descriptors left; close unused files or raise the limit with `ulimit -n`"
 )
@@ -114,6 +117,8 @@ class BaseConnection:
         self.for_waits = for_waits
         if not subscribe:
             self.core.waits.poll_timeout_ms = UNSUBSCRIBED_POLL_MS
+        if is_uwsgi_master():
+            self.core.pending_peers.probe_after_ms = BLOCKING_PROBE_AFTER_MS
         self.users: dict[ConnectionUser, None] = {}
         self.failed = False
         """Whether the connection is known to be unusable, because an exception interrupted a step, its cluster no

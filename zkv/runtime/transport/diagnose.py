@@ -8,7 +8,6 @@ only a full handshake shows which secret it accepts.
 
 from __future__ import annotations
 
-import _thread
 import errno
 import os
 import socket
@@ -28,6 +27,7 @@ from zkv.runtime.transport import address_selection, resolver, sockets
 from zkv.runtime.transport.address_selection import CONNECT_S
 from zkv.runtime.transport.poller import Poller, has_frames
 from zkv.runtime.transport.secret import MEMBER
+from zkv.runtime.workers import start_job
 
 if TYPE_CHECKING:
     from zkv.runtime.transport.secret import CurveKeys, Keyring
@@ -188,7 +188,7 @@ def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.
 
 
 def start_probe(endpoint: str, keyring: Keyring | None, on_result: Callable[[Diagnosis], None]) -> None:
-    """Run `diagnose` in a new thread, and pass the result to `on_result` in that thread."""
+    """Run `diagnose` with `start_job`, and pass the result to `on_result` in the job's thread, if it gets one."""
 
     def look() -> None:
         try:
@@ -196,10 +196,7 @@ def start_probe(endpoint: str, keyring: Keyring | None, on_result: Callable[[Dia
         except RuntimeError:
             pass  # the caller's event loop is closed
 
-    try:
-        _thread.start_new_thread(look, ())  # an interrupt could corrupt the bookkeeping of `threading`
-    except RuntimeError:
-        pass  # no thread is available, or the interpreter is exiting: `on_result` is never called
+    start_job(look)
 
 
 __all__ = ["Diagnosis", "start_probe", "diagnose"]

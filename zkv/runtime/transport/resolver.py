@@ -1,7 +1,8 @@
 """Resolve host names in background threads, and cache the last good addresses of each.
 
-Invariant: only `wait_for_addresses` blocks, and only for as long as its caller allows. A failed lookup never removes
-addresses, so a process that has reached a peer once can reach it again while the DNS server is down.
+Invariant: only `wait_for_addresses` blocks, and only for as long as its caller allows; `start_job` has the one
+exception. A failed lookup never removes addresses, so a process that has reached a peer once can reach it again while
+the DNS server is down.
 
 Literal addresses and `localhost` are never looked up. A name is looked up again only while a connection to it is
 missing or being made, so a changed address can go unnoticed until the old server stops. A forked child keeps the

@@ -116,6 +116,51 @@ def test_async_client_after_a_c_fork_leaves_the_readers_of_the_parents_loop(run)
     """)
 
 
+def test_probes_and_lookups_import_nothing_in_their_threads(run):
+    """A child that is forked during an import inherits the module's lock, which no thread of its own releases."""
+    run("""
+        import socket, threading
+        main, imported, look_up = threading.get_ident(), [], socket.getaddrinfo
+        socket.getaddrinfo = lambda host, *args, **options: look_up("127.0.0.1", *args, **options)
+        def record(event, args):
+            if event == "import" and threading.get_ident() != main:
+                imported.append(args[0])
+        sys.addaudithook(record)
+        assert raises(zkv.ManagerUnreachable, lambda: zkv.Client(silent.replace("127.0.0.1", "a.test"), 1).get("a"))
+        assert not imported, imported
+    """)
+
+
+USES_THREADS = """
+import socket, threading, zkv
+main, in_main, look_up = threading.get_ident(), {}, socket.getaddrinfo
+
+def record(host, *args, **options):
+    in_main["lookup" if host == "a.test" else "probe"] = threading.get_ident() == main
+    return look_up("127.0.0.1", *args, **options)
+
+socket.getaddrinfo = record
+with socket.create_server(("127.0.0.1", 0)) as silent:
+    while len(in_main) < 2:
+        try:
+            zkv.Client(f"tcp://a.test:{silent.getsockname()[1]}", 1.5).get("a")
+        except zkv.ManagerUnreachable:
+            pass
+print("in the main thread:", sorted(job for job in in_main if in_main[job]), flush=True)
+"""
+
+
+@pytest.mark.parametrize(("flags", "in_main"), [((), ["lookup", "probe"]), (("--lazy-apps",), [])])
+def test_uwsgi_master_starts_no_threads_and_a_worker_does(tmp_path, flags, in_main):
+    """The master forks without the GIL. If a thread held it then, the worker would wait for it forever."""
+    if not webservers.is_installed("uwsgi"):
+        pytest.skip("uwsgi is not installed")
+    (tmp_path / "no_app.py").write_text(USES_THREADS)  # uWSGI exits after the import, for lack of an application
+    command = [*webservers.uwsgi_command("no_app", port=0), "--pythonpath", str(tmp_path), *flags]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert f"in the main thread: {in_main}" in done.stdout + done.stderr
+
+
 HIGH_DESCRIPTORS = """
 import os, resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))

@@ -52,6 +52,16 @@ def test_call_fails_at_once_without_manager_and_next_call_probes_again() -> None
     assert second.single_result().value == "v"
 
 
+def test_runtime_can_postpone_the_first_probe() -> None:
+    harness = ClientHarness(welcome=False)
+    harness.core.pending_peers.probe_after_ms = 2 * PROBE_AFTER_MS
+    harness.call(operations.GET, [S])
+    harness.wait(PROBE_AFTER_MS)
+    assert not take_probes(harness)
+    harness.wait(PROBE_AFTER_MS)
+    assert take_probes(harness) == {MANAGER}
+
+
 def test_call_waits_until_deadline_for_silent_manager() -> None:
     harness = ClientHarness(welcome=False)
     call = harness.call(operations.GET, [S], timeout_ms=1000.0)
