@@ -147,13 +147,12 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
             self._deliver([error] * len(queued), ShardMap.empty(), queued)
             return self._results_of(queued)
         self._deliver(replies, shard_map, queued)
-        try:
-            return self._results_of(queued)
-        except ZkvError as error:
-            if any(map(is_write, plans)):  # the caller must not take this error for an abort (SAFETY 25)
-                error.outcome_unknown = True
-                error.add_note("The atomic pipeline was committed, but this result cannot be returned.")
-            raise
+        errors = [handle._error for _, handle in queued if isinstance(handle._error, ZkvError)]
+        if errors and any(map(is_write, plans)):
+            for late in errors:  # the caller must not take it for an abort (SAFETY 25)
+                late.outcome_unknown = True
+                late.add_note("The atomic pipeline was committed, but this result cannot be returned.")
+        return self._results_of(queued)
 
     def _run_in_series(self, queued: _Queued) -> Generator[Step, Any, list[Any]]:
         plans, limit_ms = [plan for plan, _ in queued], self._client._timeout_ms(self._timeout_s)

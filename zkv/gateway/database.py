@@ -254,6 +254,9 @@ class Database:
         # decoded, comes after the commit.
         if isinstance(results[0], ZkvError) and all(result is results[0] for result in results):
             raise results[0]
+        for call, result in zip(calls, results, strict=False):
+            if isinstance(result, ZkvError):  # each command has its own reply, and a read has changed nothing
+                result.outcome_unknown = call.writes
         return results[: len(calls)]
 
 

@@ -1,5 +1,7 @@
 """Collections in pipelines: the order of their calls, their errors and their limits."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from tests.process.support import STEADY
@@ -94,15 +96,17 @@ def test_atomic_pipeline_executes_nothing_if_a_call_fails(kv, call, error):
     assert kv.keys() == []
 
 
+@pytest.mark.parametrize("return_exceptions", [True, False])
 @pytest.mark.parametrize("writes", [True, False])
-def test_rule_25_result_that_fails_after_the_commit_does_not_report_an_abort(kv, writes):
+def test_rule_25_result_that_fails_after_the_commit_does_not_report_an_abort(kv, writes, return_exceptions):
     kv.deque("line").append(1)
-    pipeline = kv.pipeline(atomic=True)
-    pipeline.get("line")
+    pipeline = kv.pipeline(atomic=True, return_exceptions=return_exceptions)
+    pipeline.get("line"), pipeline.get("line")
     pipeline.incr("count") if writes else pipeline.get("count")
-    with pytest.raises(WrongType) as raised:
+    with nullcontext() if return_exceptions else pytest.raises(WrongType):
         pipeline.execute()
-    assert (raised.value.outcome_unknown, kv.exists("count")) == (writes, writes)
+    assert [error.outcome_unknown for error in pipeline.results[:2]] == [writes, writes]
+    assert kv.exists("count") == writes
 
 
 def test_atomic_pipeline_commits_if_calls_that_cannot_fail_find_nothing(kv):
