@@ -34,8 +34,6 @@ class Account:
         self._manager, self._namespace, self.secret = manager, namespace, secret
         self._databases: dict[int, Database] = {}
         self.used_s = now_s()
-        self.may_publish = secret is None
-        """Whether the account had the right to write database 0 when it last tried."""
 
     def database(self, number: int = 0) -> Database:
         """Return a database. Number 0 also holds the gateway's own data, under tuple keys, which Redis cannot name."""

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from zkv import AsyncFollower
 from zkv.core.limits import MIB, TRANSACTION_KEYS
-from zkv.errors import AccessDenied, TimedOut, TooLarge, Unavailable, ZkvError
+from zkv.errors import TimedOut, TooLarge, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.patterns import Pattern
@@ -64,6 +64,9 @@ class PostponedMessages:
         self._entries: list[list[bool | bytes]] = []
         self._bytes = 0
 
+    def __len__(self) -> int:
+        return len(self._entries)
+
     def add(self, kind: Kind, channel: bytes, message: bytes) -> None:
         """Add a message. Raises TooLarge only for a script, because an EXEC has met these limits before it runs."""
         self._bytes += len(channel) + len(message)
@@ -85,8 +88,6 @@ class PostponedMessages:
         try:
             await message_stream(account.database().client).add_many(entries)
         except ZkvError as error:
-            if isinstance(error, AccessDenied):  # the right was revoked, so the next PUBLISH must check it again
-                account.may_publish = False
             _LOG.warning("a transaction was committed, but its messages may not have been published: %s", error)
 
 

@@ -56,7 +56,9 @@ def test_publish_outside_database_0_is_refused_after_the_right_is_revoked(cluste
     assert ask.pipeline(requests)[-1] == [0]
     with cluster._users() as users:
         users.revoke(user, {namespace: True})
-    eventually(lambda: error_of(ask.pipeline(requests)[-1][0]).startswith("NOPERM"), "the gateway refuses PUBLISH")
+    direct = [["select", 0], ["publish", "news", "x"], ["select", 1]]
+    eventually(lambda: ask.pipeline(direct)[1] != 0, "the node refuses PUBLISH")
+    assert error_of(ask.pipeline(requests)[-1][0]).startswith("NOPERM")
 
 
 def test_wrong_passwords_end_the_connection(ask):
