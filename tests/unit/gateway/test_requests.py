@@ -112,9 +112,23 @@ def test_damaged_input_has_one_outcome_and_raises_only_bad_request(seed, is_trus
     rng = random.Random(seed)
     for name in ("REQUEST_BYTES", "LINE_BYTES", "UNAUTHENTICATED_BYTES") if seed % 2 else ():
         monkeypatch.setattr(limits, name, 100)
+        monkeypatch.setattr("zkv.gateway.resp.requests._SHORT_BYTES", 100)
     for _ in range(500):
         data = damaged(rng, random_input(rng)[1])
         assert parsed(in_pieces(rng, data), is_trusted, lambda: rng.random() < 0.3) == parsed([data], is_trusted), data
+
+
+def test_request_at_any_length_near_that_of_a_short_one_has_its_arguments_and_their_size():
+    for length in range(480, 530):
+        for value in (b"v" * length, b"\r\n".ljust(length), b"\r".rjust(length)):
+            parser = RequestParser()
+            parser.feed(2 * packed("set", "k", value))
+            for _ in range(2):
+                assert (parser.next_request(is_trusted=False), parser.request_bytes) == (
+                    [b"set", b"k", value],
+                    4 + length,
+                )
+            assert not parser.can_advance
 
 
 def peak_bytes(pieces):

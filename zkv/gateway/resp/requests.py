@@ -17,6 +17,10 @@ _HEADER_BYTES: Final = 24
 _STEP_ARGUMENTS: Final = 4096
 _SMALL_CHUNK_BYTES: Final = 4096
 """Input is merged up to this size, because each piece costs about 40 bytes more."""
+_SHORT_BYTES: Final = 512
+_SHORT_COUNTS: Final = {b"*%d\r\n" % count: count for count in range(1, 10)}
+"""The size and the first lines of short requests. Both are within the limits that hold before AUTH."""
+_LENGTH_LINES: Final = [b"$%d" % length for length in range(_SHORT_BYTES)]
 _HTTP_REQUEST: Final = re.compile(rb"\S++ /\S*+ HTTP/\d\.\d")
 _ARRAY: Final = ord("*")
 _BULK: Final = ord("$")
@@ -75,12 +79,30 @@ class RequestParser:
             self._data, self._start = b"".join([rest, *self._chunks] if rest else self._chunks), 0
             self._chunks.clear()
         start = self._start
-        is_array = self._lacking or self._data[start] == _ARRAY
-        request = self._parse_array(is_trusted) if is_array else self._parse_line(is_trusted)
+        if self._lacking:
+            request = self._parse_array(is_trusted)
+        elif self._data[start] == _ARRAY:
+            request = self._split_short_array() or self._parse_array(is_trusted)
+        else:
+            request = self._parse_line(is_trusted)
         self.unparsed_bytes -= self._start - start
         if self._start == len(self._data):
             self._data, self._start = b"", 0
         return request or None
+
+    def _split_short_array(self) -> Request | None:
+        """Do what `_parse_array` does, but faster, if the request is short and complete and no argument has a CRLF."""
+        window = self._data[self._start : self._start + _SHORT_BYTES]
+        if (count := _SHORT_COUNTS.get(window[:4])) is None:
+            return None
+        lines = window.split(b"\r\n", 2 * count + 1)
+        rest, arguments = lines.pop(), lines[2::2]
+        lengths = [*map(len, arguments)]
+        if len(arguments) < count or lines[1::2] != [*map(_LENGTH_LINES.__getitem__, lengths)]:
+            return None
+        self._start += len(window) - len(rest)
+        self._needed, self.request_bytes = 1, sum(lengths)
+        return arguments
 
     def _parse_array(self, is_trusted: bool) -> Request | None:
         data, start = self._data, self._start
