@@ -87,10 +87,11 @@ def _prefix_single(prefix: str, plan: One[Any]) -> One[Any]:
             _add_prefix_length(reply.value, prefix)
         return plan.finish(reply, shard_map)
 
-    (key,) = _prefixed(prefix, (plan.key,))
+    if 4 * len(plan.key) + len(prefix) >= MAX_KEY_BYTES:
+        _check_length(prefix, plan.key)
     return One(
         plan.op,
-        key,
+        _with_prefix(prefix, plan.key),
         finish,
         value=plan.value,
         operand=plan.operand,
