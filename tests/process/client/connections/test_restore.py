@@ -3,7 +3,7 @@
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
@@ -11,6 +11,7 @@ import pytest
 from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually, succeed
 from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
 from zkv import Client, EntriesLost, LocalCluster, LockLost, Unavailable, WatchLost
+from zkv.gateway import limits
 
 pytestmark = pytest.mark.process
 GOOD = {"config:price": 10, "config:shipping": "on"}
@@ -199,3 +200,39 @@ def test_connections_of_a_gateway_keep_nothing_of_the_undone_history(start, port
                 assert watcher("subscribe", "news") == [b"subscribe", b"news", 1]
                 client("publish", "news", "restored")
                 assert watcher.read() == [b"message", b"news", b"restored"]
+
+
+def test_blocked_commands_of_a_gateway_outlast_a_restart_and_a_restore(start, port, tmp_path, monkeypatch):
+    """After the restart, pushes serve the commands. After the restore, the items of the backup do."""
+    monkeypatch.setattr(limits, "DEADLINE_S", 20.0)
+    pops = {"blpop a 0": [b"a", b"x"], "blmove b moved left left 0": b"x", "bzpopmin z 0": [b"z", b"x", b"1"]}
+    pushes = [["rpush", "a", "x"], ["rpush", "b", "x"], ["zadd", "z", 1, "x"]]
+
+    def block():
+        for client, text in zip(waiters, [*pops, "xread block 0 streams s $"], strict=True):
+            client.send(*text.split())
+        eventually(lambda: b"blocked_clients:4" in ask("info", "clients"), "all are blocked")
+
+    def assert_each_is_served_once(entry_id):
+        ask("xadd", "s", entry_id, "f", "x")
+        assert [client.read() for client in waiters] == [*pops.values(), [[b"s", [[entry_id, [b"f", b"x"]]]]]]
+        assert (ask("exists", "a", "b", "z"), ask("lpop", "moved", 2)) == (0, [b"x"])
+
+    with gateway_in_thread(f"tcp://127.0.0.1:{port}") as gateway, ExitStack() as clients:
+        ask, *waiters = [clients.enter_context(RawClient(gateway.port)) for _ in range(5)]
+        find_cluster = partial(eventually, lambda: ask("exists", "missing") == 0, "the gateway has found the cluster")
+        with start():
+            find_cluster()
+            block()
+        with start():
+            find_cluster()
+            ask.pipeline(pushes)
+            assert_each_is_served_once(b"1-1")
+            ask.pipeline(pushes)
+            shutil.copytree(tmp_path / "data", tmp_path / "backup")
+            assert ask("del", "a", "b", "z") == 3
+            ask("xadd", "s", "2-1", "f", "undone")
+            block()
+        with with_option(tmp_path, start):
+            find_cluster()
+            assert_each_is_served_once(b"3-1")
