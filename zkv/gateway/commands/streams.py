@@ -287,7 +287,7 @@ class _Read:
         while not session.peer.ended.done():
             if (outcome := await session.database.execute(self.plan())) is NULL_ARRAY:
                 self._positions = [self._ends.get(at, position) for at, position in enumerate(self._positions)]
-            elif not is_transient(outcome):
+            elif not is_transient(outcome) or b"$" in self._positions:  # a later read would skip the entries until then
                 return outcome
             reply = reply if reply is NULL_ARRAY else outcome
             waiting = asyncio.create_task(self._wait(session) if outcome is NULL_ARRAY else asyncio.sleep(RETRY_S))

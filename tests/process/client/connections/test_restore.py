@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually, succeed
-from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
+from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
 from zkv import Client, EntriesLost, LocalCluster, LockLost, Unavailable, WatchLost
 from zkv.gateway import limits
 
@@ -224,6 +224,7 @@ def test_blocked_commands_of_a_gateway_outlast_a_restart_and_a_restore(start, po
         with start():
             find_cluster()
             block()
+        assert error_of(ask("xread", "block", 0, "streams", "s", "$")).startswith("TRYAGAIN")
         with start():
             find_cluster()
             ask.pipeline(pushes)
