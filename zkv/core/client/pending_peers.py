@@ -36,7 +36,16 @@ class Denial(str):
 class PendingPeers:
     """The peers that owe a reply, and the results of probing them."""
 
-    __slots__ = ("_probe_ms", "_suspects", "absent", "awaited", "denial", "probe_after_ms", "to_probe")
+    __slots__ = (
+        "_probe_ms",
+        "_suspects",
+        "absent",
+        "awaited",
+        "denial",
+        "probe_after_ms",
+        "probes_per_step",
+        "to_probe",
+    )
 
     def __init__(self) -> None:
         self.awaited: dict[int, float] = {}
@@ -47,6 +56,8 @@ class PendingPeers:
         """Set once a node has denied us twice. One denial may come from another process on a dead node's port."""
         self.probe_after_ms = PROBE_AFTER_MS
         """A runtime whose probes block raises this."""
+        self.probes_per_step: int | None = None
+        """A runtime whose probes block limits this, because deadlines and replies are handled only between steps."""
         self.to_probe: list[int] = []
         """Peers that the runtime must probe now."""
         self._probe_ms: dict[int, float] = {}
@@ -99,11 +110,13 @@ class PendingPeers:
         return replaced and now_ms - self.awaited.get(peer, now_ms) >= REPLACED_MS
 
     def queue_due_probes(self, now_ms: float) -> None:
-        """Add the peers whose probe is due to `to_probe`."""
-        for peer, due_ms in self._probe_ms.items():
-            if due_ms <= now_ms:
-                self.to_probe.append(peer)
-                self._probe_ms[peer] = now_ms + PROBE_INTERVAL_MS
+        """Add the peers whose probe is due to `to_probe`. If they are too many, take the most overdue."""
+        due = [peer for peer, due_ms in self._probe_ms.items() if due_ms <= now_ms]
+        if self.probes_per_step is not None:
+            due = sorted(due, key=self._probe_ms.__getitem__)[: self.probes_per_step]
+        for peer in due:
+            self.to_probe.append(peer)
+            self._probe_ms[peer] = now_ms + PROBE_INTERVAL_MS
 
     def reset(self) -> None:
         """Forget which peers owe a reply, after all calls have failed."""

@@ -119,6 +119,7 @@ class BaseConnection:
             self.core.waits.poll_timeout_ms = UNSUBSCRIBED_POLL_MS
         if is_uwsgi_master():
             self.core.pending_peers.probe_after_ms = BLOCKING_PROBE_AFTER_MS
+            self.core.pending_peers.probes_per_step = 1
         self.users: dict[ConnectionUser, None] = {}
         self.failed = False
         """Whether the connection is known to be unusable, because an exception interrupted a step, its cluster no

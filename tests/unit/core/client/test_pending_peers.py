@@ -62,6 +62,21 @@ def test_runtime_can_postpone_the_first_probe() -> None:
     assert take_probes(harness) == {MANAGER}
 
 
+def test_probes_that_block_take_turns_one_in_each_step() -> None:
+    harness = ClientHarness()
+    harness.core.pending_peers.probes_per_step = 1
+    harness.silent.update((A, B))
+    harness.call(operations.GET, [S, T], timeout_ms=60_000.0)
+    for peer in (MANAGER, A, B):
+        harness.core.disconnected(peer)
+    probed = []
+    for _ in range(6):
+        harness.wait(1000.0)
+        probed.append(take_probes(harness))
+    assert [len(peers) for peers in probed] == [1] * 6
+    assert set().union(*probed[:3]) == set().union(*probed[3:]) == {MANAGER, A, B}
+
+
 def test_call_waits_until_deadline_for_silent_manager() -> None:
     harness = ClientHarness(welcome=False)
     call = harness.call(operations.GET, [S], timeout_ms=1000.0)
