@@ -50,6 +50,16 @@ def _calls_of(plan: Plan) -> Sequence[Call]:
     return (plan,) if type(plan) is Call else plan.calls if type(plan) is Calls else ()
 
 
+def _uses_key_after_pop(calls: Iterable[Call]) -> bool:
+    popped = set()
+    for call in calls:
+        if call.undo is not None:
+            popped.add(call.key)
+        elif call.key in popped:
+            return True
+    return False
+
+
 def keys_of(plan: Plan) -> Sequence[Name]:
     """Return the keys that a plan declares."""
     return plan.keys if type(plan) is Steps else [call.key for call in _calls_of(plan)]
@@ -133,11 +143,11 @@ class Database:
         keys = {*versions, *(key for plan in plans for key in keys_of(plan))}
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
-        if not any(type(plan) is Steps for plan in plans):
-            calls = [call for plan in plans for call in _calls_of(plan)]
-            if (replies := await self._try_batch(calls, versions, is_pipeline=False)) is not None:
-                rest = iter(replies)
-                return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
+        calls = [call for plan in plans for call in _calls_of(plan)]
+        is_batch = not any(type(plan) is Steps for plan in plans) and not _uses_key_after_pop(calls)
+        if is_batch and (replies := await self._try_batch(calls, versions, is_pipeline=False)) is not None:
+            rest = iter(replies)
+            return [_combined(plan, list(islice(rest, len(_calls_of(plan))))) for plan in plans]
 
         async def run(tx: AsyncTransaction) -> list[Reply]:
             on_run()
@@ -222,13 +232,10 @@ class Database:
 
     async def _put_back_unsent(self, calls: Sequence[Call], results: Sequence[Any], *, is_pipeline: bool) -> None:
         """Undo the pops whose replies are dropped. An EXEC stays applied as a whole, so only its failed pops are."""
-        rewritten: set[Name] = set()  # an item that went back there could undo a later write, such as a DEL
         for call, result in zip(reversed(calls), reversed(results), strict=True):
-            if call.undo is None and call.writes:
-                rewritten.add(call.key)
             if call.undo is None or not result or isinstance(result, ZkvError):
                 continue
-            if (is_pipeline and call.key not in rewritten) or type(_converted(call, result)) is CommandError:
+            if is_pipeline or type(_converted(call, result)) is CommandError:
                 try:
                     await call.undo(self.client, result)
                 except ZkvError as error:

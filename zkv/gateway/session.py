@@ -181,14 +181,22 @@ class Session:
     def _gather_run(self, first: Call) -> tuple[list[Call], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
         run, by_key = [first], self.host.orders_by_key
-        closed = set() if is_final(first) else {first.key}
+        plan: Plan = first
+        closed: set[Name] = set()
+        popped: set[Name] = set()
         while len(run) < limits.RUN_COMMANDS:
-            plan = self._next_plan()
-            if type(plan) is not Call or (plan.key in closed if by_key else plan.writes != first.writes):
-                return run, plan
-            run.append(plan)
+            if plan.undo is not None:
+                popped.add(plan.key)
             if by_key and not is_final(plan):
                 closed.add(plan.key)
+            plan = self._next_plan()
+            if (
+                type(plan) is not Call
+                or (plan.key in closed if by_key else plan.writes != first.writes)
+                or (plan.undo is None and plan.key in popped)
+            ):
+                return run, plan
+            run.append(plan)
         return run, _NOTHING
 
     async def _execute_together(self, run: list[Call]) -> list[Reply] | None:

@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.gateway import OK, Typed, error_of
 from zkv.codecs import PickleCodec
+from zkv.gateway import limits
 
 pytestmark = pytest.mark.process
 
@@ -36,6 +37,23 @@ def test_item_that_redis_cannot_show_stays_in_its_list(ask, cluster, namespace, 
             assert error_of(ask(*request)).startswith("WRONGTYPE")
             assert error_of(ask.pipeline([["multi"], request, ["exec"]])[-1][0]).startswith("WRONGTYPE")
             assert list(kv.deque("a")) == [value, 7]
+
+
+@pytest.mark.parametrize("mode", ["exec", "pipeline", "by key"])
+def test_command_after_a_refused_pop_finds_the_item_in_its_place(gateway, ask, kv, monkeypatch, mode):
+    monkeypatch.setattr(limits, "TURN_S", 600.0)
+    gateway.orders_by_key = mode == "by key"
+    for later, reply, left in (
+        ("del a", 1, []),
+        ("ltrim a 1 -1", OK, ["b"]),
+        ("lpush a new", 3, ["new", {}, "b"]),
+        ("llen a", 2, [{}, "b"]),
+    ):
+        kv.delete("a"), kv.deque("a").extend([{}, "b"])
+        requests = [["lpop", "a"], ["set", "other", 1], later.split()]
+        replies = ask.pipeline([["multi"], *requests, ["exec"]])[-1] if mode == "exec" else ask.pipeline(requests)
+        assert error_of(replies[0]).startswith("WRONGTYPE")
+        assert (replies[2], list(kv.deque("a"))) == (reply, left), later
 
 
 def test_python_and_redis_clients_share_entries(ask, kv):
