@@ -14,8 +14,13 @@ from zkv.cli.common import options
 PAGES = Path(__file__).parents[2] / "docs/reference"
 
 
+def api_page():
+    """Return the page as it is stored. Generating it takes seconds, and one test checks that it is current."""
+    return (PAGES / "api.md").read_text(encoding="utf-8")
+
+
 def section_of(heading):
-    return reference.to_markdown().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return api_page().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
 @pytest.mark.parametrize(
@@ -34,7 +39,7 @@ def test_table_of_gateway_commands_is_current():
 
 def test_every_exported_name_is_described():
     """A name has a heading, is in the tree of errors, or is the asyncio counterpart of a class that has a heading."""
-    page = reference.to_markdown()
+    page = api_page()
     described = re.findall(r"(?m)^(?:#{2,3} |.*── )(\w+)", page)
     described += [f"Async{name}" for name in described if f"`Async{name}`" in page]
     assert set(zkv.__all__) - set(described) == {"__version__"}
@@ -53,12 +58,12 @@ def test_every_method_of_a_transaction_queue_is_named():
 
 
 def test_every_link_within_the_page_has_a_target():
-    page = reference.to_markdown()
+    page = api_page()
     assert set(re.findall(r"\]\(#([\w-]+)\)", page)) <= set(re.findall(r"(?m)^## (\w+)$", page.lower()))
 
 
 def test_signatures_show_what_calls_return():
-    page = reference.to_markdown()
+    page = api_page()
     assert "`locate(key, *, timeout_s=None) -> str`" in page
     assert "`exists(key) -> bool`" in page
     assert re.search(r"`put\(.*\) -> PutResult \| None`", page)
