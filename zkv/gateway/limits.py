@@ -8,6 +8,8 @@ from zkv.core.limits import KIB, MIB
 
 DEADLINE_S: Final = 3.0
 """The time for one command. It must be shorter than the timeouts of clients: redis-py resends a command after 5 s."""
+PUBLISH_CHECK_S: Final = 0.5
+"""What an EXEC may spend before that on checking the right to publish outside database 0."""
 DATABASES: Final = 16
 CONNECTIONS: Final = 10_000
 RESERVED_DESCRIPTORS: Final = 4096

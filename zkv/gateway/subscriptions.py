@@ -63,9 +63,14 @@ class PostponedMessages:
     def __init__(self) -> None:
         self._entries: list[list[bool | bytes]] = []
         self._bytes = 0
+        self.are_allowed = False
+        """Whether `check_right` has succeeded since `clear`. A right can be revoked, so this is not kept for longer."""
 
-    def __len__(self) -> int:
-        return len(self._entries)
+    async def check_right(self, account: Account, timeout_s: float | None = None) -> None:
+        """Raise AccessDenied unless the account may publish. After the commit, a refusal would come too late."""
+        if not self.are_allowed and account.secret is not None:
+            await account.database().client.delete((*MESSAGES, "no such key"), timeout_s=timeout_s)
+        self.are_allowed = True
 
     def add(self, kind: Kind, channel: bytes, message: bytes) -> None:
         """Add a message. Raises TooLarge only for a script, because an EXEC has met these limits before it runs."""
@@ -78,7 +83,7 @@ class PostponedMessages:
 
     def clear(self) -> None:
         """Drop the messages."""
-        self._entries, self._bytes = [], 0
+        self._entries, self._bytes, self.are_allowed = [], 0, False
 
     async def publish(self, account: Account) -> None:
         """Send the messages in order, in as few requests as possible. A failure is only logged."""

@@ -11,6 +11,7 @@ from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.errors import SettingError
 from zkv.gateway import limits
+from zkv.gateway.database import Database
 from zkv.gateway.server import Gateway, tls_context
 from zkv.runtime.transport.secret import Secret, one_line_of
 
@@ -59,6 +60,13 @@ def test_publish_outside_database_0_is_refused_after_the_right_is_revoked(cluste
     direct = [["select", 0], ["publish", "news", "x"], ["select", 1]]
     eventually(lambda: ask.pipeline(direct)[1] != 0, "the node refuses PUBLISH")
     assert error_of(ask.pipeline(requests)[-1][0]).startswith("NOPERM")
+
+
+def test_exec_that_publishes_outside_database_0_stays_a_batch(cluster, ask, monkeypatch):
+    monkeypatch.setattr(limits, "PUBLISH_CHECK_S", 20.0)
+    monkeypatch.setattr(Database, "transact", lambda *_: 1 / 0)
+    assert ask.pipeline([["auth", Path(cluster.secret).read_text()], ["select", 1]]) == [OK] * 2
+    assert ask.pipeline([["multi"], ["sadd", "a", 1], ["publish", "news", "x"], ["exec"]])[-1] == [1, 0]
 
 
 def test_wrong_passwords_end_the_connection(ask):

@@ -55,18 +55,17 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
         return count(None)
 
     async def check_and_postpone(_: object) -> Reply:
-        if not session.postponed:  # once in each transaction, because the right can be revoked
-            try:
-                await database.client.delete((*MESSAGES, "no such key"))
-            except AccessDenied as error:
-                raise reply_to(error) from None
+        try:
+            await session.postponed.check_right(account)
+        except AccessDenied as error:
+            raise reply_to(error) from None
         return postpone(None)
 
     call = Call(cast("Any", MESSAGES), add, count, is_direct=True)
     if not session.database_number:
         return call
-    # A transaction stays within one namespace, so the message follows its commit, when a refusal would come too late.
-    inside = Calls([], postpone) if account.secret is None else Steps((), check_and_postpone)
+    # A transaction stays within one namespace, so the message follows its commit.
+    inside = Calls([], postpone) if session.postponed.are_allowed else Steps((), check_and_postpone)
     return Action(lambda: database.execute(call), inside)
 
 

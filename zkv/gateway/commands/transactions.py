@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from zkv.core.limits import MIB, TRANSACTION_BYTES, TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TooLarge, ZkvError
+from zkv.gateway import limits
 from zkv.gateway.budget import ReplyBudget
 from zkv.gateway.data import Name, all_stored
 from zkv.gateway.failures import reply_to_exec
@@ -63,17 +65,21 @@ async def _execute(session: Session, queued: Queued) -> Reply:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     if any(number != session.database_number for number, _ in watched):
         raise CommandError("EXECABORT Transaction discarded because it watches keys of another database.")
+    writes = [(kind.group, request) for kind, request in queued.requests if "write" in kind.flags]
+    changes = [request for group, request in writes if group in _COLLECTION_GROUPS]
+    messages = [request for group, request in writes if group == "pubsub"]
+    if not session.database_number:  # in any other, messages follow the commit
+        changes += messages
+    elif messages:
+        assert session.account is not None
+        with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
+            await session.postponed.check_right(session.account, limits.PUBLISH_CHECK_S)
     budget = ReplyBudget()  # some plans are already replies
     plans = [budget.charge(queued_command.plan(session, request)) for queued_command, request in queued.requests]
     plans = [plan.inside or plan if type(plan) is Action else plan for plan in plans]
     versions = {key: version for (_, key), version in watched.items() if version is not None}
     if len(versions) < len(watched):  # a client that has pipelined its WATCH has not seen the error
         return NULL_ARRAY
-    writes = [(kind.group, request) for kind, request in queued.requests if "write" in kind.flags]
-    changes = [request for group, request in writes if group in _COLLECTION_GROUPS]
-    messages = [request for group, request in writes if group == "pubsub"]
-    if not session.database_number:  # in any other, messages follow the commit
-        changes += messages
 
     def on_run() -> None:
         session.postponed.clear()
