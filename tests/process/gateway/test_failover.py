@@ -1,4 +1,4 @@
-"""A failover is invisible to subscribers, scans and scripts. Other files cover plain writes and blocked commands."""
+"""A failover is invisible to subscribers, scans, scripts and EXEC. Other files cover plain writes and waits."""
 
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -103,3 +103,10 @@ def test_each_script_takes_effect_and_publishes_once(cluster, gateway, ask, othe
         assert results == [[number] * len(KEYS) for number in numbers]
         assert messages_until_unsubscribe(subscriber) == [b"%d" % number for number in numbers]
     assert ask("mget", *KEYS) == [b"%d" % len(results)] * len(KEYS)
+
+
+def test_each_exec_that_pops_and_then_uses_the_key_takes_effect_once(cluster, ask, kv):
+    ask("rpush", "counter", 0)
+    for number in rounds_during_failover(cluster, kv.locate("counter")):
+        requests = [["multi"], ["lpop", "counter"], ["rpush", "counter", number], ["incr", "rounds"], ["exec"]]
+        assert ask.pipeline(requests)[-1] == [b"%d" % (number - 1), 1, number]

@@ -214,8 +214,11 @@ def test_full_node_refuses_exec_as_a_whole_and_still_deletes(steady_cluster, mon
     cluster = steady_cluster(1, 1, shards=4, memory_limit="1MiB")
     with gateway_in_thread(cluster.manager) as gateway, RawClient(gateway.port) as ask:
         value = "x" * 50_000
+        ask("rpush", "backlog", *range(2500))
         stored = next(number for number in range(100) if error_of(ask("set", number, value)).startswith("OOM"))
         for write in (IN_BATCH, IN_TRANSACTION):
             assert error_of(execute(ask, write, ["set", "large", value])).startswith("OOM")
         assert ask("exists", "out", "large") == 0
+        assert error_of(execute(ask, ["lpop", "backlog"], ["rpush", "backlog", value * 2])).startswith("OOM")
+        assert execute(ask, ["lpop", "backlog"], ["llen", "backlog"]) == [b"0", 2499]
         assert ask("del", *range(stored)) == stored
