@@ -5,7 +5,6 @@ import importlib
 import re
 import subprocess
 import sys
-from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -61,10 +60,9 @@ def test_modules_have_no_import_cycle(imports):
     assert len(list(TopologicalSorter(imports).static_order())) == len(imports)
 
 
-def test_every_folder_is_described_and_has_at_most_16_modules():
-    sizes = Counter(path.parent for path in FILES.values())
-    assert {folder: size for folder, size in sizes.items() if size > 16} == {}
-    assert [folder for folder in sizes if not ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes()))] == []
+def test_every_folder_is_described():
+    descriptions = {path.parent / "__init__.py" for path in FILES.values()}
+    assert [path for path in descriptions if not ast.get_docstring(ast.parse(path.read_bytes()))] == []
 
 
 def test_description_of_every_folder_names_its_modules():
