@@ -12,8 +12,8 @@ To make a release:
    of Python, or for those in `PYTHONS`.
 4. Upload `dist/*` with twine, and tag the commit. Before the first upload, check that the name is free on PyPI, set
    `project_urls` in `setup.cfg`, and change the README's install command.
-5. Run `python -m tests.compat.write_fixtures COMMIT`, add the commit to `RELEASES` in `tests/compat/releases.py`, and
-   commit both.
+5. Run `python -m tests.compat.write_fixtures COMMIT`, add the commit to `RELEASES` and `UPGRADABLE` in
+   `tests/compat/releases.py`, and commit both.
 """
 
 from __future__ import annotations

@@ -32,6 +32,10 @@ with LocalCluster(nodes=1, replicas=1, shards=4, suspect_ms=10_000, dead_ms=20_0
 
 def check_named_jobs(jobs, version):
     """`put` with an id needs only collections. A refused call must not make the queue fall back to the old format."""
+    if version not in ("0.1.0", "0.2.0"):
+        assert (jobs.add(1, id="a"), jobs.add(2, id="a"), jobs.get("a").value) == (True, False, 1)
+        assert jobs.cancel("a")
+        return
     for call in (lambda: jobs.add(1, id="a"), lambda: jobs.get("a"), lambda: jobs.cancel("a")):
         with pytest.raises(Unsupported):
             call()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 
-from tests.compat import contents, wal_contents
+from tests.compat import contents, gateway_data, wal_contents
 from tests.compat.releases import RELEASES
 from tests.compat.support import FIXTURES, WAIT_S, cli, copy_of, read_json, versions_with
 from tests.process.support import cluster_of_module, eventually, run, succeed
@@ -197,6 +197,12 @@ def check_everything(kv, facts, *, is_copy=False, **options):
         check_collections(kv)
         with Client(kv.manager, WAIT_S, namespace=contents.NAMESPACE, **options) as shop:
             check_namespace(shop)
+    if "gateway" in facts:
+        with (
+            gateway_data.connected(kv.manager, **options) as ask,
+            Client(kv.manager, WAIT_S, namespace="redis", **options) as database_0,
+        ):
+            gateway_data.check(ask, database_0, facts)
 
 
 @contextmanager
@@ -226,8 +232,10 @@ def test_fixtures_exist_for_every_release():
     assert set(versions_with("dump.zkv")) == set(versions_with("interface.json")) >= set(RELEASES)
     assert "6c4b3b7" in versions_with("manager/manager.sqlite")
     for name in ("run/data/secret", "etcd.json", "places.json"):
-        assert {"af4916d", "e55a988b"} <= set(versions_with(name))
-    assert "e55a988b" in versions_with("export.jsonl")
+        assert set(RELEASES[1:]) <= set(versions_with(name))
+    assert set(RELEASES[2:]) <= set(versions_with("export.jsonl"))
+    assert set(RELEASES[3:]) <= set(versions_with("users/run"))
+    assert all({"sets", "streams", "gateway"} <= set(read_json(name, "facts.json")) for name in RELEASES[3:])
 
 
 def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
@@ -238,9 +246,9 @@ def test_fixtures_of_release_0_2_have_the_formats_that_it_added():
     assert wal_contents.open_transactions(run_dir) == wal_contents.OPEN_TRANSACTIONS
 
 
-def test_fixture_with_sets_has_dump_format_3(monkeypatch):
+def test_fixture_of_release_0_3_has_dump_format_3(monkeypatch):
     monkeypatch.setattr("zkv.dump.format.FORMAT", 2)
-    with (FIXTURES / "sets" / "dump.zkv").open("rb") as file, pytest.raises(BadDump, match="has format 3"):
+    with (FIXTURES / "9dc49daa" / "dump.zkv").open("rb") as file, pytest.raises(BadDump, match="has format 3"):
         list(Reader(file))
 
 

@@ -69,7 +69,7 @@ def test_users_need_upgraded_nodes_and_then_serve_old_clients_but_refuse_old_nod
 
 
 def test_old_manager_refuses_a_state_with_users_and_keeps_it(tmp_path):
-    directory = copy_of("users", "users/run/data/manager", tmp_path)
+    directory = copy_of("9dc49daa", "users/run/data/manager", tmp_path)
     before = files_in(directory)
     with running(source_of(RELEASE)):
         assert "users" in cli("manager", "--state-dir", directory, ANY_PORT, status=2).stderr

@@ -4,8 +4,7 @@
     python -m tests.compat.write_fixtures --working-tree NAME  the working tree
 
 The script runs itself again with that version first on the module path, so that version writes every file. It refuses
-to replace existing fixtures; with --interface it rewrites only the interface snapshot, and with --users it writes only
-the fixtures of users.
+to replace existing fixtures; with --interface it rewrites only the interface snapshot.
 """
 
 import argparse
@@ -17,6 +16,7 @@ import sys
 import tempfile
 import time
 from base64 import b64decode
+from importlib.util import find_spec
 from pathlib import Path
 
 from tests.compat import contents, interface, write_data_types
@@ -104,6 +104,11 @@ def write_cluster(target, scratch):
                 facts["retries"] = write_data_types.store_retries(kv)
                 with cluster.client(namespace=contents.NAMESPACE) as shop:
                     write_data_types.store_namespace(shop)
+            if find_spec("zkv.gateway"):
+                from tests.compat import gateway_data
+
+                with gateway_data.connected(cluster.manager, cluster.secret) as ask:
+                    facts["gateway"] = gateway_data.store(ask)
             facts["version"] = kv.entry("overwritten").version
             kv.put("expired", "soon", ttl_s=2)
         cli("admin", "dump", target / "dump.zkv", "--manager", cluster.manager)
@@ -198,12 +203,11 @@ def check_anonymous(target, scratch):
             assert os.fsencode(name) not in path.read_bytes(), f"{path.relative_to(target)} contains {name}"
 
 
-def write_all(target, *, only_users):
+def write_all(target):
     from zkv import LocalCluster
 
     with tempfile.TemporaryDirectory() as scratch:
-        if not only_users:
-            write_cluster(target, Path(scratch))
+        write_cluster(target, Path(scratch))
         if hasattr(LocalCluster, "add_user"):
             write_users(target / "users", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
@@ -219,11 +223,10 @@ def main():
     parser.add_argument("name", metavar="COMMIT|NAME")
     parser.add_argument("--working-tree", action="store_true", help="use the working tree instead of a commit")
     parser.add_argument("--interface", action="store_true", help="rewrite only the interface snapshot")
-    parser.add_argument("--users", action="store_true", help="write only the fixtures of users")
     parser.add_argument("--into", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.into:
-        write_all(arguments.into, only_users=arguments.users)
+        write_all(arguments.into)
         return
     target = FIXTURES / arguments.name
     if target.exists() != arguments.interface:
@@ -237,12 +240,10 @@ def main():
         written.mkdir()
         if not arguments.interface:
             command = [sys.executable, "-P", "-m", __spec__.name, arguments.name, "--into", written]
-            command += ["--users"] if arguments.users else []
             # Nodes record the name of their host, and prefer this variable to the real name.
             environment = interface.environment_for(source, scratch) | {"SLURMD_NODENAME": "host1"}
             subprocess.run(command, env=environment, check=True)
-        if not arguments.users:
-            write_json(written / "interface.json", interface.snapshot(source))
+        write_json(written / "interface.json", interface.snapshot(source))
         shutil.copytree(written, target, dirs_exist_ok=True)
 
 

@@ -1,4 +1,4 @@
-"""The structure of the package: imports point one way, folders stay small, and runtimes do not reach into cores."""
+"""The structure of the package: imports point one way, folders are described, and runtimes do not reach into cores."""
 
 import ast
 import importlib
