@@ -1,20 +1,27 @@
 """Check that the current code is no worse than an earlier commit, in the cases that a change does not aim at.
 
 Both versions run at the same time and take turns. Each figure is a median, and a ratio above 1 favours the current
-code. The cases are single calls and batches, single calls to a cluster with a secret, the earlier client on the current
-cluster, the CPU time of an idle cluster, and the time of a put whose primary has just been killed. Nothing is recorded.
+code. The ratio is followed by its 95 % confidence interval, if there are enough rounds. The cases are the uncontended
+calls of both clients, batches, single calls to a cluster with a secret, the earlier client on the current cluster, the
+CPU time of an idle cluster, and the time of a put whose primary has just been killed. Nothing is recorded.
+
+Two clusters of the same version can differ by a few per cent, so the uncontended calls use several pairs of clusters.
+Calls that the earlier commit lacks are left out.
 
 \b
     python experiments/speed/release.py af4916d
+    python experiments/speed/release.py 9dc49daa --faults 0
 """
 
 from __future__ import annotations
 
 import os
+import random
 import statistics
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -23,6 +30,10 @@ import click
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 WORKER: Final = Path(__file__).with_name("release_worker.py")
+RESAMPLES: Final = 1000
+
+Costs = list[tuple[float, float]]
+"""The earlier and the current version's cost in each round."""
 
 
 class Worker:
@@ -50,21 +61,53 @@ class Worker:
         raise click.ClickException("a worker has exited: see its error above")
 
 
-def compare(case: str, command: str, earlier: Worker, current: Worker, rounds: int) -> None:
-    """Print the median costs of a command, in alternating order, and their ratio."""
-    costs: dict[Worker, list[float]] = {earlier: [], current: []}
+def in_turn(command: str, earlier: Worker, current: Worker, rounds: int) -> Costs:
+    """Run a command in both versions, in alternating order."""
+    costs = []
     for number in range(rounds):
-        for worker in (earlier, current)[:: -1 if number % 2 else 1]:
-            costs[worker].append(float(worker.ask(command)))
-    before, now = (statistics.median(found) for found in costs.values())
-    click.echo(f"{case:44}{before:10.3f}{now:10.3f}{before / now:8.2f}")
+        found = {worker: float(worker.ask(command)) for worker in (earlier, current)[:: -1 if number % 2 else 1]}
+        costs.append((found[earlier], found[current]))
+    return costs
+
+
+def medians(costs: Costs) -> tuple[float, float]:
+    before, now = map(statistics.median, zip(*costs, strict=True))
+    return before, now
+
+
+def show(case: str, costs: Costs) -> None:
+    """Print the median costs, their ratio, and the interval of the ratio, which comes from resampling the rounds."""
+    before, now = medians(costs)
+    interval = ""
+    if len(costs) >= 10:
+        resampled = (medians(random.choices(costs, k=len(costs))) for _ in range(RESAMPLES))
+        low, *_, high = statistics.quantiles((first / second for first, second in resampled), n=40)
+        interval = f"  {low:.2f} to {high:.2f}"
+    click.echo(f"{case:44}{before:10.3f}{now:10.3f}{before / now:8.2f}{interval}")
+
+
+def compare(case: str, command: str, earlier: Worker, current: Worker, rounds: int) -> None:
+    show(case, in_turn(command, earlier, current, rounds))
+
+
+def compare_calls(old: Path, rounds: int, clusters: int) -> None:
+    """Compare the uncontended calls, with `rounds` turns on each pair of clusters."""
+    costs: defaultdict[str, Costs] = defaultdict(list)
+    for _ in range(clusters):
+        with ExitStack() as stack:
+            earlier, current = (Worker(stack, home, "3", "open") for home in (old, ROOT))
+            for call in earlier.ask("calls").split(";"):
+                costs[call] += in_turn(call, earlier, current, 1 + rounds)[1:]  # the first round only warms up
+    for call, found in costs.items():
+        show(f"{call}, ms", found)
 
 
 @click.command(help=__doc__)
 @click.argument("commit")
-@click.option("--rounds", type=click.IntRange(min=1), default=15, show_default=True, help="Turns of single calls.")
+@click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="Turns of single calls.")
 @click.option("--faults", type=click.IntRange(min=0), default=7, show_default=True, help="Failovers; 0 for calls only.")
-def main(commit: str, rounds: int, faults: int) -> None:
+@click.option("--clusters", type=click.IntRange(min=1), default=4, show_default=True, help="Pairs of clusters.")
+def main(commit: str, rounds: int, faults: int, clusters: int) -> None:
     archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "zkv"], stdout=subprocess.PIPE, check=False)
     if archive.returncode:
         raise click.BadParameter(f"unknown commit {commit!r}", param_hint="COMMIT")
@@ -72,10 +115,7 @@ def main(commit: str, rounds: int, faults: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
         old = Path(directory)
-        with ExitStack() as stack:
-            earlier, current = (Worker(stack, home, "3", "open") for home in (old, ROOT))
-            for call in ("get", "put", "mget", "mput"):
-                compare(f"{call}, ms", call, earlier, current, rounds)
+        compare_calls(old, rounds, clusters)
         if not faults:
             return
         with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The worker of `release`. It measures whichever version of zkv is on its path, and uses only what all of them provide.
+"""The worker of `release`. It measures whichever version of zkv is on its path, with the calls that this version has.
 
 Its arguments are a number of nodes and "secure" or "open", to start a cluster with three replicas, or else the endpoint
 of a manager. Each input line names a function of `commands`, whose result is printed.
@@ -6,14 +6,16 @@ of a manager. Each input line names a function of `commands`, whose result is pr
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from zkv import Client, LocalCluster
+from zkv import AsyncClient, Client, LocalCluster
 
 KEYS: Final = [f"key{number}" for number in range(200)]
 VALUE: Final = b"x" * 100
@@ -23,6 +25,8 @@ FIELDS: Final = dict.fromkeys(KEYS, VALUE)
 SETTLE_S: Final = 3.0
 """How long a cluster may take to enter idle mode."""
 IDLE_S: Final = 2.0
+TURN_S: Final = 0.03
+"""Turns are short, so that both versions see the same state of the machine."""
 
 
 def call_ms(call: Callable[[str], object], keys: list[str] = KEYS) -> float:
@@ -33,6 +37,71 @@ def call_ms(call: Callable[[str], object], keys: list[str] = KEYS) -> float:
     return 1000 * (time.perf_counter() - began_s) / len(keys)
 
 
+def turn_ms(call: Callable[[str], object]) -> float:
+    """Repeat a call on one key after another for a turn, and return its mean time."""
+    calls, began_s = 0, time.perf_counter()
+    while (passed_s := time.perf_counter() - began_s) < TURN_S:
+        call(KEYS[calls % len(KEYS)])
+        calls += 1
+    return 1000 * passed_s / calls
+
+
+async def async_turn_ms(call: Callable[[str], Awaitable[object]]) -> float:
+    """Like `turn_ms`, for a coroutine function."""
+    calls, began_s = 0, time.perf_counter()
+    while (passed_s := time.perf_counter() - began_s) < TURN_S:
+        await call(KEYS[calls % len(KEYS)])
+        calls += 1
+    return 1000 * passed_s / calls
+
+
+def transfer(tx: Any, source: object, target: object) -> None:
+    tx.put(source, tx.get(source, 0) - 1)
+    tx.put(target, tx.get(target, 0) + 1)
+
+
+async def async_transfer(tx: Any, source: object, target: object) -> None:
+    await tx.put(source, await tx.get(source, 0) - 1)
+    await tx.put(target, await tx.get(target, 0) + 1)
+
+
+def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
+    """Return the calls that a blocking or asyncio client has, as functions of a key."""
+
+    def lock(key: str) -> None:
+        with kv.lock(key):
+            pass
+
+    async def async_lock(key: str) -> None:
+        async with kv.lock(key):
+            pass
+
+    def job(key: str) -> None:
+        kv.queue("jobs").put(key)
+        with kv.queue("jobs").take():
+            pass
+
+    async def async_job(key: str) -> None:
+        await kv.queue("jobs").put(key)
+        async with await kv.queue("jobs").take():
+            pass
+
+    is_async = isinstance(kv, AsyncClient)
+    function = async_transfer if is_async else transfer
+    needs: dict[str, dict[str, Callable[[str], Any]]] = {
+        "get": {"get": kv.get, "put": lambda key: kv.put(key, VALUE)},
+        "update": {"update": lambda key: kv.update(f"total:{key}", lambda total: total + 1, 0)},
+        "lock": {"lock": async_lock if is_async else lock},
+        "queue": {"put, take and done": async_job if is_async else job},
+        "transact": {
+            "transfer in one shard": lambda key: kv.transact(function, (key, 1), (key, 2)),
+            "transfer in two shards": lambda key: kv.transact(function, f"from:{key}", f"to:{key}"),
+            "atomic batch": lambda key: kv.mput({f"left:{key}": VALUE, f"right:{key}": VALUE}, atomic=True),
+        },
+    }
+    return {name: call for method, calls in needs.items() if hasattr(kv, method) for name, call in calls.items()}
+
+
 def cpu_ms(cluster: LocalCluster) -> float:
     """Return the CPU time of all threads of the manager and the nodes."""
     status = cluster.status()
@@ -41,7 +110,9 @@ def cpu_ms(cluster: LocalCluster) -> float:
     return sum(int(file.read_text().split()[0]) for file in files) / 1e6
 
 
-def commands(kv: Client, cluster: Any) -> dict[str, Callable[[], object]]:
+def commands(
+    kv: Client, async_kv: AsyncClient, runner: asyncio.Runner, cluster: Any
+) -> dict[str, Callable[[], object]]:
     """Return the measurements by name. Without a cluster, only the calls work."""
 
     def idle() -> float:
@@ -63,12 +134,17 @@ def commands(kv: Client, cluster: Any) -> dict[str, Callable[[], object]]:
     def put(key: str) -> Any:
         return kv.put(key, VALUE)
 
-    calls = {"get": lambda: call_ms(kv.get), "put": lambda: call_ms(put)}
+    def run_async(call: Callable[[str], Awaitable[object]]) -> float:
+        return runner.run(async_turn_ms(call))
+
+    calls: dict[str, Callable[[], float]] = {name: partial(turn_ms, call) for name, call in single_calls(kv).items()}
+    calls |= {f"{name} with asyncio": partial(run_async, call) for name, call in single_calls(async_kv).items()}
     calls["mget"] = lambda: call_ms(lambda _: kv.mget(list(BATCH)), KEYS[:2])
     calls["mput"] = lambda: call_ms(lambda _: kv.mput(BATCH), KEYS[:2])
+    names = ";".join(calls)
     calls["mput-large"] = lambda: call_ms(lambda _: kv.mput(LARGE_BATCH), KEYS[:1])
     calls["hash"] = lambda: call_ms(lambda key: kv.hash(f"hash:{key}").update(FIELDS), KEYS[:2])
-    return {"manager": lambda: kv.manager, "idle": idle, "failover": failover, **calls}
+    return {"manager": lambda: kv.manager, "calls": lambda: names, "idle": idle, "failover": failover, **calls}
 
 
 def main() -> None:
@@ -79,7 +155,9 @@ def main() -> None:
         kv = stack.enter_context(Client(sys.argv[1]) if cluster is None else cluster.client())
         kv.mput(dict.fromkeys(KEYS, VALUE))
         kv.mput(BATCH)
-        named = commands(kv, cluster)
+        runner, async_kv = stack.enter_context(asyncio.Runner()), AsyncClient(kv.manager)
+        stack.callback(lambda: runner.run(async_kv.close()))
+        named = commands(kv, async_kv, runner, cluster)
         for line in sys.stdin:
             print(named[line.strip()](), flush=True)
 
