@@ -84,7 +84,7 @@ audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.o
 release: $(STAMP) ## Build dist/, and try it in empty environments (PYTHONS="3.11 3.14"; else all that are here)
 	@$(PY) launch/release.py $(PYTHONS)
 
-bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (80 minutes; ONLY=compare)
+bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (90 minutes; ONLY=compare)
 	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/bench.py $(ONLY)
 

@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes about 80 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes about 90 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. An experiment that records nothing keeps its previous results.
 
@@ -33,6 +33,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "deployed": [("speed/deployed.py", 600)],
     "users": [("speed/users.py", 200)],
     "transactions": [("speed/transactions.py", 300)],
+    "contention": [("speed/contention.py", 1500)],
     "waiting": [("speed/waiting.py", 600)],
     "collections": [("speed/collection_costs.py", 600), ("speed/collection_sizes.py", 600)],
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],

@@ -27,6 +27,7 @@ USED: Final = (
     "deployed",
     "users",
     "transactions",
+    "contention",
     "collections",
     "waiting",
     "celery",
@@ -177,6 +178,49 @@ def transactions() -> str:
         f"A range of 20 entries takes {number(us['small'])} µs in a partition of {small:,} keys, and "
         f"{number(us['large'])} µs in one of {large:,}.\nAfter a crash of the large partition's primary, the next "
         f"range returns after {number(ranges['takeover_ms'])} ms."
+    )
+
+
+def contention() -> str:
+    lines = lines_of("contention", part="callers")
+    counts = sorted({count for line in lines for count in line["sides"]["zkv"]}, key=int)
+
+    def cell(figures: Line, alone: Line) -> str:
+        failed = sum(figures["failures"].values())
+        return f"{figures['per_s'] / alone['per_s']:.2f}" + (f" ({failed:,} fail)" if failed else "")
+
+    rows = []
+    for line in lines:
+        series, peer = line["sides"]["zkv"], line["sides"].get("Redis")
+        alone, most = series["1"], series[max(series, key=int)]
+        shares = (cell(series[count], alone) if count in series else "" for count in counts[1:])
+        requests = " / ".join(number(case["requests_per_commit"] or 0) for case in (alone, most))
+        rates = number(peer["1"]["per_s"]) if peer else "", number(alone["per_s"])
+        rows.append([f"{line['workload']}, {line['mode']}", *rates, *shares, requests])
+    head = ["", "Redis, per second", "zkv, per second", *(f"{count} callers" for count in counts[1:]), "requests"]
+    return (
+        "The rates in the table are those of one caller. The next columns give zkv's rate with more callers as a share "
+        "of that,\nand the last one the requests for each commit, with one caller and with the most.\n\n"
+        f"{table(head, rows)}"
+    )
+
+
+def overload() -> str:
+    lines = lines_of("contention", part="overload")
+    rows = [
+        [
+            f"{line['workload']}, {line['mode']}",
+            *(number(line[case]["per_s"]) for case in ("normal", "overloaded")),
+            f"{sum(line['overloaded']['failures'].values()):,}",
+            f"{line['overloaded']['unknown']:,}",
+        ]
+        for line in lines
+    ]
+    (normal, many), timeout_s = lines[-1]["callers"], lines[-1]["timeout_s"]
+    head = ["", "normal, per second", "overloaded, per second", "failed calls", "with `outcome_unknown`"]
+    return (
+        f"Under overload, {many} callers have a timeout of {timeout_s:g} s, and call again as soon as a call fails. "
+        f"The normal load is\n{normal} callers with the default timeout.\n\n{table(head, rows)}"
     )
 
 
@@ -460,6 +504,8 @@ def page() -> str:
         deployed,
         users,
         transactions,
+        contention,
+        overload,
         collections,
         waiting,
         celery,

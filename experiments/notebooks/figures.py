@@ -388,6 +388,53 @@ def throughput(drawn: Figure, line: Line) -> None:
     axes.set_title(f"Operations per second on {line['nodes']} nodes (batches, half puts and half gets)", fontsize=11)
 
 
+# --- contention -----------------------------------------------------------------------------------------------------
+
+
+def series_of(line: Line) -> Hashable:
+    """Return the workload and the kind of callers of a measurement of contention."""
+    return line["workload"], line["mode"]
+
+
+def by_callers(drawn: Figure, lines: list[Line], field: str, title: str) -> None:
+    """Draw one panel for each workload, with a solid line for zkv and a dotted one for Redis in each mode."""
+    colours = {"tasks": BLUE, "threads": ORANGE, "processes": GREEN, "gateway": RED}
+    workloads = list(dict.fromkeys(line["workload"] for line in lines))
+    grid = drawn.subplots(math.ceil(len(workloads) / 3), 3, sharex=True, sharey=True, squeeze=False)
+    panels = dict(zip(workloads, grid.flat, strict=False))
+    legend = {}
+    for line in lines:
+        axes = panels[line["workload"]]
+        axes.set(xscale="log", yscale="log", title=line["workload"])
+        for side, series in line["sides"].items():
+            mode = "tasks" if (side, line["mode"]) == ("Redis", "gateway") else line["mode"]
+            values = [figures[field] for figures in series.values()]
+            style = "-" if side == "zkv" else ":"
+            (legend[f"{side}, {mode}"],) = axes.plot(
+                list(map(int, series)), values, style, marker=".", color=colours[mode]
+            )
+    counts = sorted({int(count) for line in lines for count in line["sides"]["zkv"]})
+    for axes in grid.flat:
+        axes.set_xticks(counts, list(map(str, counts)))
+        axes.yaxis.set_major_formatter("{x:,g}")
+        axes.minorticks_off()
+    for axes in grid[-1]:
+        axes.set_xlabel("callers")
+    labels = sorted(legend, reverse=True)
+    drawn.legend([legend[label] for label in labels], labels, loc="outside right center")
+    drawn.suptitle(title, fontsize=10)
+
+
+@figure("contention", each=series_of, part="callers", size=(9.6, 7.2))
+def contention_rate(drawn: Figure, line: Line) -> None:
+    by_callers(drawn, line["lines"], "per_s", "Commits per second of callers that share a key")
+
+
+@figure("contention", each=series_of, part="callers", size=(9.6, 7.2))
+def contention_p99(drawn: Figure, line: Line) -> None:
+    by_callers(drawn, line["lines"], "p99_ms", "p99 latency of callers that share a key, ms")
+
+
 # --- stress ---------------------------------------------------------------------------------------------------------
 
 

@@ -1,0 +1,182 @@
+"""Measure callers that share a key, on three nodes with three replicas, in turn with Redis with WAIT 2.
+
+\b
+workload     one call                                            in Redis commands
+counter      a transaction writes its own key and a counter      MULTI
+batch        the same as an atomic batch                         MULTI
+pipeline     a plain pipeline increments three keys, one shared  (only through the gateway)
+order        a transaction stores an order, a job and an event   MULTI with RPUSH and XADD
+worker       take a job, and complete it in a transaction        LMOVE, then MULTI with LREM
+leaderboard  a transaction writes its own key and a sorted set   MULTI with ZINCRBY
+transfers    a transaction reads and writes two of 7 accounts    a Lua script
+update       `update` of one key                                 WATCH, GET and MULTI
+lock         read and write one key under a lock                 redis-py's lock
+
+The callers are tasks or threads that share a client with default settings, separate processes, or tasks with one
+connection each to the gateway. In a turn, all callers start together on new keys, start calls for --seconds, and
+complete their last call. The rate counts the commits until half of the callers have finished, and the latencies count
+all calls, including failed ones. With the most callers, the default turn is little more than a burst; a longer one
+shows the steady state. After each turn, the stored totals are checked. A rate is the median of the rounds, but a setup
+whose turns have taken twice their planned total gets no further round. Requests are counted by the nodes.
+
+The part `overload` gives 512 callers a timeout in which only some of them can commit, in turn with 32 callers that have
+the default timeout.
+
+The exit status is 1 if a total is wrong or a target is missed. Up to 128 callers, no call may fail, and the rate must
+be at least half of one caller's. With 32 threads on a queue, no call may take over a second. With more callers, the
+rate must be at least 0.7 of that with 128. Under overload, it must be 0.7 of the normal rate, and no outcome may be
+unknown. WATCH and redis-py's lock retry in the client, so they are not judged where Redis misses a target too.
+
+The whole run takes about ten minutes. A partial run replaces only the results of its workloads and modes.
+
+\b
+    python experiments/speed/contention.py
+    python experiments/speed/contention.py --part callers --workload order --mode tasks --callers 128 --no-record
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared import redis_servers
+from experiments.shared.record import experiment, record
+from experiments.speed.contended import redis_workloads, targets
+from experiments.speed.contended.testbed import Outcome, Setup, Testbed, summary
+
+PARTS: Final = ("callers", "overload")
+MODES: Final = ("tasks", "threads", "processes", "gateway")
+WORKLOADS: Final = tuple(redis_workloads.WORKLOADS)
+CALLERS: Final = (1, 8, 32, 128, 512)
+MOST_PROCESSES: Final = 32
+OVERLOADED_WORKLOADS: Final = ("batch", "order", "transfers")
+NORMAL_CALLERS: Final = 32
+OVERLOAD_CALLERS: Final = 512
+OVERLOAD_TIMEOUTS: Final = 4
+"""The length of a turn under overload, in timeouts."""
+
+Figures = dict[str, Any]
+
+
+def in_turn(bed: Testbed, workload: str, setups: Iterable[Setup], seconds: float, rounds: int) -> dict[Setup, Figures]:
+    """Measure the setups in alternating order, and return the summary of each."""
+    outcomes: dict[Setup, list[Outcome]] = {setup: [] for setup in setups}
+    for number in range(rounds):
+        for setup, found in list(outcomes.items())[:: -1 if number % 2 else 1]:
+            if sum(outcome.seconds for outcome in found) < 2 * rounds * seconds:
+                found.append(bed.measure(workload, setup, seconds))
+    return {setup: summary(found) for setup, found in outcomes.items()}
+
+
+def show(label: str, figures: Figures, reference: Figures) -> None:
+    """Print the figures of a setup, with its rate as a share of the reference's."""
+    share = figures["per_s"] / reference["per_s"] if reference["per_s"] else float("nan")
+    requests = f", {figures['requests_per_commit']} requests each" if figures["requests_per_commit"] else ""
+    failures = f", failed: {figures['failures']}, {figures['unknown']} unknown" if figures["failures"] else ""
+    click.echo(
+        f"{label:32}{figures['per_s']:7,.0f}/s ({share:.2f}), p99 {figures['p99_ms']:,.1f} ms, "
+        f"longest {figures['longest_ms']:,.0f} ms{requests}{failures}"
+    )
+
+
+def is_measured(workload: str, mode: str) -> bool:
+    """Through the gateway, a batch is the same as the counter. zkv's own plain pipelines are not transactions."""
+    return workload != ("batch" if mode == "gateway" else "pipeline")
+
+
+def setups_of(bed: Testbed, mode: str, callers: Sequence[int]) -> dict[str, dict[int, Setup]]:
+    """Return the setups of each side. Redis's tasks are the reference for both zkv's tasks and the gateway."""
+    ours, callers_are = (bed.gateway, "tasks") if mode == "gateway" else (bed.zkv, mode)
+    counts = [count for count in callers if mode != "processes" or count <= MOST_PROCESSES]
+    stores = {"zkv": ours, "Redis": bed.redis}
+    return {side: {n: Setup(store, callers_are, n) for n in counts} for side, store in stores.items() if store}
+
+
+def by_callers(
+    bed: Testbed, workload: str, modes: Sequence[str], callers: Sequence[int], seconds: float, rounds: int
+) -> list[str]:
+    """Measure and record one workload. Return the targets that it misses."""
+    plans = {mode: setups_of(bed, mode, callers) for mode in modes if is_measured(workload, mode)}
+    setups = [setup for plan in plans.values() for series in plan.values() for setup in series.values()]
+    found = in_turn(bed, workload, sorted(setups, key=lambda setup: setup.callers), seconds, rounds)
+    missed = []
+    for mode, plan in plans.items():
+        sides = {side: {count: found[setup] for count, setup in series.items()} for side, series in plan.items()}
+        for side, series in sides.items():
+            for count, figures in series.items():
+                show(f"{workload}, {mode}, {side}, {count}", figures, series[1])
+        missed += [f"{workload}, {mode}, {text}" for text in targets.missed_by_callers(workload, mode, sides)]
+        peers = redis_servers.versions() if bed.redis else {}
+        save("callers", workload, mode, seconds=seconds, sides=sides, peers=peers)
+    return missed
+
+
+def overload(bed: Testbed, workload: str, mode: str, timeout_s: float, rounds: int) -> list[str]:
+    """Measure and record one workload under overload. Return the targets that it misses."""
+    setups = Setup(bed.zkv, mode, NORMAL_CALLERS), Setup(bed.zkv._replace(timeout_s=timeout_s), mode, OVERLOAD_CALLERS)
+    normal, overloaded = in_turn(bed, workload, setups, OVERLOAD_TIMEOUTS * timeout_s, rounds).values()
+    show(f"{workload}, {mode}, normal", normal, normal)
+    show(f"{workload}, {mode}, overloaded", overloaded, normal)
+    callers = [NORMAL_CALLERS, OVERLOAD_CALLERS]
+    save("overload", workload, mode, timeout_s=timeout_s, callers=callers, normal=normal, overloaded=overloaded)
+    return [f"{workload}, {mode}, overloaded: {text}" for text in targets.missed_under_overload(normal, overloaded)]
+
+
+def save(part: str, workload: str, mode: str, **figures: Any) -> None:
+    record("contention", key=("part", "workload", "mode"), part=part, workload=workload, mode=mode, **figures)
+
+
+def selection(name: str, choices: Sequence[str]) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return an option that may be repeated."""
+    return click.option(f"--{name}", f"{name}s", type=click.Choice(choices), multiple=True, help="May be repeated.")
+
+
+POSITIVE: Final = click.FloatRange(min=0, min_open=True)
+
+
+@experiment(__doc__)
+@selection("part", PARTS)
+@selection("workload", WORKLOADS)
+@selection("mode", MODES)
+@click.option("--callers", type=click.IntRange(1, 1024), multiple=True, help="May be repeated. 1 is always measured.")
+@click.option("--seconds", type=POSITIVE, default=0.4, show_default=True, help="How long callers start new calls.")
+@click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each setup.")
+@click.option("--timeout", "timeout_s", type=POSITIVE, default=0.3, show_default=True, help="Under overload, in s.")
+@click.option("--redis/--no-redis", "with_redis", default=True, help="Measure Redis too, if it is installed.")
+def main(
+    *,
+    parts: Sequence[str],
+    workloads: Sequence[str],
+    modes: Sequence[str],
+    callers: Sequence[int],
+    seconds: float,
+    rounds: int,
+    timeout_s: float,
+    with_redis: bool,
+) -> None:
+    if with_redis and (missing := redis_servers.missing()):
+        click.echo(f"Redis is left out: it needs {missing}")
+        with_redis = False
+    parts, modes, callers = parts or PARTS, modes or MODES, sorted({1, *(callers or CALLERS)})
+    missed = []
+    with ExitStack() as stack:
+        bed = Testbed(stack, with_redis=with_redis)
+        for workload in (workloads or WORKLOADS) if "callers" in parts else ():
+            missed += by_callers(bed, workload, modes, callers, seconds, rounds)
+        for workload in (workloads or OVERLOADED_WORKLOADS) if "overload" in parts else ():
+            for mode in modes:
+                if mode in ("tasks", "threads") and is_measured(workload, mode):
+                    missed += overload(bed, workload, mode, timeout_s, rounds)
+    for text in missed:
+        click.echo(f"MISSED {text}")
+    sys.exit(bool(missed))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,55 @@
+"""The contention experiment notices wrong totals and missed targets."""
+
+import pytest
+
+from experiments.speed.contended import targets
+from experiments.speed.contended.workload import Calls, are_balances_right
+
+
+def figures(per_s, **others):
+    return {"per_s": per_s, "failures": {}, "unknown": 0, "longest_ms": 10, "consistent": True} | others
+
+
+@pytest.mark.parametrize(
+    ("totals", "expected"), [((2, 2), True), ((3, 3), True), ((1, 1), False), ((4, 4), False), ((2, 3), False)]
+)
+def test_totals_must_agree_and_count_unknown_calls_at_most_once(totals, expected):
+    assert Calls(committed=[0, 1], unknown=[2]).explain(*totals) is expected
+
+
+def test_balances_must_be_those_of_the_committed_transfers():
+    assert are_balances_right([-1, 0, 1, 0, 0, 0, 0], Calls([0, 1], []))
+    assert not are_balances_right([-1, 1, 0, 0, 0, 0, 0], Calls([0, 1], []))
+    assert are_balances_right([-1, 1, 0, 0, 0, 0, 0], Calls([0], [1]))
+    assert not are_balances_right([-1, 0, 0, 0, 0, 0, 0], Calls([0], [1]))
+
+
+@pytest.mark.parametrize(
+    ("changes", "misses"),
+    [
+        ({}, 0),
+        ({32: figures(49)}, 1),
+        ({32: figures(100, longest_ms=1001)}, 1),
+        ({128: figures(60, failures={"TimedOut": 1})}, 1),
+        ({512: figures(50, failures={"TimedOut": 1})}, 0),
+        ({512: figures(40)}, 1),
+        ({512: figures(60, consistent=False)}, 1),
+    ],
+)
+def test_each_missed_target_is_reported(changes, misses):
+    series = {1: figures(100), 32: figures(50), 128: figures(60), 512: figures(60)} | changes
+    assert len(list(targets.missed_by_callers("order", "threads", {"zkv": series}))) == misses
+
+
+@pytest.mark.parametrize(
+    ("workload", "mode", "redis_per_s", "misses"),
+    [("lock", "gateway", 10, 0), ("lock", "gateway", 90, 1), ("lock", "tasks", 10, 1), ("order", "gateway", 10, 1)],
+)
+def test_only_retries_of_a_redis_client_are_excused_by_redis(workload, mode, redis_per_s, misses):
+    sides = {"zkv": {1: figures(100), 8: figures(10)}, "Redis": {1: figures(100), 8: figures(redis_per_s)}}
+    assert len(list(targets.missed_by_callers(workload, mode, sides))) == misses
+
+
+@pytest.mark.parametrize(("overloaded", "misses"), [(figures(70), 0), (figures(69), 1), (figures(90, unknown=1), 1)])
+def test_overload_must_keep_the_rate_and_know_each_outcome(overloaded, misses):
+    assert len(list(targets.missed_under_overload(figures(100), overloaded))) == misses
