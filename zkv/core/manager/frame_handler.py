@@ -189,7 +189,7 @@ class FrameHandler:
         if boot not in roster.members:
             self._features.check_join(release, has_users=bool(state.users.table.digest))
         admit(roster, boot, request)
-        self._features.record(boot, release)
+        self._features.record(boot, route, release)
         state.disk_rejoin.claim(boot, request, roster.awake_ms)
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
@@ -199,12 +199,12 @@ class FrameHandler:
         """Record the release, disk, memory and users in a member's HELLO. zkv 0.1 sends only a number."""
         member, is_recent = state.roster.members[header.sender], header.target == self._boot
         if type(wire.decode_body(frame)) is not list:
-            self._features.record(member.boot, Release.announced(None, None))
+            self._features.record(member.boot, route, Release.announced(None, None))
             state.memory.settings[member.boot] = None
             state.users.record(member.boot, None, is_recent=is_recent)
             return
         version, supported, disk_trouble, enabled, memory, settings, users = read(Announcement, frame)
-        self._features.record(member.boot, Release.announced(version, supported, enabled))
+        self._features.record(member.boot, route, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
         state.memory.record(member.boot, memory)
         state.memory.settings[member.boot] = settings

@@ -250,6 +250,9 @@ class Manager:
                 self._beacons.send_now()  # its header shows the new version
         if persist.users is not None:
             self._beacons.send_now()  # it shows the new digest
+        if persist.features is not None:
+            for boot, route in self._features.routes_to(state.roster.members).items():
+                outbox.reply_deferred(route, boot, Welcome)
         has_changed = delta is not None or persist.layout is not None or persist.users is not None
         if beacon := self._beacons.end_step(changed=has_changed):
             effects.append(Publish(outbox.encode(beacon, state.map)))

@@ -9,10 +9,11 @@ manager has little effect, and cluster time advances while the manager is down.
 The initial offset is the lower bound, because the first request may have waited a long time for the manager to start,
 and a clock that is slightly behind never expires a key early.
 
-A reply does not identify its request, so a late reply to an earlier request can make an exchange look faster than it
-was. The lower bound holds regardless, and no reply is older than the node's very first request. For `SETTLING_MS`, the
-offset therefore rises at once to any lower bound that is consistent with that first request. This includes replies that
-arrive while no request is pending: a link that has held replies back delivers the oldest one first.
+A reply does not identify its request, so a late reply to an earlier request, or a WELCOME that announces a feature, can
+make an exchange look faster than it was. The lower bound holds regardless, and no reply is older than the node's very
+first request. For `SETTLING_MS`, the offset therefore rises at once to any lower bound that is consistent with that
+first request. This includes replies that arrive while no request is pending: a link that has held replies back delivers
+the oldest one first.
 
 Cluster time starts from the manager's wall clock when the cluster is created, and then advances with monotonic clocks.
 """

@@ -3,6 +3,10 @@
 Invariant: every member that is not proven dead supports every enabled feature. Two rules maintain it: a feature is
 enabled only when all members have announced it, and a node that lacks an enabled feature may not join. The enabled set
 is durable before any process learns of it, so the second rule holds across restarts of the manager.
+
+The manager sends each member a WELCOME in the step in which it enables a feature. A member that misses it learns of the
+feature from the reply to its next HELLO, so a client can still know a feature first. A node therefore executes every
+operation that it supports, and must not need to know a feature in order to do what a client relies on.
 """
 
 from __future__ import annotations
@@ -41,6 +45,8 @@ class FeatureNegotiation:
         self._log = log
         self._releases: dict[int, Release] = {}
         """By boot id. This is not stored, because members repeat their announcements."""
+        self._routes: dict[int, bytes] = {}
+        """By boot id, the route on which that announcement has arrived."""
 
     def check_join(self, release: Release, *, has_users: bool) -> None:
         """Raise `FrameRefused` if a node of this release may not become a member.
@@ -54,9 +60,13 @@ class FeatureNegotiation:
                 f"({', '.join(sorted(missing))}); upgrade it to zkv {__version__}",
             )
 
-    def record(self, boot: int, release: Release) -> None:
+    def record(self, boot: int, route: bytes, release: Release) -> None:
         """Record the announcement of a member."""
-        self._releases[boot] = release
+        self._releases[boot], self._routes[boot] = release, route
+
+    def routes_to(self, members: Mapping[int, Member]) -> dict[int, bytes]:
+        """Return, by boot id, the routes to the living members that have announced themselves to this manager."""
+        return {boot: route for boot, route in self._routes.items() if boot in members and members[boot].state != DEAD}
 
     def version_of(self, boot: int) -> str | None:
         """Return a member's version, or None if it has not announced itself to this manager yet."""
@@ -68,6 +78,7 @@ class FeatureNegotiation:
         make it durable."""
         if len(self._releases) > len(members):
             self._releases = {boot: release for boot, release in self._releases.items() if boot in members}
+            self._routes = {boot: self._routes[boot] for boot in self._releases}
         ready = features.SUPPORTED - self.enabled
         if not ready:
             return None

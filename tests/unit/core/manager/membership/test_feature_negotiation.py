@@ -65,6 +65,39 @@ def test_new_cluster_enables_all_features_with_its_first_map():
     assert harness.disk.features == enabled_by_welcome(harness) == features.SUPPORTED
 
 
+def told_of_features(harness):
+    """Return the receiver of each WELCOME with all features since the last request."""
+    welcomes = [(route, header, body) for route, header, body in harness.sent if header.kind == wire.WELCOME]
+    assert all(header.target == boot_of(route.decode()) for route, header, _ in welcomes)
+    return sorted(route.decode() for route, _, body in welcomes if features.enabled_in(body[0]) == features.SUPPORTED)
+
+
+def test_members_of_a_new_cluster_are_told_of_the_features_once_without_asking():
+    harness = ManagerHarness(join=False)
+    for name in "ABC":
+        join_upgraded(harness, name)
+    harness.run(3000)
+    assert told_of_features(harness) == ["A", "B", "C"]
+
+
+def test_living_members_are_told_of_the_features_when_the_last_node_is_upgraded():
+    harness = ManagerHarness()
+    for name in "ABC":
+        assert not told_of_features(harness)
+        upgrade(harness, name)
+    assert told_of_features(harness) == ["A'", "B'", "C'"]
+
+
+def test_members_are_told_of_the_features_that_a_manager_has_restored():
+    harness = upgraded_cluster()
+    harness.working, harness.disk = False, replace(harness.disk, features=frozenset())
+    harness.start_manager(2)
+    for name in "ABC":
+        harness.request(wire.HELLO, name, [__version__, ALL, "", ALL])
+    harness.run(2000)
+    assert set(told_of_features(harness)) == {"A", "B", "C"}
+
+
 def test_manager_is_undecided_about_forgotten_features_until_it_knows_the_releases():
     def is_undecided():
         return features.UNDECIDED in dict(harness.request(wire.HELLO, "F", None, cluster=0))[wire.WELCOME][0]
