@@ -23,6 +23,7 @@ from tests.scenario.transactions.test_transaction_outcomes import LAYOUTS
 from zkv.client.events import events_of
 from zkv.client.plans import One
 from zkv.client.transactions.coordinator import execute_atomically
+from zkv.core import features
 from zkv.core.node.storage import locks
 from zkv.core.node.transactions.lock_queue import MAX_WAIT_MS
 from zkv.core.node.transactions.resolver import ABANDONED_MS, KEPT_RECORDS, RETRY_MS, SWEEP_MS
@@ -266,3 +267,33 @@ def test_home_leaves_the_participants_to_the_client_while_some_node_is_older():
     assert not [line for line in bench.trace if line.endswith("RESOLVE")]
     bench.advance(RESOLVED_MS)
     assert values(bench) == NEW
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_home_finishes_at_once_if_only_the_client_has_heard_of_the_feature(layout):
+    bench = cluster(*LAYOUTS[layout], home_finishes=False)
+    runner = Runner(bench)
+    runner.core.state.gate.learn(features.SUPPORTED, runner.clock_ms())
+    runner.transact(extend_both)
+    assert runner.sent == [GET, PREPARE, PREPARE, COMMIT]
+    assert [bench.held_by(pid, T)[1] for pid in LAYOUTS[layout][1]] == ["old+"] * len(LAYOUTS[layout][1])
+    bench.advance(SWEEP_MS + 300)
+    assert not leftovers(live_nodes(bench))
+
+
+def test_home_finishes_at_once_while_a_manager_has_forgotten_the_features():
+    bench = cluster()
+    runner = Runner(bench)
+    bench.features, bench.manager_boot = (), bench.manager_boot + 1
+    for pid in "PBQC":
+        bench.welcome(pid)
+    runner.transact(extend_both)
+    assert (runner.sent[-1], bench.held_by("Q", T)[1]) == (COMMIT, "old+")
+
+
+def test_client_that_hears_of_the_feature_after_its_prepare_finishes_the_participants_itself():
+    bench = cluster(home_finishes=False)
+    runner = Runner(bench)
+    runner.before = lambda op: op == COMMIT and runner.core.state.gate.learn(features.SUPPORTED, runner.clock_ms())
+    runner.transact(extend_both)
+    assert (runner.sent[-3:], bench.held_by("Q", T)[1]) == ([COMMIT, FINISH, FINISH], "old+")

@@ -67,6 +67,8 @@ class TransactionAttempt:
         self._holding: dict[int, int] = {}
         """Shard -> LOCK or PREPARE, whichever may have left a record or intent there."""
         self._may_have_committed = False
+        self._home_finishes = False
+        """Whether this attempt leaves its participants to the home. Each PREPARE says so, by having `decided`."""
         self._home_share = _NO_SHARE
         self._renewed_ms = 0.0
         self._map = ShardMap.empty()
@@ -110,6 +112,7 @@ class TransactionAttempt:
             return _results(next(iter(shares.values())), reply, None)
         home = self._home = next(iter(shares)) if self._home is None else self._home
         others = {shard: share for shard, share in shares.items() if shard != home}
+        self._home_finishes = self._decided.home_finishes()
         prepared = yield from self._send_checked(operations.PREPARE, {home: shares[home]}, participants=list(others))
         self._version = prepared[0].version
         prepared += yield from self._send_checked(operations.PREPARE, others)
@@ -125,7 +128,7 @@ class TransactionAttempt:
         self, home: int, others: Mapping[int, Share], needs_versions: bool
     ) -> Generator[Step, Any, dict[int, int | None]]:
         """Do the client's part after the decision. Return the first version of each shard that it has finished."""
-        if self._decided.home_finishes():
+        if self._home_finishes:
             self._decided.add(self.transaction, others)
             writing = [shard for shard, share in others.items() if needs_versions and share.writes]
             return (yield from self._finish_participants(writing)) if writing else {}
@@ -166,7 +169,7 @@ class TransactionAttempt:
                         home,
                         participants,
                         self._version,
-                        self._decided.last_in(shard) if op == operations.PREPARE else None,
+                        self._decided_in(shard) if op == operations.PREPARE else None,
                     )
                 )
                 for shard, share in shares.items()
@@ -190,6 +193,10 @@ class TransactionAttempt:
             if reply.status:
                 raise self._rejection(share, reply)
         return replies  # type: ignore[return-value]
+
+    def _decided_in(self, shard: int) -> bytes | None:
+        """Return `decided` for a PREPARE. The attempt's own id stands for no transaction."""
+        return (self._decided.last_in(shard) or self.transaction) if self._home_finishes else None
 
     def _send(
         self, op: int, shards: Sequence[int], values: Sequence[bytes] | None, timeout_s: float

@@ -23,5 +23,5 @@ class DecidedTransactions:
         self._by_shard.update(dict.fromkeys(participants, transaction))
 
     def last_in(self, shard: int) -> bytes | None:
-        """Return the id that a PREPARE for this shard should name, if any."""
-        return self._by_shard.get(shard) if self.home_finishes() else None
+        """Return the id of the last committed transaction in this shard, if any."""
+        return self._by_shard.get(shard)

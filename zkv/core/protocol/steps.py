@@ -78,7 +78,10 @@ class TransactionStep(NamedTuple):
     version: Number = 0
     """At the home, the version that the record must have, or 0 to create it."""
     decided: Octets | None = None
-    """The id of a committed transaction whose intent the primary must finish first, if it is still in this shard."""
+    """The id of a committed transaction whose intent the primary must finish first, if it is still in this shard.
+
+    Any id, even the step's own, also tells the node that the feature `home-finishes` is enabled.
+    """
 
 
 class StepResult(NamedTuple):

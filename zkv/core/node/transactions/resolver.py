@@ -70,8 +70,12 @@ class Resolver:
 
     @property
     def _finishes_at_once(self) -> bool:
-        """Whether all participants can tell a client the versions of an intent that the home has finished."""
-        return features.HOME_FINISHES in self._manager_link.features
+        """Whether all participants can tell a client the versions of an intent that the home has finished.
+
+        A client may learn that before this node does. Its PREPARE shows it, so the home never waits for a FINISH that
+        the client will not send.
+        """
+        return self.steps.has_seen_decided or features.HOME_FINISHES in self._manager_link.features
 
     def send_outcomes(self) -> None:
         """Report the decisions and finished intents that have become committed. `tick` repeats what gets lost."""

@@ -69,6 +69,8 @@ class StepExecutor:
         """(shard, internal key) -> home, of the records that were just committed and the intents that were just
         finished. The `Resolver` reports each when the backups have it, and removes it here.
         """
+        self.has_seen_decided = False
+        """Whether a step has had the field `decided`, which a client sends only once `home-finishes` is enabled."""
         self._handled_bytes = 0
         """The work of the current request that its size does not bound. Beyond a limit, its steps are refused."""
 
@@ -109,6 +111,7 @@ class StepExecutor:
             raise Failed(wire.BUSY)
         self._handled_bytes += RANGE_KEY_BYTES * sum(span.length for span in step.ranges)
         if step.decided is not None:
+            self.has_seen_decided = True
             self._finish_decided(shard, internal_key(shard, step.decided), own)
         claim = Claim.of(step)
         self._check_record(shard, step, own, is_atomic=op == operations.ATOMIC)
