@@ -20,6 +20,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     namespaces   the stored form of keys in a namespace
     keys         the stored form of tuple keys and internal keys
     columns      selecting and inspecting the items of a batch in bulk
+    prefix_tree  finding the prefixes of keys among many
     key_names    stored keys as their users wrote them
     locations    parsing of cluster addresses and URLs
     units        parsing and formatting of byte sizes
