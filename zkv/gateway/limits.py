@@ -100,7 +100,7 @@ CHANNEL_BYTES: Final = 1 * KIB
 CONNECTION_SUBSCRIPTIONS: Final = 50_000
 SUBSCRIPTIONS: Final = 200_000
 SUBSCRIBED_PATTERN_BYTES: Final = 128 * KIB
-"""All different patterns of a gateway's subscribers. Each message is matched against all of them."""
+"""All different patterns of a gateway's subscribers. A message may have to be matched against all of them."""
 KEPT_MESSAGES: Final = 50_000
 KEPT_MESSAGES_S: Final = 30.0
 """A gateway that falls further behind the published messages disconnects its subscribers."""

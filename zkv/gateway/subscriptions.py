@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol
 
 from zkv import AsyncFollower
 from zkv.core.limits import MIB, TRANSACTION_KEYS
+from zkv.core.prefix_tree import PrefixTree
 from zkv.errors import TimedOut, TooLarge, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
@@ -148,14 +150,39 @@ class _Subscriber:
         return shard_channels if kind == SHARD_CHANNEL else self.session.subscriptions - shard_channels
 
 
+class _Audience:
+    """The subscribers of one channel or pattern. Each feed visits only its own."""
+
+    def __init__(self) -> None:
+        self.by_feed: dict[_Feed, dict[_Subscriber, None]] = {}
+        self._size = 0
+
+    def __len__(self) -> int:
+        return self._size
+
+    def add(self, subscriber: _Subscriber) -> None:
+        """Add a new subscriber."""
+        self.by_feed.setdefault(subscriber.feed, {})[subscriber] = None
+        self._size += 1
+
+    def remove(self, subscriber: _Subscriber) -> None:
+        """Remove one of the subscribers."""
+        del self.by_feed[subscriber.feed][subscriber]
+        if not self.by_feed[subscriber.feed]:
+            del self.by_feed[subscriber.feed]
+        self._size -= 1
+
+
 class Subscriptions:
     """All subscriptions of one gateway. A change sends its own acknowledgements, so that no message overtakes them."""
 
     def __init__(self) -> None:
         self._feeds: dict[Account, _Feed] = {}
         self._subscribers: dict[Listener, _Subscriber] = {}
-        self._audiences: dict[Kind, dict[bytes, dict[_Subscriber, None]]] = {kind: {} for kind in _KINDS}
+        self._audiences: dict[Kind, dict[bytes, _Audience]] = {kind: {} for kind in _KINDS}
         self._patterns: dict[bytes, Pattern] = {}
+        self._by_prefix: PrefixTree[dict[Pattern, None]] = PrefixTree()
+        """The patterns by the text before their first wildcard. A channel is matched only against those that fit."""
         self._count = self._pattern_bytes = 0
 
     def names(self, kind: Kind, session: Listener | None = None) -> list[bytes]:
@@ -230,19 +257,29 @@ class Subscriptions:
     def _add(self, subscriber: _Subscriber, kind: Kind, name: bytes, pattern: Pattern | None) -> None:
         if pattern is not None and name not in self._patterns:
             self._patterns[name] = pattern
+            self._by_prefix.setdefault(pattern.prefix, {})[pattern] = None
             self._pattern_bytes += len(name)
-        self._audiences[kind].setdefault(name, {})[subscriber] = subscriber.names[kind][name] = None
+        self._audiences[kind].setdefault(name, _Audience()).add(subscriber)
+        subscriber.names[kind][name] = None
         subscriber.session.subscriptions += 1
         self._count += 1
 
     def _remove(self, subscriber: _Subscriber, kind: Kind, name: bytes) -> None:
-        del subscriber.names[kind][name], self._audiences[kind][name][subscriber]
+        del subscriber.names[kind][name]
+        self._audiences[kind][name].remove(subscriber)
         subscriber.session.subscriptions -= 1
         self._count -= 1
         if not self._audiences[kind][name]:
             del self._audiences[kind][name]
             if kind == PATTERN:
-                self._pattern_bytes -= len(self._patterns.pop(name).text)
+                self._remove_pattern(self._patterns.pop(name))
+
+    def _remove_pattern(self, pattern: Pattern) -> None:
+        self._pattern_bytes -= len(pattern.text)
+        alike = self._by_prefix.matches(pattern.prefix)[-1]
+        del alike[pattern]
+        if not alike:
+            self._by_prefix.remove(pattern.prefix)
 
     # --- following ----------------------------------------------------------------------------------------------------
 
@@ -283,12 +320,11 @@ class Subscriptions:
                 self.end(session)
                 session.peer.close()
 
-    def _deliveries(self, kind: Kind, channel: bytes) -> Iterator[tuple[list[bytes], dict[_Subscriber, None]]]:
+    def _deliveries(self, kind: Kind, channel: bytes) -> Iterator[tuple[list[bytes], _Audience]]:
         """Yield how a message on a channel begins, and who gets it in that form."""
         if audience := self._audiences[kind].get(channel):
             yield [kind.letter + b"message", channel], audience
-        patterns: Iterable[Pattern] = self._patterns.values() if kind == CHANNEL else ()
-        for pattern in patterns:
+        for pattern in chain.from_iterable(self._by_prefix.matches(channel) if kind == CHANNEL else ()):
             if pattern.matches(channel):
                 yield [b"pmessage", pattern.text, channel], self._audiences[PATTERN][pattern.text]
 
@@ -296,6 +332,5 @@ class Subscriptions:
         is_sharded, channel, message = value
         for beginning, audience in self._deliveries(SHARD_CHANNEL if is_sharded else CHANNEL, channel):
             push = Push([*beginning, message])
-            for subscriber in audience:
-                if subscriber.feed is feed:
-                    subscriber.session.peer.send(push)
+            for subscriber in audience.by_feed.get(feed, ()):
+                subscriber.session.peer.send(push)

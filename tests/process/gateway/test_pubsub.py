@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv.gateway import limits, subscriptions
+from zkv.gateway.patterns import Pattern
 from zkv.gateway.subscriptions import MESSAGES
 
 pytestmark = pytest.mark.process
@@ -42,6 +43,18 @@ def dialogue(port, protocol):
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_random_subscriptions_get_what_they_get_from_redis(gateway, redis_port, protocol):
     assert dialogue(gateway.port, protocol) == dialogue(redis_port, protocol)
+
+
+def test_a_message_is_matched_only_against_the_patterns_that_begin_like_its_channel(ask, subscriber, monkeypatch):
+    replies_until_ping(
+        subscriber, "psubscribe", "*", "room:*", "room:7:*", "room:7:?", *map("room:{}:x*".format, range(99))
+    )
+    replies_until_ping(subscriber, "punsubscribe", "room:*", "room:7:?")
+    tried, matches = set(), Pattern.matches
+    monkeypatch.setattr(Pattern, "matches", lambda pattern, name: tried.add(pattern.text) or matches(pattern, name))
+    assert ask("publish", "room:7:x", "hello") == 3
+    patterns = {reply[1] for reply in replies_until_ping(subscriber, "punsubscribe") if reply[0] == b"pmessage"}
+    assert patterns == tried == {b"*", b"room:7:*", b"room:7:x*"}
 
 
 def test_a_subscriber_gets_exactly_what_another_gateway_publishes_meanwhile(cluster, namespace, gateway, subscriber):
