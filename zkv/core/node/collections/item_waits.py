@@ -31,6 +31,8 @@ MAX_POLLS: Final = 8192
 """A further AWAIT is refused as BUSY."""
 FULL_RETRY_MS: Final = 200
 RECHECK_MS: Final = 20.0
+CHECKED_AT_ONCE: Final = 256
+"""The number of lines that a step checks."""
 
 Waiter = Callable[[int, bool], None]
 """Is called once, with OK or MOVED, and whether there is an item."""
@@ -68,7 +70,8 @@ class ItemWaits:
         self._numbers = count()
         self._polls: dict[PendingReply, tuple[Key, Waiter]] = {}
         """The AWAIT requests."""
-        self._map_version = 0
+        self._map = self.state.map
+        """The map of the last tick."""
 
     def add(self, reply: PendingReply, key: Key) -> None:
         """Hold an AWAIT until there is an item, for at most `wire.IDLE_POLL_MS`, and not beyond its deadline."""
@@ -115,8 +118,8 @@ class ItemWaits:
     def tick(self) -> float:
         """Wake the waiters that have an item, have timed out or are at the wrong node. Return the next due time."""
         state, timers, ended = self.state, self._timers, []
-        if self._map_version != state.map.version:
-            self._map_version, self._due = state.map.version, dict.fromkeys(self.by_key)
+        if self._map is not state.map:
+            self._follow_map()
         while timers and timers[0][0] <= state.now_ms:
             due_ms, _, key, waiter = heappop(timers)
             line = self.by_key.get(key)
@@ -125,13 +128,21 @@ class ItemWaits:
             elif line is not None and waiter is not None:
                 ended.append((line.shard, key, waiter))
         if self._due:
-            due, self._due = self._due, {}
-            for key in filter(self.by_key.__contains__, due):
-                self._check(key, self.by_key[key])
+            for key in list(islice(self._due, CHECKED_AT_ONCE)):
+                del self._due[key]
+                if key in self.by_key:
+                    self._check(key, self.by_key[key])
         for shard, key, waiter in ended:
             if self.leave(key, waiter):
                 waiter(wire.OK, self._items(shard, key)[0] > 0)
-        return timers[0][0] if timers else inf
+        return state.now_ms if self._due else timers[0][0] if timers else inf
+
+    def _follow_map(self) -> None:
+        """Have the lines checked whose shards have changed."""
+        old, self._map = self._map.shards, self.state.map
+        if self.by_key:
+            same = {shard for shard, (was, now) in enumerate(zip(old, self._map.shards, strict=False)) if was == now}
+            self._due.update({key: None for key, line in self.by_key.items() if line.shard not in same})
 
     def _check(self, key: Key, line: _Line) -> None:
         now_ms = self.state.now_ms
