@@ -13,6 +13,8 @@ from zkv.core.users import UNNAMED, User, describe_namespace
 CACHED_CLIENTS: Final = 1024
 MANY_KEYS: Final = 8
 """Fewer keys are checked faster one by one."""
+FEW_NAMESPACES: Final = 32
+"""A key is compared with the prefixes of this many namespaces faster than its own namespace is looked up."""
 SHOWN_CHARS: Final = 65
 """A refusal shows this much of a namespace. That is more than a valid name has, but a forged key can have any."""
 
@@ -32,7 +34,10 @@ class Rights:
         """Differs from that of any other user, past or present."""
         self.readable = frozenset(user.grants)
         self.writable = frozenset(namespace for namespace, writes in user.grants.items() if writes)
-        self._prefixes = [tuple(map(prefix_of, names - {UNNAMED})) for names in (self.readable, self.writable)]
+        self._prefixes = [
+            tuple(map(prefix_of, names - {UNNAMED})) if len(names) <= FEW_NAMESPACES else ()
+            for names in (self.readable, self.writable)
+        ]
         self._client_ids: dict[int, int] = {}
 
     def covers(self, key: str | bytes, writes: bool) -> bool:
