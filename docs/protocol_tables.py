@@ -59,7 +59,7 @@ _LIMITS: Final = {
     "runtime.transport.sockets": "NODE_LIMIT_BYTES MANAGER_LIMIT_BYTES MESSAGE_LIMIT_BYTES",
     "core.node.serving.validation": "OPS_LIMIT PAGES_LIMIT",
     "core.node.serving.scan": "PAGE_KEYS PAGE_BYTES REPLY_BYTES MAX_SCANS",
-    "core.node.serving.watch": "WAIT_MS REPLY_EVENTS POLLS_LIMIT",
+    "core.node.serving.watch": "WAIT_MS REPLY_EVENTS POLLS_LIMIT STEP_WORK",
     "core.node.serving.sessions": "RECORDS_LIMIT OPERATIONS_LIMIT",
     "core.node.serving.fair_queue": "SENDER_BYTES",
     "values": "DEPTH_LIMIT",

@@ -100,9 +100,14 @@ class ConfinedPrefix(bytes):
         return confined
 
 
+def identity_of(prefix: Key) -> tuple[Key, frozenset[str] | None]:
+    """Return a value that two prefixes share if they are equal, and confined to the same namespaces if at all."""
+    return prefix, getattr(prefix, "namespaces", None)
+
+
 def is_same_prefix(prefix: Key, other: Key) -> bool:
-    """Return whether two prefixes are equal, and confined to the same namespaces if at all."""
-    return prefix == other and getattr(prefix, "namespaces", None) == getattr(other, "namespaces", None)
+    """Return whether two prefixes select the same keys."""
+    return identity_of(prefix) == identity_of(other)
 
 
 def is_shown(prefix: Key, stored: Key) -> bool:

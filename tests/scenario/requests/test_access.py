@@ -67,7 +67,19 @@ def test_request_that_repeats_a_large_value_is_limited(op: int, monkeypatch: pyt
     assert statuses == ["OK"] * done + ["BUSY"] * (50 - done)
 
 
-def test_watch_replies_to_one_write_are_limited_per_step() -> None:
+def test_watch_replies_to_one_large_write_are_spread_over_steps() -> None:
+    bench = Bench(s="P", t="P")
+    token = bench.put("P", S, "short").version
+    for _ in range(10):
+        bench.watch("P", {"s": token})
+    bench.put("P", S, LARGE)
+    assert bench.node("P").watches.waiting > 5
+    bench.advance(50)
+    assert bench.node("P").watches.waiting == 0
+
+
+def test_watch_replies_to_one_write_are_limited_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zkv.core.node.serving.watch.STEP_WORK", 10**9)
     bench = Bench(s="P", t="P")
     token = bench.put("P", S, "short").version
     watches = [bench.watch("P", {"s": token}) for _ in range(100)]

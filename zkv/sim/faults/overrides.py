@@ -69,6 +69,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (features, "HOME_FINISHES", copy.choice(("never enabled", *[features.HOME_FINISHES] * 3))),
         (resolver, "KEPT_RECORDS", copy.choice((0, resolver.KEPT_RECORDS))),
         (executor, "SERIES_OP_BYTES", copy.choice((MAX_REPLY_BYTES // 3, *[executor.SERIES_OP_BYTES] * 2))),
+        (watch, "STEP_WORK", copy.choice((1, 40, watch.STEP_WORK, watch.STEP_WORK))),
     ]
     with _overridden(chosen):
         yield

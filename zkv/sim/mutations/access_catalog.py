@@ -10,8 +10,8 @@ from zkv.core.node.access import needs
 from zkv.core.node.access.guard import Guard
 from zkv.core.node.access.rights import Rights
 from zkv.core.node.fast_path import FastPath
+from zkv.core.node.serving import watch
 from zkv.core.node.serving.dispatcher import Dispatcher
-from zkv.core.node.serving.watch import Watches
 from zkv.core.node.transactions.dump_barrier import DumpBarrier
 from zkv.sim.mutations.catalog import user_mutation
 from zkv.sim.mutations.patch import Patch
@@ -57,7 +57,7 @@ def rule_56_incomplete_name_accepted(patch: Patch) -> None:
 @user_mutation
 def rule_56_watch_shows_all_namespaces(patch: Patch) -> None:
     """A watch of all tuple keys reports those that its user may not read."""
-    patch.edit(Watches, "events_after", " and is_shown(prefix, key)", "")
+    patch.set(watch, "is_shown", lambda prefix, key: True)
 
 
 @user_mutation

@@ -6,6 +6,8 @@ from typing import Final
 
 from zkv.core.client.waits import results, waits
 from zkv.core.client.waits.waits import Waits
+from zkv.core.node.waits.audiences import Audience
+from zkv.core.node.waits.interests import Round
 from zkv.core.node.waits.keys import KeyInterest
 from zkv.core.node.waits.prefixes import PrefixInterests
 from zkv.core.node.waits.subscriptions import Subscriptions
@@ -50,7 +52,19 @@ def rule_55_old_marks_apply_to_new_watches(patch: Patch) -> None:
 @mutation
 def rule_55_marks_pass_unexamined_watches(patch: Patch) -> None:
     """A reply has marks although it had no room for the events of some watches."""
-    patch.edit(Subscriptions, "_serve", " and not unexamined", "")
+    patch.set(Round, "is_complete", lambda self: True)
+
+
+@mutation
+def rule_55_long_round_takes_present_marks(patch: Patch) -> None:
+    """A reply has marks beyond events that were committed after their watch was examined."""
+    patch.set(Round, "marks", lambda self: None)
+
+
+@mutation
+def rule_55_writes_forgotten_before_all_have_seen_them(patch: Patch) -> None:
+    """A write under a prefix replaces the earlier ones, although a watch has not caught up with them."""
+    patch.set(Audience, "is_seen_by_all", lambda self: True)
 
 
 @mutation

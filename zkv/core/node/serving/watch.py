@@ -12,17 +12,22 @@ the same version only by chance, because each primary starts its counter from th
 
 Events are sent only after they commit, in version order within each shard and hence in order for each key.
 
+Any number of requests may wait for any number of events. A *round* checks each waiting request once, and continues in
+the next step when it has used `STEP_WORK`. Writes that arrive meanwhile start another round.
+
 An *idle long poll* (`wire.WATCH_IDLE_POLL`) needs no lease and so does not end idle mode. This is safe because
 committed events stay committed, and its reply does not claim that there are no newer ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from math import inf
 from typing import Any, Final
 
 from zkv.core.epochs import COUNTER_BASE
-from zkv.core.namespaces import hidden_from, is_shown
+from zkv.core.namespaces import hidden_from, identity_of, is_shown
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.watch_history import Event, Track
@@ -47,8 +52,17 @@ IDLE_MS: Final = 5000.0
 """A shard is no longer tracked once no client has watched it for this long."""
 UNTRACK_INTERVAL_MS: Final = 500.0
 """Interval between checks for such shards."""
+STEP_WORK: Final = 8192
+"""After this much work, a step examines no further wait. The unit is the comparison of one event with a prefix."""
+WAIT_WORK: Final = 16
+SHARD_WORK: Final = 2
+"""The work of examining a wait, and each of its shards."""
+BYTES_PER_WORK: Final = 64
+"""Packing this much of a reply is one unit of work."""
 
 Key = str | bytes
+Found = tuple[int, WatchEvents | None, int]
+"""The next token, the events before it, and their size."""
 
 
 class Poll:
@@ -72,7 +86,21 @@ class Watches:
         self.state = state
         self.primary = primary
         self._polls: dict[Poll, None] = {}
-        self._untracked_ms = float("-inf")
+        self._untracked_ms = -inf
+        self._round: deque[Poll] = deque()
+        """The requests that the current round has yet to check."""
+        self._touched: set[int] = set()
+        """The shards in which that round looks for events."""
+        self._left: set[int] = set()
+        """The shards that this node has stopped serving, and that a request may still name."""
+        self._has_left = False
+        """Whether a shard has been added to them since the round began."""
+        self._timeout_ms = inf
+        """No request times out before this, except those in `_round`."""
+        self.work = 0
+        """Counts the work on all kinds of waits. Whoever examines one adds to it."""
+        self.found: dict[Hashable, Found] = {}
+        """The results of searches, which equal watches share. They are valid only until the next write or commit."""
 
     @property
     def waiting(self) -> int:
@@ -85,7 +113,7 @@ class Watches:
         `ack` is the request's ack field, which for a watch selects the wait: none for `wire.WATCH_NO_WAIT`,
         `wire.IDLE_POLL_MS` for `wire.WATCH_IDLE_POLL`, and otherwise `WAIT_MS`.
         """
-        state, history = self.state, self.state.storage.history
+        state = self.state
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
         if wire.NOW in tokens:
             waits: dict[Any, int] = {}
@@ -97,7 +125,7 @@ class Watches:
         until_ms = min(state.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
         poll = Poll(reply, prefixes, tokens, until_ms)
         used_ms = state.now_ms + (ack == wire.WATCH_IDLE_POLL) * wait_ms
-        history.track(dict(zip(reply.shards, tokens, strict=True)), used_ms, state.storage.store.positions)
+        self.track(dict(zip(reply.shards, tokens, strict=True)), used_ms)
         if (
             self._collect_events(poll, self._changed_shards(poll))
             or len(self._polls) >= POLLS_LIMIT
@@ -106,6 +134,17 @@ class Watches:
             self._send_reply(poll)
         else:
             self._polls[poll] = None
+            self._timeout_ms = min(self._timeout_ms, until_ms)
+        self.found.clear()
+
+    def work_limit(self) -> int:
+        """Return the value of `work` at which a portion of the work that begins now must end."""
+        return self.work + STEP_WORK
+
+    def track(self, tokens: Mapping[int, int], used_ms: float) -> None:
+        """Have the history index the events of some shards from their tokens on, until `used_ms`."""
+        storage = self.state.storage
+        self.work += storage.history.track(tokens, used_ms, storage.store.positions)
 
     def begin(self, waits: dict[Any, int], shard: int, token: int) -> int:
         """Return `token`, or the shard's current token if `token` is `wire.NOW`.
@@ -128,27 +167,53 @@ class Watches:
         """Shorten the waits of idle long polls, which may be at the wrong node after a map change."""
         for poll in self._polls:
             poll.until_ms = min(poll.until_ms, self.state.now_ms + WAIT_MS)
+            self._timeout_ms = min(self._timeout_ms, poll.until_ms)
 
     def tick(self) -> float:
-        """Reply to the requests that have events or have timed out. Return the earliest remaining timeout."""
+        """Reply to some requests that have events or have timed out. Return the next due time."""
         state, history = self.state, self.state.storage.history
-        touched, history.touched = history.touched, set()
-        left, self.primary.deactivated = self.primary.deactivated, set()
-        for poll in list(self._polls):
-            has_events = self._collect_events(poll, touched & poll.places.keys()) if touched else False
-            if has_events or state.now_ms >= poll.until_ms or not left.isdisjoint(poll.places):
-                del self._polls[poll]
-                self._send_reply(poll)
-        for shard in touched:
-            track = history.tracks.get(shard)
-            if track is not None and track.events and track.events[-1].version > self.committed(shard):
-                history.touched.add(shard)
+        if self.primary.deactivated:
+            self._left, self._has_left = self._left | self.primary.deactivated, True
+            self.primary.deactivated = set()
+        is_continued = bool(self._round)
+        if not is_continued and (history.touched or self._has_left or state.now_ms >= self._timeout_ms):
+            self._begin_round()
+        if self._round:
+            self._continue_round()
+        if not (self._round or self._has_left):
+            self._left.clear()
         if history.tracks and state.now_ms >= self._untracked_ms + UNTRACK_INTERVAL_MS:
             self._untracked_ms = state.now_ms
             history.untrack(state.now_ms - IDLE_MS)
-        if self._polls:
-            state.timer.request()  # any commit may produce events
-        return min((poll.until_ms for poll in self._polls), default=float("inf"))
+        if not self._polls:
+            return inf
+        state.timer.request()  # any commit may produce events
+        has_missed = is_continued and (history.touched or self._has_left)
+        return state.now_ms if self._round or has_missed else self._timeout_ms
+
+    def _begin_round(self) -> None:
+        history = self.state.storage.history
+        self._round, self._timeout_ms, self._has_left = deque(self._polls), inf, False
+        self._touched, history.touched = history.touched, set()
+        for shard in self._touched:
+            track = history.tracks.get(shard)
+            if track is not None and track.events and track.events[-1].version > self.committed(shard):
+                history.touched.add(shard)
+
+    def _continue_round(self) -> None:
+        limit = self.work_limit()
+        while self._round and self.work < limit:
+            if (poll := self._round.popleft()) not in self._polls:
+                continue
+            shards = poll.places.keys() & self._touched
+            self.work += 1 + SHARD_WORK * len(shards)
+            has_events = self._collect_events(poll, shards)
+            if has_events or self.state.now_ms >= poll.until_ms or not poll.places.keys().isdisjoint(self._left):
+                del self._polls[poll]
+                self._send_reply(poll)
+            else:
+                self._timeout_ms = min(self._timeout_ms, poll.until_ms)
+        self.found.clear()
 
     def committed(self, shard: int) -> int:
         """Return the version up to which `shard` is known to be committed."""
@@ -203,23 +268,33 @@ class Watches:
         if events is not None:
             assert reply.values is not None
             reply.values[index] = events
+            self.work += size // BYTES_PER_WORK
         return size
 
-    def events_after(self, shard: int, prefix: Key, token: int) -> tuple[int, WatchEvents | None, int] | None:
-        """Return the next token, the committed events before it and their size, or None if the history lacks `token`.
+    def events_after(self, shard: int, prefix: Key, token: int, last: float = inf) -> Found | None:
+        """Return the committed events after `token`, or None if the history lacks that token.
 
-        The shard must be tracked.
+        The shard must be tracked. The caller may know that there is no such event after the version `last`.
         """
         track = self.state.storage.history.tracks.get(shard)
         if track is None or not self._is_in_history(shard, track, token):
             return None
-        committed, hidden = self.committed(shard), hidden_from(prefix)
+        if (search := (shard, identity_of(prefix), token)) not in self.found:
+            self.found[search] = self._search(track, prefix, token, self.committed(shard), last)
+        return self.found[search]
+
+    def _search(self, track: Track, prefix: Key, token: int, committed: int, last: float) -> Found:
+        hidden = hidden_from(prefix)
         kind: Any = str if isinstance(prefix, str) else bytes
         found: list[Event] = []
         size = 0
         for event in track.after(token):
             if event.version > committed:
                 break
+            if event.version > last:
+                token = track.position_at(committed)
+                break
+            self.work += 1
             token = event.version
             key: Any = event.key
             if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden) and is_shown(prefix, key):
@@ -227,6 +302,7 @@ class Watches:
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:
                     break
+        self.work += SHARD_WORK + len(found)
         if not found:
             return token, None, 0
         versions, kinds, keys, values, expiries = zip(*found, strict=True)
@@ -236,6 +312,7 @@ class Watches:
     def _send_reply(self, poll: Poll) -> None:
         """Send the reply. For a shard that is no longer served here, it holds only events that were committed here."""
         state, reply, primary = self.state, poll.reply, self.primary
+        self.work += WAIT_WORK + len(poll.places)
         moved = set(self._changed_shards(poll))
         values = reply.values or []
         for shard, index in poll.places.items():

@@ -95,6 +95,11 @@ class Track:
         first = bisect_right(self.events, version, key=_version_of)
         return (self.events[index] for index in range(first, len(self.events)))
 
+    def position_at(self, version: int) -> int:
+        """Return the shard's last position up to `version`, or `version` itself if that is below the floor."""
+        index = bisect_right(self.events, version, key=_version_of)
+        return self.events[index - 1].version if index else min(self.floor, version)
+
     def has(self, version: int) -> bool:
         """Return whether `version` is the floor or the version of an event."""
         index = bisect_left(self.events, version, key=_version_of)
@@ -222,10 +227,11 @@ class History:
                 rows = [row for row in _events(part, begun) if number >= begun[row[0]]]
                 yield rows, len(part.shards)
 
-    def track(self, tokens: Mapping[int, int], used_ms: float, positions: Mapping[int, int] | None = None) -> None:
+    def track(self, tokens: Mapping[int, int], used_ms: float, positions: Mapping[int, int] | None = None) -> int:
         """Track each shard in `tokens` from its token on, as far back as events are known, and until `used_ms`.
 
         The shards' current `positions` save a search of the history if nothing has been written since the tokens.
+        Return the number of rows that were searched.
         """
         lacking = {}
         for shard, token in tokens.items():
@@ -239,7 +245,8 @@ class History:
                 known.used_ms = max(known.used_ms, used_ms)
         if not lacking or (positions and all(positions[shard] <= track.floor for shard, track in lacking.items())):
             self.tracks.update(lacking)
-            return
+            return 0
+        searched = 0
         for shard, track in lacking.items():
             inherited = self._inherited.get(shard)
             if inherited is not None:
@@ -250,9 +257,11 @@ class History:
             if after is not None and all(after.floors[shard] <= track.floor for shard, track in lacking.items()):
                 continue  # no event in this segment is needed
             for number, part in enumerate(segment.parts, segment.first):
+                searched += len(part.shards)
                 if not lacking.keys().isdisjoint(part.shards):
                     self._track(part, lacking, number)
         self.tracks.update(lacking)
+        return searched
 
     def _start_of_track(self, shard: int, token: int, positions: Mapping[int, int] | None) -> int:
         """Return the shard's latest recorded position up to `token`, but at least its floor."""

@@ -4,6 +4,8 @@
 - `interests`: what all kinds of interests share, and the turn of a blocking pop.
 - `keys`: the interests in a change of one key, which followers of streams have.
 - `prefixes`: the interests of watches.
+- `audiences`: the watches of each prefix, and the writes under it.
 
-A write finds its interests by its key, so its cost does not depend on the others.
+A write finds its interests by its key, so its cost does not depend on the others. A step examines only a
+portion of the interests that writes have woken (`watch.STEP_WORK`).
 """

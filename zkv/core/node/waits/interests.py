@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterable
 from typing import Any, Final
 
 from zkv.core.node.collections.item_waits import ItemWaits
@@ -18,6 +20,33 @@ SILENT: Final = object()
 """What `Interest.examine` returns if there is nothing to report."""
 UNCOMMITTED: Final = object()
 """What it returns if there may be something once further writes have been committed."""
+
+
+class Round:
+    """One examination of the due interests of a subscription, which ends in at most one reply.
+
+    It takes several steps if it is much work. Its marks then are those of its first step: each interest that was due
+    then, or has been added since, is examined later, and any other has only events that were written later.
+    """
+
+    __slots__ = ("first_marks", "has_events", "results", "size", "unexamined")
+
+    def __init__(self, due: Iterable[Interest]) -> None:
+        self.unexamined = deque(due)
+        self.results: list[tuple[int, Any]] = []
+        self.size = 0
+        """The size of the data that has been read for the results."""
+        self.has_events = False
+        self.first_marks: list[tuple[int, int]] | None = None
+        """The marks at the end of its first step, or None during that step."""
+
+    def is_complete(self) -> bool:
+        """Return whether it has examined all its interests. Otherwise a mark could pass the events of the others."""
+        return not self.unexamined
+
+    def marks(self) -> list[tuple[int, int]] | None:
+        """Return the marks that its reply may have, or None if it may have the present ones."""
+        return self.first_marks
 
 
 class Subscription:
@@ -38,6 +67,8 @@ class Subscription:
         self.size = 0
         self.due: dict[Interest, None] = {}
         """The interests that may have fired. They are examined only while there is a poll to carry their results."""
+        self.round: Round | None = None
+        """The round that an earlier step has left unfinished."""
         self.refused: list[tuple[int, Any]] = []
         """(id, result) of the interests of the last poll that were not added."""
         self.marks: dict[int, int] = {}

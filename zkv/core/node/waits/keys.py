@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.node.serving.watch import Watches
+from zkv.core.node.serving.watch import BYTES_PER_WORK, Watches
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.streams import ended
 from zkv.core.node.transactions.staging import Failed, Staging
@@ -24,6 +24,14 @@ LATE_MS: Final = 1000.0
 """A call is not evaluated if its client had no poll for this long after the change. A follower takes the result for the
 first change, but a stream may have vanished and been forgotten by then (SAFETY 54).
 """
+CALL_WORK: Final = 64
+READ_WORK: Final = 16
+"""The work of evaluating a call, and how many times as much it costs to read its result as to pack it."""
+
+
+def work_of_call(packed: bytes | None) -> int:
+    """Return the work of evaluating a call with this result, in the unit of `watch.STEP_WORK`."""
+    return CALL_WORK + READ_WORK * len(packed or b"") // BYTES_PER_WORK
 
 
 class KeyInterests:
@@ -49,7 +57,8 @@ class KeyInterests:
         if call is None:
             return version, None
         if (key, version, call) not in self.results:
-            self.results[key, version, call] = self._evaluate(shard, key, call)
+            packed = self.results[key, version, call] = self._evaluate(shard, key, call)
+            self.watches.work += work_of_call(packed)
         return None if (packed := self.results[key, version, call]) is None else (version, packed)
 
     def has_changed(self, shard: int, key: Key, version: int, call: bytes | None) -> bool:

@@ -5,21 +5,23 @@ missed, gets GONE. It then repeats its waits with a new subscription, and they f
 
 A client that sends no poll costs only the memory of its interests, because results are read when there is a poll for
 them, and up to `REPLY_BYTES`. No reply needs a lease, so a poll does not end idle mode.
+
+A step serves the awake subscriptions in turn until it has used `watch.STEP_WORK`, and gives each at most that much. The
+others stay awake and are first in the next step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice
 from math import inf
 from typing import Any, Final
 
 from zkv.core.limits import INTEREST_TOTAL_BYTES, SUBSCRIPTION_INTEREST_BYTES, WAITING_CLIENTS
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.serving.replies import PendingReply
-from zkv.core.node.serving.watch import REPLY_BYTES, WAIT_MS, Watches
+from zkv.core.node.serving.watch import BYTES_PER_WORK, REPLY_BYTES, WAIT_MS, WAIT_WORK, Watches
 from zkv.core.node.transactions.step_executor import StepExecutor
-from zkv.core.node.waits.interests import SILENT, UNCOMMITTED, Interest, ItemInterest, Subscription
+from zkv.core.node.waits.interests import SILENT, UNCOMMITTED, Interest, ItemInterest, Round, Subscription
 from zkv.core.node.waits.keys import KeyInterest, KeyInterests
 from zkv.core.node.waits.prefixes import PrefixInterest, PrefixInterests
 from zkv.core.protocol import wire
@@ -40,7 +42,7 @@ class Subscriptions:
 
     def __init__(self, steps: StepExecutor, watches: Watches) -> None:
         self.state, self.primary = steps.state, steps.primary
-        self._lines = steps.item_waits
+        self._lines, self._watches = steps.item_waits, watches
         self._keys, self._prefixes = KeyInterests(steps, watches), PrefixInterests(watches)
         self._by_client: dict[int, Subscription] = {}
         self.awake: dict[Subscription, None] = {}
@@ -111,6 +113,8 @@ class Subscriptions:
         else:
             interest = KeyInterest(subscription, (name, key, details[0], details[1]), shards[0], self._keys)
         subscription.interests[name] = interest
+        if subscription.round is not None and interest in subscription.due:
+            subscription.round.unexamined.append(interest)
         self._account(interest, 1)
 
     def _remove(self, interest: Interest) -> None:
@@ -143,7 +147,7 @@ class Subscriptions:
     def _before_write(self, part: WritesPart) -> None:
         if self._keys.by_key:
             self._keys.before_write(part)
-        if self._prefixes.lengths:
+        if self._prefixes.audiences.by_identity:
             self._writes += 1
             self._sweep_ms = min(self._sweep_ms, self.state.now_ms + WAIT_MS)
             self._prefixes.before_write(part)
@@ -165,13 +169,21 @@ class Subscriptions:
         """Do the part of `tick` that a write or a poll can need, which is faster. Return the next due time."""
         if self.primary.deactivated:
             self._lose(self.primary.deactivated)
-        if self.awake:
-            awake = list(self.awake)
-            self.awake.clear()
-            for subscription in awake:
-                self._serve(subscription)
-            self._keys.results.clear()
-        return self._sweep_ms
+        if not self.awake:
+            return self._sweep_ms
+        watches, is_behind = self._watches, False
+        limit = watches.work_limit()
+        for subscription in list(self.awake):
+            if watches.work >= limit:
+                is_behind = True
+                break
+            del self.awake[subscription]
+            was_unfinished = subscription.round is not None  # so it may have missed a commit
+            self._serve(subscription)
+            is_behind |= was_unfinished or subscription.round is not None
+        self._keys.results.clear()
+        watches.found.clear()
+        return self.state.now_ms if is_behind and self.awake else self._sweep_ms
 
     def _lose(self, shards: set[int]) -> None:
         self._prefixes.forget(shards)
@@ -205,33 +217,56 @@ class Subscriptions:
         self._sweep_ms = min(self._sweep_ms, max(due_ms, self.state.now_ms + SWEEP_MS))
 
     def _serve(self, subscription: Subscription) -> None:
-        """Examine the due interests of a subscription, and reply if one has fired or the poll is due."""
+        """Begin or continue a round, and reply at its end if an interest has fired or the poll is due."""
         if subscription.poll is None:
             return
-        now_ms, results, room_bytes = self.state.now_ms, [], REPLY_BYTES
-        unexamined, has_events = len(subscription.due), False
-        for interest in list(islice(subscription.due, MAX_CHANGES - len(subscription.refused))):
-            result, size = (None, 0) if interest.is_lost else interest.examine(room_bytes)
-            unexamined -= 1
+        self._watches.work += WAIT_WORK
+        current, now_ms = subscription.round or Round(subscription.due), self.state.now_ms
+        if subscription.refused and current.results:  # one reply may not have room for both
+            self._reply(subscription, [], None)
+        elif not self._examine(subscription, current) and now_ms < subscription.until_ms:
+            if current.first_marks is None:
+                current.first_marks = self._prefixes.marks_after(subscription.marks)[0]
+            subscription.round = current
+            subscription.wake()
+        else:
+            subscription.round = None
+            if current.results or subscription.refused or now_ms >= self._due_ms(subscription):
+                self._watches.work += current.size // BYTES_PER_WORK
+                wants_marks = current.has_events or now_ms >= subscription.marked_ms + WAIT_MS
+                marks = self._marks(subscription, current) if wants_marks and current.is_complete() else None
+                self._reply(subscription, current.results, marks)
+            elif subscription.due:
+                subscription.wake()  # any commit may complete a result
+        self._sweep_by(self._due_ms(subscription))
+
+    def _examine(self, subscription: Subscription, current: Round) -> bool:
+        """Examine interests for one step. Return whether none is left or the reply is full, which ends the round."""
+        watches, results = self._watches, current.results
+        limit, most = watches.work_limit(), MAX_CHANGES - len(subscription.refused)
+        while current.unexamined and len(results) < most and current.size < REPLY_BYTES:
+            if watches.work >= limit:
+                return False
+            watches.work += WAIT_WORK
+            if (interest := current.unexamined.popleft()) not in subscription.due:
+                continue
+            result, size = (None, 0) if interest.is_lost else interest.examine(REPLY_BYTES - current.size)
+            current.size += size
             if result is SILENT:
                 del subscription.due[interest]
             elif result is not UNCOMMITTED:
                 results.append((interest.id, result))
-                has_events |= type(interest) is PrefixInterest
+                current.has_events |= type(interest) is PrefixInterest
                 self._remove(interest)
-            if (room_bytes := room_bytes - size) <= 0:
-                break
-        if results or subscription.refused or now_ms >= self._due_ms(subscription):
-            wants_marks = has_events or now_ms >= subscription.marked_ms + WAIT_MS
-            self._reply(subscription, results, self._marks(subscription) if wants_marks and not unexamined else None)
-        elif subscription.due:
-            subscription.wake()  # any commit may complete a result
-        self._sweep_by(self._due_ms(subscription))
+        return True
 
-    def _marks(self, subscription: Subscription) -> list[tuple[int, int]]:
-        marks, is_complete = self._prefixes.marks_after(subscription.marks)
+    def _marks(self, subscription: Subscription, ended: Round) -> list[tuple[int, int]]:
+        if (marks := ended.marks()) is None:
+            marks, cover_all_writes = self._prefixes.marks_after(subscription.marks)
+        else:
+            cover_all_writes = False
         subscription.marks.update(marks)
-        subscription.marked_ms, subscription.marked_writes = self.state.now_ms, self._writes if is_complete else -1
+        subscription.marked_ms, subscription.marked_writes = self.state.now_ms, self._writes if cover_all_writes else -1
         return marks
 
     def _reply(
