@@ -5,7 +5,8 @@ data. The node does not count itself. Its tables and indexes are replaced by sub
 key that is looked up, written or iterated over. The violation is raised inside the step, which ends an endless loop.
 
 That does not see a loop over other containers, such as a copy of a table. Runs with much data therefore also charge a
-unit for each line of `zkv.core` that is executed (`lines_counted`), which is too slow for every seed.
+unit for each line of `zkv.core` that is executed (`lines_counted`), which is too slow for every seed. Some of them
+combine many waits with many writes, so that a loop over all pairs exceeds the bound.
 
 A step may use `STEP_UNITS`, and more for each request or batch that it executes. A real node limits the number of those
 by its clock.

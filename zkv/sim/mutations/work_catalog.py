@@ -1,13 +1,17 @@
-"""Define the mutations that make the work of a step grow with the data, or never end."""
+"""Define the mutations that make the work of a step grow with the data or with a product of sizes, or never end."""
 
 from __future__ import annotations
 
-from zkv.core.node.collections import garbage
+from zkv.core.node.collections import garbage, item_waits
 from zkv.core.node.eviction import evictor
 from zkv.core.node.replication import backfill
+from zkv.core.node.serving import watch
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
 from zkv.core.node.serving.scan import Scans
 from zkv.core.node.storage import expiration
+from zkv.core.node.waits import keys
+from zkv.core.node.waits.audiences import Audiences
+from zkv.core.protocol.messages import WritesPart
 from zkv.sim.mutations.catalog import bulk_mutation, mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -54,6 +58,47 @@ def work_shard_backfilled_at_once(patch: Patch) -> None:
 def work_eviction_examines_everything(patch: Patch) -> None:
     """A search for entries to evict ends only when it has enough, or has swept all tables."""
     patch.set(evictor, "CANDIDATES_PER_VICTIM", UNLIMITED)
+
+
+@bulk_mutation
+def work_waits_examined_at_once(patch: Patch) -> None:
+    """A step examines all shared waits that are due."""
+    patch.set(watch, "STEP_WORK", UNLIMITED)
+
+
+@bulk_mutation
+def work_watch_requests_checked_at_once(patch: Patch) -> None:
+    """A step finishes the round of the waiting WATCH requests."""
+    original = patch.set(watch.Watches, "_continue_round", None)
+
+    def finish_round(self: watch.Watches) -> None:
+        while self._round:
+            original(self)
+
+    patch.set(watch.Watches, "_continue_round", finish_round)
+
+
+@bulk_mutation
+def work_pages_of_followers_not_counted(patch: Patch) -> None:
+    """The reads of followers do not count towards the work of a step."""
+    patch.set(keys, "work_of_call", lambda packed: 0)
+
+
+@bulk_mutation
+def work_writes_noted_row_by_row(patch: Patch) -> None:
+    """Each row of a write visits each watched prefix that it has."""
+    original = patch.set(Audiences, "note", None)
+
+    def note(self: Audiences, part: WritesPart) -> set[int]:
+        return {shard for row in range(len(part.keys)) for shard in original(self, part.pick([row]))}
+
+    patch.set(Audiences, "note", note)
+
+
+@bulk_mutation
+def work_lines_checked_at_once(patch: Patch) -> None:
+    """After a map change, one step counts the items of every collection that a client waits for."""
+    patch.set(item_waits, "CHECKED_AT_ONCE", UNLIMITED)
 
 
 @mutation

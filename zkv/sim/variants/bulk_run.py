@@ -1,14 +1,15 @@
 """Simulation runs with much data, in which a step whose work grows with the data exceeds its bound.
 
 The other runs have a few dozen keys, so `step_work` can find only endless loops in them. These runs fill one shard,
-count every executed line, and then make the nodes scan, expire, collect, copy or evict all of it. They omit the checks
-that read all data after each step, and inject no random faults.
+count every executed line, and then make the nodes scan, expire, collect, copy or evict all of it. Others combine
+many waits with many writes, to find a step whose work is the product of two sizes. All omit the checks that read all
+data after each step, and inject no random faults.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.checkers.violations import Violation
@@ -18,6 +19,7 @@ from zkv.core.client.client import ClientCore
 from zkv.core.node.invariants import check_node
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol import wire
+from zkv.core.protocol.streams import StreamPage
 from zkv.core.settings import ClusterSettings
 from zkv.sim.checks.step_work import MeteredNode, lines_counted
 from zkv.sim.cluster import SimCluster
@@ -38,6 +40,9 @@ PAGE_UNITS: Final = 120_000
 """The bound for steps that also hash the keys of a scan, and build its pages or the chunks of a backfill."""
 REMOVAL_UNITS: Final = 300_000
 """The bound for steps that delete a portion of the entries and drop a portion of the tombstones."""
+WAITERS: Final = 400
+WAITING_UNITS: Final = 200_000
+"""The bound for steps that serve waits. Two lines for each pair of a waiter and a key would exceed it."""
 TIMEOUT_MS: Final = 5000.0
 WAIT_MS: Final = 30_000.0
 POLL_MS: Final = 2.0
@@ -76,15 +81,15 @@ class BulkRun:
         self.sim.counters["runs with much data"] += 1
         return self.sim
 
-    def start(self, nodes: int = 2, **settings: Any) -> None:
-        """Form a cluster with one shard, and connect a client."""
-        self.sim = BulkCluster(self.seed, ClusterSettings(nodes=nodes, replicas=nodes, shards=1, **settings))
+    def start(self, nodes: int = 2, shards: int = 1, **settings: Any) -> None:
+        """Form a cluster in which each node has all shards, and connect a client."""
+        self.sim = BulkCluster(self.seed, ClusterSettings(nodes=nodes, replicas=nodes, shards=shards, **settings))
         self.wait(lambda: any(node.core.primary.active for node in self.sim.nodes.values()), "form a cluster")
         self.client = self.sim.processes["client"] = ClientProcess(self.sim, "client", subscribed=True)
 
     @property
     def primary(self) -> NodeProcess:
-        """The primary of the shard."""
+        """The primary of the first shard."""
         return self.sim.by_boot[self.sim.map.shards[0].primary]
 
     def stores(self) -> list[Store]:
@@ -130,6 +135,47 @@ class BulkRun:
             found += count or len(keys or ())
         if cursor is not None or found != expected:
             raise Violation("wrong-scan", f"a scan of the prefix {prefix!r} found {found} of {expected} keys")
+
+    def tokens(self) -> list[int]:
+        """Return the token of each shard from which a watch gets the later events."""
+        shards = list(range(self.sim.settings.shards))
+        call = self.client.submit(
+            operations.WATCH,
+            [""] * len(shards),
+            None,
+            TIMEOUT_MS,
+            None,
+            operands=[wire.NOW] * len(shards),
+            shards=shards,
+        )
+        self.wait(lambda: call.done, "start a watch")
+        return list(call.columns()[0])
+
+    def begin_wait(self, op: int, keys: list[str], values: list[Any] | None, tokens: list[int] | None = None) -> Call:
+        """Start a shared wait that has one operation for each of the first shards."""
+        now_ms, shards = self.client.now_ms(), list(range(len(keys)))
+        call = Call(op, keys, values, now_ms, now_ms + WAIT_MS, wire.SHARED_WAIT, tokens, None, shards)
+        self.client.start_call(call, None)
+        return call
+
+    def watch(self, prefixes: Iterable[str], tokens: list[int]) -> list[Call]:
+        """Start a shared watch of each prefix in all shards."""
+        return [self.begin_wait(operations.WATCH, [prefix] * len(tokens), None, tokens) for prefix in prefixes]
+
+    def wait_for_interests(self, count: int) -> None:
+        """Wait until the primary has this many interests."""
+        self.wait(lambda: self.primary.core.subscriptions.interests == count, "register the waits")
+
+    def expect_events(self, watches: Sequence[Call], counts: Iterable[int]) -> None:
+        """Wait until each watch has got its number of events. One that a full reply has cut short continues."""
+        self.wait(lambda: all(call.done for call in watches), "answer the watches")
+        for call, expected in zip(watches, counts, strict=True):
+            tokens, values, *_ = call.columns()
+            found = sum(len(events[2]) for events in values if events)
+            if 0 < found < expected:
+                self.expect_events(self.watch([str(call.keys[0])], list(tokens)), [expected - found])
+            elif found != expected:
+                raise Violation("wrong-watch", f"a watch of {call.keys[0]!r} got {found} of {expected} events")
 
     def wait_until_empty(self) -> None:
         """Wait until no node has an entry or a tombstone."""
@@ -205,6 +251,84 @@ def _collection_fills_node(run: BulkRun, verb: str) -> None:
             run.fill(verb, range(items, items := items + BATCH_ITEMS), may_be_refused=True)
 
 
+def _equal_watches(run: BulkRun) -> None:
+    """Write one batch under a prefix that has many watches, in many shards."""
+    run.start(nodes=1, shards=16)
+    watches = run.watch(["key"] * WAITERS, run.tokens())
+    run.wait_for_interests(WAITERS)
+    with lines_counted(WAITING_UNITS):
+        run.put(range(WAITERS))
+        run.expect_events(watches, [WAITERS] * WAITERS)
+
+
+def _distinct_and_nested_watches(run: BulkRun) -> None:
+    """Write one batch whose keys each have a watch of their own, and one under many prefixes of each other."""
+    run.start()
+    distinct, stem = [f"{'long' * 20}{number}:" for number in range(WAITERS)], "n" * 100
+    nested = [stem[:length] for length in range(1, len(stem) + 1)]
+    watches = run.watch(distinct + nested, run.tokens())
+    run.wait_for_interests(len(watches))
+    with lines_counted(WAITING_UNITS):
+        for keys in (distinct, [f"{stem}{number}" for number in range(WAITERS)]):
+            run.call(operations.PUT, keys, ["value"] * len(keys))
+        run.expect_events(watches, [1] * len(distinct) + [WAITERS] * len(nested))
+
+
+def _late_watches(run: BulkRun) -> None:
+    """Start many watches from before a batch, which each must search."""
+    run.start(nodes=1)
+    tokens = run.tokens()
+    run.put(range(1000, 1000 + WAITERS))
+    with lines_counted(WAITING_UNITS):
+        run.expect_events(run.watch([f"key{1000 + number}" for number in range(WAITERS)], tokens), [1] * WAITERS)
+
+
+def _ordinary_watches(run: BulkRun) -> None:
+    """Write one batch while many WATCH requests wait, as those of zkv 0.2 do."""
+    run.start()
+    numbers, tokens = range(1000, 1000 + WAITERS), run.tokens()
+    watches = [
+        run.client.submit(operations.WATCH, [f"key{number}"], None, TIMEOUT_MS, None, operands=tokens, shards=[0])
+        for number in numbers
+    ]
+    run.wait(lambda: run.primary.core.watches.waiting == WAITERS, "hold the watches")
+    with lines_counted(WAITING_UNITS):
+        run.put(numbers)
+        run.expect_events(watches, [1] * WAITERS)
+
+
+def _followers(run: BulkRun) -> None:
+    """Add entries to a stream whose followers are all at different ids, and so share no page."""
+    run.start(nodes=1)
+    add = wire.pack(("stream.add", [(b"", "entry")] * BATCH_ITEMS, None, 0))
+    ids = wire.unpack(run.call(operations.COLLECTION, ["big"], [add])[0])
+    version = run.stores()[0].version(0, "big")
+    reads = [wire.pack(("stream.read", after, None, BATCH_KEYS, False)) for after in ids]
+    followers = [run.begin_wait(operations.AWAIT, ["big"], [(version, read)]) for read in reads]
+    run.wait_for_interests(len(followers))
+    with lines_counted(WAITING_UNITS):
+        run.call(operations.COLLECTION, ["big"], [add])
+        run.wait(lambda: all(call.done for call in followers), "answer the followers")
+    for call, following in zip(followers, ids[1:], strict=False):
+        changed = call.columns()[1][0]
+        if changed is None or StreamPage(*wire.unpack(changed.packed)).ids[0] != following:
+            raise Violation("wrong-watch", "a follower did not get the entries after its id")
+
+
+def _lines_and_new_map(run: BulkRun) -> None:
+    """Change the entry of a shard in which clients wait for the jobs of many queues."""
+    run.start()
+    queues = [f"queue{number}" for number in range(WAITERS * 5)]
+    delayed = wire.pack(("queue.put", [(b"job", "value", 0, 3_600_000, 0, False)]))
+    for first in range(0, len(queues), BATCH_ITEMS):
+        run.call(operations.COLLECTION, queues[first : first + BATCH_ITEMS], [delayed] * BATCH_ITEMS)
+    waits = [run.begin_wait(operations.AWAIT, [queue], None) for queue in queues]
+    run.wait_for_interests(len(waits))
+    with lines_counted(WAITING_UNITS):
+        run.sim.crash_node(next(name for name in run.sim.nodes if name != run.primary.name))
+        run.wait(lambda: all(call.done for call in waits), "end the waits")
+
+
 WORKLOADS: Final[dict[str, Callable[[BulkRun], None]]] = {
     "scans-without-matches": _scans_without_matches,
     "dump-and-backfill": _dump_and_backfill,
@@ -214,4 +338,10 @@ WORKLOADS: Final[dict[str, Callable[[BulkRun], None]]] = {
     "queue-fills-node": lambda run: _collection_fills_node(run, "queue.put"),
     "full-node-lru": lambda run: _full_node(run, "lru"),
     "full-node-ttl": lambda run: _full_node(run, "ttl"),
+    "equal-watches": _equal_watches,
+    "distinct-and-nested-watches": _distinct_and_nested_watches,
+    "late-watches": _late_watches,
+    "ordinary-watches": _ordinary_watches,
+    "followers": _followers,
+    "lines-and-new-map": _lines_and_new_map,
 }
