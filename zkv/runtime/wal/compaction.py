@@ -4,14 +4,16 @@ Compaction reads the oldest segment, appends again those entries that are still 
 the segment. It starts when the WAL exceeds `SIZE_RATIO` times the live data.
 
 In the worst case all old segments are live, and must be copied before any space is reclaimed. Compaction therefore
-processes `PACE` bytes for each byte that is written in the meantime. If it falls behind, the node applies backpressure
-to writers for a few steps.
+processes `PACE` bytes for each byte that is written in the meantime. If it falls behind, large requests and batches
+wait for a few steps. Small requests do not, because most of them are reads. After each step, compaction then continues
+until it has made up for the writes among them, so that it falls no further behind.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 from zkv.core.node.wal.port import WalPort
@@ -26,6 +28,8 @@ PACE: Final = 4
 """Bytes to compact for each byte of new writes while compaction is in progress."""
 STEP_S: Final = 0.002
 """Time budget per step. No new work starts after it is used up."""
+LONG_STEP_S: Final = 0.05
+"""The budget for making up for the writes of one step while compaction is behind."""
 BATCH_BYTES: Final = 32 * 1024
 """Short records are compacted in batches of up to this size."""
 SEGMENTS_SPARE: Final = 8
@@ -81,10 +85,12 @@ class Compactor:
                 self._check_ms = now_ms + CHECK_MS
                 self._work = self._compact_segments() if self._is_due() else None
             return
+        most_owed_bytes = self._owed_bytes if self.is_behind else inf
         self._owed_bytes = max(0, self._owed_bytes) + PACE * written_bytes
-        until_s = time.monotonic() + STEP_S
+        began_s = time.monotonic()
         for _ in self._work:
-            if self._owed_bytes <= 0 or time.monotonic() >= until_s:
+            budget_s = LONG_STEP_S if self._owed_bytes > most_owed_bytes else STEP_S
+            if self._owed_bytes <= 0 or time.monotonic() >= began_s + budget_s:
                 break
         else:
             self._work, self._owed_bytes = None, 0

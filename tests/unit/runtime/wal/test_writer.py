@@ -6,7 +6,9 @@ import errno
 import os
 import re
 import shutil
+from itertools import count, islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,7 +19,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
-from zkv.runtime.wal import writer
+from zkv.runtime.wal import compaction, writer
 from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
@@ -271,6 +273,29 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     assert other.wal.recovered.shards.keys() == {0, 1}
     assert other.state.storage.store.tables == node.state.storage.store.tables
     assert other.state.storage.store.positions == node.state.storage.store.positions
+
+
+def test_compaction_keeps_up_with_small_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node does not throttle small requests, and each step writes more than compaction handles in `STEP_S`."""
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 200_000)
+    monkeypatch.setattr(compaction, "time", SimpleNamespace(monotonic=count(0, 1.1 * compaction.STEP_S).__next__))
+    bench = Bench(s="P", t="P")
+    node = bench.node("P")
+    enable_wal(node)
+    wal = WalWriter(tmp_path)
+    wal.begin(node.wal.segment_header())
+    monkeypatch.setattr(wal, "prefetch", lambda number: SimpleNamespace(is_alive=bool))
+    compactor, numbers, sizes = Compactor(wal, node.wal), count(), []
+    for step in range(150):
+        for number in islice(numbers, 10):
+            bench.put("P", f"key{number % 200}", bytes(3000), watermark=number)
+        body = node.wal.take_records()
+        assert body is not None
+        wal.append(body, node.wal.segment_header)
+        compactor.step(len(body), 1000.0 * step)
+        sizes.append(wal.size())
+    wal.close()
+    assert max(sizes) < 2 * node.wal.live_bytes() + writer.SEGMENT_BYTES
 
 
 def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
