@@ -30,6 +30,7 @@ from zkv.sim.faults.overrides import (
     large_cluster_mode,
     overloaded,
     random_limits,
+    slow_cleanup,
     versions_nearly_exhausted,
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
@@ -174,6 +175,7 @@ class SimRun:
             versions_nearly_exhausted(seed, lambda: self.in_fault_phase),
             overloaded(seed),
             large_cluster_mode(seed),
+            slow_cleanup(seed),
         ):
             return self._run(fault_phase_ms)
 

@@ -16,12 +16,13 @@ from zkv.core.manager import idle_mode
 from zkv.core.manager.shards import scheduler
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, map_sync
-from zkv.core.node.collections import drafts, executor
+from zkv.core.node.collections import drafts, executor, garbage
 from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, scan, sessions, watch
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES
-from zkv.core.node.storage import expiration, memory_limit
+from zkv.core.node.storage import debts, expiration, memory_limit, tombstone_gc
+from zkv.core.node.streams import trimmer
 from zkv.core.node.transactions import resolver
 from zkv.core.placement import rearrange
 from zkv.core.transport import fragments, retry_policy
@@ -86,6 +87,20 @@ def large_cluster_mode(seed: int) -> Iterator[None]:
         (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
     ]
     with _overridden(chosen if seed % 7 == 3 else []):
+        yield
+
+
+@contextmanager
+def slow_cleanup(seed: int) -> Iterator[None]:
+    """In one run out of eleven, make the slices of cleanup tiny, and make nodes pause for any debt."""
+    chosen = [
+        (debts, "MAX_DEBT", 0),
+        (garbage, "AT_ONCE", 1),
+        (trimmer, "ENTRIES_AT_ONCE", 1),
+        (trimmer, "STREAMS_AT_ONCE", 1),
+        (tombstone_gc, "CHECKED_PER_STEP", 2),
+    ]
+    with _overridden(chosen if seed % 11 == 9 else []):
         yield
 
 

@@ -198,4 +198,4 @@ def rule_54_upper_bound_ignored(patch: Patch) -> None:
 @transaction_mutation
 def rule_54_trimmer_ignores_locks(patch: Patch) -> None:
     """Old entries are removed from a stream that a transaction has prepared."""
-    patch.edit(StreamTrimmer, "_trim", "store.locks.blocks(shard, name, writes=True)", "False")
+    patch.set(StreamTrimmer, "_is_locked", lambda self, shard, name: False)

@@ -8,6 +8,7 @@
 - `job_lines`: the jobs of a work queue, and the lines in which they wait.
 - `registry`: the index of all members, the size of each collection, and which generations are garbage.
 - `garbage`: deletes the members of collections that no longer exist.
+- `slices`: spaces out the work of `garbage` and of the trimmer of streams.
 - `dumped_members`: selects the members that a dump needs.
 - `item_waits`: the long polls of blocking pops.
 """

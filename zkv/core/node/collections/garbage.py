@@ -12,6 +12,7 @@ from typing import Final
 
 from zkv.core.keys import anchor_of, ended_streams_key, member_prefix, split_member
 from zkv.core.node.collections.collection import leading_page
+from zkv.core.node.collections.slices import SliceTimer, accepts_writes
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.streams import ended
@@ -21,15 +22,6 @@ from zkv.core.protocol.streams import STATE
 
 AT_ONCE: Final = 256
 """Maximum number of members deleted in one step."""
-PENDING_BATCHES: Final = 2
-"""No slice is deleted while its group has this many uncommitted batches, so that clients' writes queue behind few."""
-PAUSE_MS: Final = 2.0
-
-
-def may_write_in_background(primary: Primary, shard: int) -> bool:
-    """Return whether the replicas of a shard have room for a write that no client is waiting for."""
-    group = primary.group_of[shard]
-    return group is not None and len(group.pending) < PENDING_BATCHES and not primary.has_full_stream(group)
 
 
 class GarbageCollector:
@@ -38,29 +30,37 @@ class GarbageCollector:
     def __init__(self, primary: Primary) -> None:
         self.state = primary.state
         self.primary = primary
-        self._due_ms = -inf
+        self._debt = self.state.storage.debts.garbage
+        self._slices = SliceTimer(primary, self._debt)
 
     def tick(self) -> float:
         """Delete some garbage, if that is due. Return the time of the next tick."""
-        garbage, now_ms = self.state.storage.store.collections.garbage, self.state.now_ms
+        garbage = self.state.storage.store.collections.garbage
         if not garbage or not (shards := sorted(garbage.keys() & self.primary.active)):
+            self._debt.cancel()
             return inf
-        if now_ms >= self._due_ms and not self.primary.is_out_of_versions:
-            self._due_ms = now_ms + PAUSE_MS
-            rows: list[tuple[int, bytes]] = []
-            for shard, anchor in ((at, anchor) for at in filter(self._may_write, shards) for anchor in garbage[at]):
-                rows += [(shard, key) for key in self._last_members(shard, anchor, AT_ONCE - len(rows))]
-                if len(rows) >= AT_ONCE:
-                    break
-            del rows[len(leading_page(key for _, key in rows)) :]  # members can be long
+        if self._slices.is_due:
+            rows = self._next_slice(shards)
+            self._slices.begin({shard for shard, _ in rows})
             if rows:
                 self.state.counters["members collected"] += len(rows)
                 self._record_ended_streams(rows)
                 self.primary.remove(rows, wire.DELETE_EVENT)
-        return inf if garbage.keys().isdisjoint(shards) else now_ms + PAUSE_MS
+            self._debt.pay(len(rows), is_behind=bool(rows) and not garbage.keys().isdisjoint(shards))
+        return inf if garbage.keys().isdisjoint(shards) else self._slices.due_ms
+
+    def _next_slice(self, shards: Sequence[int]) -> list[tuple[int, bytes]]:
+        """Return (shard, key) of the members to delete now."""
+        garbage = self.state.storage.store.collections.garbage
+        rows: list[tuple[int, bytes]] = []
+        for shard, anchor in ((at, anchor) for at in filter(self._may_write, shards) for anchor in garbage[at]):
+            rows += [(shard, key) for key in self._last_members(shard, anchor, AT_ONCE - len(rows))]
+            if len(rows) >= AT_ONCE:
+                break
+        return rows[: len(leading_page(key for _, key in rows))]  # members can be long
 
     def _may_write(self, shard: int) -> bool:
-        return may_write_in_background(self.primary, shard)
+        return accepts_writes(self.primary, shard) and not self.primary.is_out_of_versions
 
     def _record_ended_streams(self, rows: Sequence[tuple[int, bytes]]) -> None:
         """Note the streams whose states are among these members, before the states are deleted (SAFETY 54)."""

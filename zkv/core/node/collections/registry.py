@@ -37,6 +37,7 @@ class Registry:
         "_queues",
         "_sizes",
         "anchors",
+        "created",
         "garbage",
         "garbage_bytes",
         "large",
@@ -50,6 +51,8 @@ class Registry:
         """`entry_of(shard, key)` returns the stored entry of a key."""
         self._entry_of = entry_of
         self.members = OrderedIndex()
+        self.created = 0
+        """The number of members by which writes have ever enlarged generations."""
         self.anchors: dict[int, dict[Key, int]] = {}
         """Shard -> key of a collection -> the number of its anchors."""
         self.garbage: dict[int, dict[bytes, None]] = {}
@@ -73,6 +76,10 @@ class Registry:
         self.large = LargeKeys(self._whole_size)
         """The anchors of the largest generations."""
         self.trims = TrimSchedule()
+
+    def live_anchor(self, shard: int, name: Key) -> bytes | None:
+        """Return the anchor of the generation that the header under a key names, or None."""
+        return self._live.get((shard, name))
 
     def anchors_of(self, shard: int, name: Key) -> list[bytes]:
         """Return the anchors of all generations of the collection under a key, including garbage."""
@@ -119,9 +126,11 @@ class Registry:
 
         `changes` has (key, whether it exists now) for each member that was created or deleted.
         """
-        overhead = KEY_BYTES * self.members.apply(shard, changes) if changes else 0
+        added = self.members.apply(shard, changes) if changes else 0
+        if added > 0:
+            self.created += added
         anchors = changes.count((anchor, True)) - changes.count((anchor, False))
-        overhead += ANCHOR_BYTES * anchors
+        overhead = KEY_BYTES * added + ANCHOR_BYTES * anchors
         self.resize(shard, anchor, grown_bytes + overhead)
         if anchors:
             (self._add_anchor if anchors > 0 else self._remove_anchor)(shard, anchor)

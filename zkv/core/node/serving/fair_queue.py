@@ -55,7 +55,18 @@ class _Lane:
 class FairQueue:
     """The queued work of one node. It is true if anything is queued."""
 
-    __slots__ = ("_batches", "_busy", "_bytes", "_clock", "_ends_ms", "_large", "_sizes", "_small", "is_throttled")
+    __slots__ = (
+        "_batches",
+        "_busy",
+        "_bytes",
+        "_clock",
+        "_ends_ms",
+        "_large",
+        "_sizes",
+        "_small",
+        "is_paused",
+        "is_throttled",
+    )
 
     def __init__(self) -> None:
         self._batches, self._small, self._large = _Lane(), _Lane(), _Lane()
@@ -68,6 +79,8 @@ class FairQueue:
         self._ends_ms = 0.0
         self.is_throttled = False
         """Whether batches and large requests must wait. The runtime sets this while the WAL cannot keep up."""
+        self.is_paused = False
+        """Whether all frames must wait, because the next step belongs to cleanup (see `storage.debts`)."""
 
     def __bool__(self) -> bool:
         return bool(self._busy)
@@ -79,7 +92,7 @@ class FairQueue:
     @property
     def has_time(self) -> bool:
         """Whether this step may start more work."""
-        return self._clock() < self._ends_ms and not self.is_throttled
+        return self._clock() < self._ends_ms and not (self.is_throttled or self.is_paused)
 
     def push(self, source: Address, header: wire.Header, frame: bytes) -> bool:
         """Queue a frame. Return False if there is no room for it."""
@@ -113,7 +126,7 @@ class FairQueue:
     def drain(self) -> Iterator[QueuedFrame]:
         """Yield frames until the step is out of time. Yield at least one, since receiving may have used the budget."""
         before_ms = self._clock()
-        while self._busy:
+        while self._busy and not self.is_paused:
             lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
             if not lane.queues:
                 return

@@ -9,6 +9,7 @@
 - `sizes`: memory accounting for keys and values.
 - `tombstones` tracks the tombstones of deleted keys, and `tombstone_gc` drops them.
 - `expiration`: deletes entries whose TTL has passed.
+- `debts`: makes writers wait for cleanup that has fallen behind.
 - `timing_wheel`: the index of entries by expiry time.
 - `memory_limit`: admits, delays or refuses writes at the memory limit.
 - `overflow`: spills cold values to the WAL and reads them back.

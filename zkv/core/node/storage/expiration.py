@@ -56,7 +56,7 @@ class Expiration:
 
     def tick(self) -> None:
         """Reclaim expired entries if a run is due. Called at the start of each step."""
-        if not (self.state.storage.store.expiry.count or self._lags or self.state.stats.lag_us):
+        if not (self.state.storage.store.expiry.count or self._has_leftovers or self._lags or self.state.stats.lag_us):
             return  # no entry has a TTL, and none has expired recently
         if self._has_leftovers or self.state.now_ms >= self._due_ms:
             self._report_lag()
@@ -90,6 +90,7 @@ class Expiration:
                     ours.append((shard, key))
             self._expire(ours, cluster_ms)
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
+        state.storage.debts.expiry.pay(RECLAIMED_AT_ONCE, is_behind=self._has_leftovers)
 
     def catch_up(self, shards: Iterable[int]) -> bool:
         """Try to delete all expired entries, at most once per step. Return whether none remain in `shards`."""

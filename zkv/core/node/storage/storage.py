@@ -19,6 +19,7 @@ from zkv.core.node.replication.backfill_reuse import ReusableValues
 from zkv.core.node.replication.tails import ADOPTED, Tails
 from zkv.core.node.serving.sessions import SessionPart, Sessions
 from zkv.core.node.serving.watch_history import SYSTEM, History
+from zkv.core.node.storage.debts import Debts
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.suffixes import Chains
@@ -57,6 +58,7 @@ class Storage:
         self.tails = Tails()
         self.reusable = ReusableValues()
         self.tombstones = Tombstones(settings.tombstone_ms)
+        self.debts = Debts(timer)
         self.history = History(settings.history_bytes)
         self.overflow = Overflow(self.store)
         self.chains = Chains(self.store)
@@ -95,7 +97,12 @@ class Storage:
         store = self.store
         self._wal.add(part)
         self.history.prepare_append(store.positions)
+        members = store.collections.created
         size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
+        if store.collections.created != members:
+            self.debts.charge_members(store.collections.created - members)
+        if part.expiries:
+            self.debts.expiry.charge(len(part.expiries) - part.expiries.count(0))
         if has_none(part.values):
             if part.client == SYSTEM:
                 self._track_removals(part.shards, part.versions, part.keys)
@@ -156,18 +163,19 @@ class Storage:
             self._track_removals(*zip(*internal, strict=True))
         if deletes:
             self.tombstones.add_deleted(self._context.now_ms, *zip(*deletes, strict=True))
-            self._schedule_drop()
+            self._schedule_drop(len(deletes))
 
     def _track_removals(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
         self.tombstones.add_removed(self._context.now_ms, shards, versions, keys, here=self._is_primary_of(shards[0]))
-        self._schedule_drop()
+        self._schedule_drop(len(keys))
 
     def _is_primary_of(self, shard: int) -> bool:
         entries = self._context.map.shards  # empty while replay has not reached a map
         return bool(entries) and entries[shard].primary == self._context.boot
 
-    def _schedule_drop(self) -> None:
-        """Under memory pressure, make sure that a tick checks the tombstones that were just queued."""
+    def _schedule_drop(self, count: int) -> None:
+        """Charge for the tombstones that were just queued. Under memory pressure, make sure that a tick checks them."""
+        self.debts.tombstones.charge(count)
         if self.is_under_pressure:
             self._timer.advance(self._context.now_ms + PRESSURE_MS)
 

@@ -69,7 +69,7 @@ class TombstoneCollector:
         if now_ms != self._dropped_ms:
             self._dropped_ms, self._budget = now_ms, CHECKED_PER_STEP
         self._lowest_counters.clear()
-        queues, rechecks = self._queues(), tombstones.rechecks
+        queues, rechecks, budget = self._queues(), tombstones.rechecks, self._budget
         while self._budget > 0:
             # Take whatever has been due for longest, so that a steady flow of one kind does not starve the others.
             queue, keep_ms = min(queues, key=lambda item: item[0][0].at_ms + item[1] if item[0] else inf)
@@ -80,6 +80,7 @@ class TombstoneCollector:
                 self._drop_batch(queue.popleft(), by_client=queue is tombstones.deleted)
             else:
                 break
+        self.state.storage.debts.tombstones.pay(budget - self._budget, is_behind=self._budget <= 0)
         for group, rows in self._notices.items():
             self.primary.notify(group, DropPart(*zip(*rows, strict=True)))
         self._notices.clear()

@@ -7,7 +7,7 @@ the decision, so it cannot fail for the lack of anything.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
@@ -65,6 +65,8 @@ class StepExecutor:
         self.lock_queue = lock_queue
         self.dumps = dumps
         self.item_waits = ItemWaits(primary)
+        self.before_lock: Callable[[int, Claim], None] = lambda shard, claim: None
+        """Is told of the locks that a transaction is about to take in a shard, and may still write to their keys."""
         self.unreported: dict[tuple[int, bytes], int] = {}
         """(shard, internal key) -> home, of the records that were just committed and the intents that were just
         finished. The `Resolver` reports each when the backups have it, and removes it here.
@@ -118,6 +120,8 @@ class StepExecutor:
         if self.lock_queue.blocks_step(op, shard, key, claim):
             # A transaction that holds locks or is about to must not wait, except in shard order (LOCK).
             raise Failed(wire.BUSY if self.lock_queue.may_wait(op, shard, key) else wire.CONFLICT)
+        if op != operations.ATOMIC:
+            self.before_lock(shard, claim)
         intent = Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
         if op == operations.LOCK:
             return self.apply(writer, shard, [(key, wire.pack(intent), 0)])
