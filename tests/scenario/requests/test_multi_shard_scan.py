@@ -8,6 +8,7 @@ import pytest
 
 from tests.scenario.harness import S2, Ask, Bench, S, T
 from zkv.core import operations
+from zkv.core.namespaces import prefix_of
 from zkv.core.node.serving import deferred
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.protocol import wire
@@ -171,3 +172,23 @@ def test_malformed_multi_shard_scan_is_refused(
     shards = [0] * len(keys)
     assert bench.op(operations.SURVEY, "P", keys, values, operands=operands, shards=shards).status == "REFUSED"
     assert bench.put("P", S, "v").status == "OK"
+
+
+@pytest.mark.parametrize("prefix", ["zkv:queue:mail:job:", prefix_of("shop") + "zkv:queue:mail:job:"])
+def test_scan_for_old_jobs_examines_only_the_shards_that_have_some(prefix: str) -> None:
+    bench = Bench(s="PB", t="PB")
+    job = next(key for number in range(100) if shard_of(key := f"{prefix}{number}", 2) == 0)
+    bench.put("P", OTHERS, ["v"] * len(OTHERS))
+
+    def scan(at: str) -> tuple[list[str], list[int], int]:
+        bench.advance(1)
+        ask = survey(bench, at, prefix=prefix)
+        return ask.value[0], left(ask), bench.node(at).dispatcher.scans.examined
+
+    assert scan("P") == ([], [], 0)
+    bench.put("P", job, "v")
+    found = [job], [], 1 + sum(shard_of(key, 2) == 0 for key in OTHERS)
+    assert scan("P") == found
+    bench.change(s="BP", t="BP")
+    bench.advance(1000)
+    assert scan("B") == found

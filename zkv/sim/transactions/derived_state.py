@@ -23,6 +23,7 @@ from zkv.core.keys import (
 )
 from zkv.core.node.collections.registry import ANCHOR_BYTES
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, spilled_length, unpack_entry
+from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.streams.trimmer import RETRY_MS
 from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM, header_of
@@ -54,6 +55,7 @@ def check_derived_state(process: NodeProcess) -> None:
         _compare(process, f"locks of shard {shard}", locks, stored)
         tombstone_bytes = sum(store.size_of_entry(key, entry) for key, entry in table.items() if is_tombstone(entry))
         _compare(process, f"tombstone size of shard {shard}", store.tombstone_bytes.get(shard, 0), tombstone_bytes)
+        _compare(process, f"old jobs of shard {shard}", store.old_jobs.get(shard, 0), sum(map(is_old_job, table)))
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
         if shard in process.core.primary.active:  # a learner may lack some members
             _check_deques(process, shard, present)

@@ -34,6 +34,11 @@ def kv(shared):
         client.flush()
 
 
+def requests_of(kv):
+    stats = kv.stats()
+    return stats["requests"] - stats["retries"]
+
+
 @dataclass
 class Modelled:
     value: object
@@ -169,6 +174,23 @@ def test_old_jobs_in_a_large_shard_of_a_namespace_are_found_behind_a_backlog(sha
         assert jobs.take(0).value == 0
         eventually(lambda: not kv.keys(QueueKeys("jobs").old_jobs), "the old jobs are moved in the background")
         assert jobs.clear() == 2020
+
+
+@pytest.mark.parametrize("namespace", [None, "shop"])
+def test_first_take_costs_the_same_beside_other_keys_and_finds_old_jobs(namespace):
+    def first_take():
+        with cluster.client(timeout_s=WAIT_S, namespace=namespace) as kv:
+            kv.get("connect")
+            before = requests_of(kv)
+            return kv.queue("mail").take(0), requests_of(kv) - before
+
+    with LocalCluster(1, 1, shards=2, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S, namespace=namespace) as kv:
+        alone = first_take()
+        kv.mput(dict.fromkeys(map(str, range(20_000)), 1))
+        assert first_take() == alone
+        kv._run(kv.queue("mail")._old.put(new_rows(kv._codec, ["old"], 0, 0)))
+        assert kv.delete("zkv:clock")  # a producer of zkv 0.1 does not start the clock
+        assert first_take()[0].value == "old"
 
 
 def complete(tx, job):

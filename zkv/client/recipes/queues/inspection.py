@@ -51,7 +51,7 @@ class QueueInspector:
     """One look at a queue. Its methods raise ZkvError."""
 
     def __init__(self, kv: Client, name: str, *, with_old_jobs: bool = True) -> None:
-        """`with_old_jobs` costs one scan of a 64th of the shards, or of all in a namespace that has had such jobs."""
+        """`with_old_jobs` costs one scan, as `migration` describes, except in a namespace that has had no such jobs."""
         self._kv, self._queue, self._with_old_jobs = kv, kv.queue(name), with_old_jobs
 
     def _call(self, verb: str, *arguments: Any) -> Any:

@@ -4,8 +4,10 @@ Old producers leave no trace but their jobs, so only a scan finds them. A client
 then rarely. It scans often only while old clients seem to be active. Any number of threads and processes may move jobs
 at the same time, because each move is a transaction that checks the versions of the old keys.
 
-A scan covers a 64th of the shards, or all shards in a namespace. A worker that has new jobs to work on scans large
-shards in the background, and slow scans are repeated less often.
+A scan names a 64th of the shards, or all shards in a namespace. A node reads only those that have old jobs
+(`zkv.core.node.storage.old_jobs`), so the scan usually costs one request for each node. Nodes before zkv 0.4 read all
+that are named. A worker that has new jobs to work on scans large shards in the background, and slow scans are repeated
+less often.
 
 A later scan is made during a call that reads the queue, and by a kombu consumer also while it waits. Old clients seem
 to be active if a scan finds an old job, or if the first scan finds the key `zkv:clock` of the 0.1 workers. Any client

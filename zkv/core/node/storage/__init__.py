@@ -4,6 +4,7 @@
 - `store`: one table per shard, with the shard's position and commit position.
 - `entries`: the packed form of an entry.
 - `ordered_index`: the tuple keys of each shard, in order.
+- `old_jobs`: recognises the keys of jobs in the format of zkv 0.1, which the store counts.
 - `locks`: the locks of open transactions, derived from their records and intents.
 - `suffixes`: the short form of an append in the stream and the WAL.
 - `sizes`: memory accounting for keys and values.

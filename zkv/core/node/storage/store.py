@@ -40,6 +40,7 @@ from zkv.core.node.storage.entries import (
     version_of,
 )
 from zkv.core.node.storage.locks import Locks
+from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
 from zkv.core.node.storage.timing_wheel import TimingWheel
@@ -81,6 +82,7 @@ class Store:
         "index",
         "large_values",
         "locks",
+        "old_jobs",
         "positions",
         "spilled_bytes",
         "tables",
@@ -97,6 +99,8 @@ class Store:
         """The total length of the values that are spilled to disk (see `overflow`)."""
         self.tombstone_bytes: dict[int, int] = {}
         """Shard -> the part of `bytes` that its tombstones use. Shards without any are not listed."""
+        self.old_jobs: dict[int, int] = {}
+        """Shard -> the number of its keys that may be jobs of zkv 0.1. Shards without any are not listed."""
         self.expiry = TimingWheel(self.expires_ms)
         self.index = OrderedIndex()
         self.collections = Registry(self.entry)
@@ -142,6 +146,10 @@ class Store:
     def counts_in(self, shards: Iterable[int]) -> Iterator[int]:
         """Return `count_in` for each of `shards`."""
         return map(len, map(self.tables.__getitem__, shards))
+
+    def shards_to_scan(self, shards: Sequence[int], prefix: str | bytes) -> Sequence[int]:
+        """Return `shards` without those that are known to have no key with this prefix."""
+        return list(filter(self.old_jobs.__contains__, shards)) if is_old_job(prefix) else shards
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -220,6 +228,10 @@ class Store:
         former: list[StoredEntry] = []
         entries = pack_entries(versions, values, expiries)
         replaced = self._replaced_by(shards, keys, values)
+        if may_have_old_job(keys):
+            for shard, key in dict.fromkeys(zip(shards, keys, strict=True)):
+                if key not in tables[shard]:
+                    self._count_old_job(shard, key, 1)
         if expiries is None and not self.expiry.count:
             for shard, key, entry in zip(shards, keys, entries, strict=True):
                 table = tables[shard]
@@ -285,6 +297,7 @@ class Store:
             self.large_values.add(shard, key)
         if known is None:
             self.bytes += size + size_of(key) + ENTRY_BYTES
+            self._count_old_job(shard, key, 1)
         else:
             self.bytes += size - size_of_stored(known)
             if self.spilled_bytes:
@@ -316,6 +329,11 @@ class Store:
         elif is_internal(key):
             self.locks.update(shard, key, *unpack_entry(entry)[:2])
 
+    def _count_old_job(self, shard: int, key: str | bytes, sign: int) -> None:
+        """Record that a key enters its table (`sign` 1) or leaves it (-1)."""
+        if is_old_job(key):
+            add_to(self.old_jobs, shard, sign)
+
     def _forget_expiry(self, shard: int, key: str | bytes, expires_ms: int) -> None:
         if expires_ms:
             self.expiry.remove(shard, key, expires_ms)
@@ -325,6 +343,8 @@ class Store:
         """Replace one entry."""
         table = self.tables[shard]
         known = table.get(key)
+        if known is None:
+            self._count_old_job(shard, key, 1)
         self._account(shard, key, known, -1)
         table[key] = entry
         self._account(shard, key, entry, 1)
@@ -394,6 +414,7 @@ class Store:
         table = self.tables[shard]
         if table.get(key) == pack_tombstone(version):
             del table[key]
+            self._count_old_job(shard, key, -1)
             size = _TOMBSTONE_BYTES + size_of(key)
             self.bytes -= size
             add_to(self.tombstone_bytes, shard, -size)
@@ -429,6 +450,7 @@ class Store:
         self.bytes -= KEY_BYTES * self.index.clear(shard) + self.collections.clear(shard)
         self.locks.clear(shard)
         self.tombstone_bytes.pop(shard, None)
+        self.old_jobs.pop(shard, None)
         self.tables[shard] = {}
         self.positions[shard] = 0
         self.committed[shard] = 0

@@ -105,7 +105,7 @@ class MultiScanHandler(RequestHandler):
         """Defer a scan during a takeover, or if it is large and other clients are active. Return whether it was."""
         if not self.primary.covers(shards) and self.deferred.defer(shards, request.arrival):
             return True
-        if not self.deferred.has_other_clients(request.client) or self._is_small(shards):
+        if not self.deferred.has_other_clients(request.client) or self._is_small(request):
             return False
         return self.deferred.throttle_scan(shards, request.arrival)
 
@@ -113,13 +113,15 @@ class MultiScanHandler(RequestHandler):
         shards = list(chain.from_iterable(request.values or ()))
         return self.admission.lock_queue.blocker_of_prefixes(request.keys, shards)
 
-    def _is_small(self, shards: Sequence[int]) -> bool:
-        return sum(self.state.storage.store.counts_in(shards)) <= SMALL_SCAN_KEYS
+    def _is_small(self, request: ClientRequest) -> bool:
+        store = self.state.storage.store
+        shards = chain.from_iterable(map(store.shards_to_scan, request.values or (), request.keys))
+        return sum(store.counts_in(shards)) <= SMALL_SCAN_KEYS
 
     def execute(self, reply: MultiScanReply, request: ClientRequest) -> None:
         """Scan the shards that are served here now, and list the others as omitted."""
         exclusive = not self.deferred.has_other_clients(request.client)
-        if exclusive or not self._is_small(reply.shards):
+        if exclusive or not self._is_small(request):
             self.deferred.record_scan()
             room = self.scans.remaining_keys(exclusive=exclusive)
         else:
@@ -159,6 +161,7 @@ class MultiScanHandler(RequestHandler):
     def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_keys: int) -> tuple[Page, list[int], int]:
         """Return the result of one scan, the omitted shards, and the number of keys examined (at most `max_keys`)."""
         store, cluster_ms, kind = self.state.storage.store, self.state.cluster_ms, type(prefix)
+        shards = store.shards_to_scan(shards, prefix)
         chosen: list[int] = []
         left: list[int] = []
         examined = 0
