@@ -24,6 +24,8 @@ from zkv.values.codes import short
 T = TypeVar("T")
 MISSING: Final[Any] = object()
 """The default of an argument for which None is a valid value."""
+ROUND_TRIP_ITEMS: Final = 128
+"""One more request takes about as long as reading or sending this many more items."""
 _NOTHING: Final[tuple[Any, ...]] = None, []
 """The results of a pop that finds no item."""
 Undo = Callable[[Any], Procedure[Any]]

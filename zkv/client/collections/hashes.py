@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Generator, ItemsView, Iterable, Iterator, MutableMapping, ValuesView
+from collections.abc import AsyncIterator, Generator, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from typing import Any
 
 from zkv.client.arguments import checked_integer
@@ -197,6 +197,11 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterate(self._all_fields)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Mapping):
+            return NotImplemented
+        return len(self) == len(other) and self.copy() == dict(other.items())
 
     def items(self) -> ItemsView[Any, Any]:
         """Return the items of a `copy`."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Generator, Iterable, Iterator, MutableSet
+from collections.abc import AsyncIterator, Collection, Generator, Iterable, Iterator, MutableSet
 from collections.abc import Set as AbstractSet
 from itertools import compress
-from typing import Any, Self
+from typing import Any, Self, TypeGuard
 
-from zkv.client.collections.base import CollectionOperations, bind
+from zkv.client.collections.base import ROUND_TRIP_ITEMS, CollectionOperations, bind
 from zkv.client.collections.elements import checked_count, packed_element, packed_elements, unpacked_element
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.keys import Element, pack_element
@@ -143,10 +143,34 @@ def _can_be_member(item: Any) -> bool:
         return False
 
 
+def _is_stored(items: Iterable[Any]) -> TypeGuard[Collection[Any]]:
+    """Return whether `items` is a set, sorted set or hash in a cluster, so that each use of it is a request."""
+    return isinstance(items, CollectionOperations) and isinstance(items, Collection)
+
+
+def _searchable(items: Iterable[Any]) -> Collection[Any]:
+    """Return `items` in a form in which a member can be found without going through the others."""
+    if _is_stored(items) or isinstance(items, set | frozenset | dict):
+        return items
+    return dict.fromkeys(filter(_can_be_member, items))
+
+
+def _found_in(other: Collection[Any], members: set[Any]) -> set[Any]:
+    """Return those of `members` that are in `other`, which `_searchable` has returned."""
+    if _is_stored(other):
+        # A set looks up many members in one request, and the other kinds only one.
+        if len(other) <= len(members) * (1 if isinstance(other, Set) else ROUND_TRIP_ITEMS):
+            return members.intersection(other)
+        if isinstance(other, Set):
+            return other._among(members)
+    return {member for member in members if member in other}
+
+
 class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # its writes return counts
     """A mutable set that is stored under one key. Members are str, bytes or numbers, and are iterated in order.
 
-    The operators return built-in sets. They take a few requests, which are not atomic together.
+    The operators return built-in sets. They take several requests, which are not atomic together. An intersection or
+    a comparison reads only the smaller operand.
 
     >>> tags = kv.set("tags")
     >>> tags |= {"sale", "new"}
@@ -170,12 +194,22 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
         return set(members)
 
     def _among(self, others: Iterable[Any]) -> set[Any]:
+        """Return those of `others` that are members, by sending all of them."""
         candidates = list(filter(_can_be_member, others))
         return set(compress(candidates, self.contains_many(candidates)))
 
+    def _is_smaller(self, other: Collection[Any]) -> bool:
+        """Return whether this set is smaller than `other`, or False if `other` is too small to be worth a request."""
+        length = len(other)
+        return length > ROUND_TRIP_ITEMS and len(self) < length
+
+    def _intersection(self, other: Iterable[Any]) -> set[Any]:
+        other = _searchable(other)
+        return _found_in(other, self.copy()) if self._is_smaller(other) else self._among(other)
+
     def isdisjoint(self, other: Iterable[Any]) -> bool:
         """Return True if no member of `other` is in the set."""
-        return not self._among(other)
+        return not self._intersection(other)
 
     def __le__(self, other: AbstractSet[Any]) -> bool:
         if not isinstance(other, AbstractSet):
@@ -185,29 +219,36 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
     def __ge__(self, other: AbstractSet[Any]) -> bool:
         if not isinstance(other, AbstractSet):
             return NotImplemented
+        if self._is_smaller(other):
+            return False
         others = set(other)
         return self._among(others) == others
 
     def __and__(self, other: Iterable[Any]) -> set[Any]:
-        return self._among(other) if isinstance(other, Iterable) else NotImplemented
+        return self._intersection(other) if isinstance(other, Iterable) else NotImplemented
 
     __rand__ = __and__
 
     def __sub__(self, other: Iterable[Any]) -> set[Any]:
-        return self.copy().difference(other) if isinstance(other, Iterable) else NotImplemented
+        if not isinstance(other, Iterable):
+            return NotImplemented
+        members = self.copy()
+        return members - _found_in(other, members) if _is_stored(other) else members.difference(other)
 
     def __rsub__(self, other: Iterable[Any]) -> set[Any]:
         if not isinstance(other, Iterable):
             return NotImplemented
         others = set(other)
-        return others - self._among(others)
+        return others - self._intersection(others)
 
     def __ior__(self, other: Iterable[Any]) -> Self:  # type: ignore[misc]
         self.update(other)
         return self
 
     def __isub__(self, other: Iterable[Any]) -> Self:
-        self.discard(*filter(_can_be_member, other))
+        other = _searchable(other)
+        is_smaller = self._is_smaller(other)
+        self.discard(*(_found_in(other, self.copy()) if is_smaller else filter(_can_be_member, other)))
         return self
 
     def __iand__(self, other: Iterable[Any]) -> Self:
