@@ -90,7 +90,8 @@ DELETED_KEYS: Final = 1000
 COPIED_ITEMS: Final = 4096
 """Items of a collection that RENAME and COPY accept."""
 COMBINED_MEMBERS: Final = 500_000
-"""The inputs of ZUNION and its like. A key counts each time that it is named, unlike in the limits of a transaction."""
+"""The members that ZUNION and its like go through. A key counts each time that it is named, unlike in the limits of a
+transaction."""
 PATTERN_BYTES: Final = 1 * KIB
 LISTED_BYTES: Final = 64 * MIB
 """The reply to KEYS, with `ARGUMENT_OVERHEAD_BYTES` for each key."""

@@ -5,6 +5,7 @@ from itertools import chain, product
 
 import pytest
 
+from tests.support.collection_traffic import counted_items
 from tests.support.gateway import error_of
 from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES
 from zkv.gateway import limits
@@ -87,3 +88,39 @@ def test_a_write_with_an_oversized_member_changes_nothing(ask):
     members = [*range(1500), "x" * 3 * MEMBER_BYTES]
     assert "too large" in error_of(ask("sadd", "s", *members))
     assert ask("scard", "s") == 0
+
+
+def test_intersections_and_differences_do_not_go_through_a_large_input(ask, kv):
+    large = list(map(str, range(3 * MAX_ITEMS)))
+    kv.set("large").update(large), kv.sorted_set("large z").update(dict.fromkeys(large, 2))
+    kv.set("small").update(["1", "2", "x"]), kv.sorted_set("small z").update({"1": 1, "2": 1, "x": 1})
+    for request, reply in [
+        (["sinter", "small", "large"], [b"1", b"2"]),
+        (["sinterstore", "out", "large", "small"], 2),
+        (["sintercard", 2, "large", "small"], 2),
+        (["sdiff", "small", "large"], [b"x"]),
+        (["zinter", 2, "large z", "small z", "weights", 10, 1, "withscores"], [b"1", b"21", b"2", b"21"]),
+        (["zinter", 3, "small z", "large", "large z", "withscores"], [b"1", b"4", b"2", b"4"]),
+        (["zintercard", 2, "large z", "small"], 2),
+        (["zinterstore", "out", 2, "small z", "large z"], 2),
+        (["zinter", 2, "large z", "missing"], []),
+        (["zdiff", 3, "small z", "large z", "large"], [b"x"]),
+        (["zdiffstore", "out", 2, "small", "large"], 1),
+    ]:
+        with counted_items() as traffic:
+            assert ask(*request) == reply
+        assert 0 < traffic.items <= 100, request
+
+    with counted_items() as traffic:
+        assert ask("sintercard", 2, "large", "large", "limit", 1) == 1
+    assert traffic.items < 2 * MAX_ITEMS
+    assert ask("sintercard", 2, "large", "large") == len(large)
+
+
+def test_lookups_in_a_large_sorted_set_span_several_rounds_and_see_the_writes_of_an_exec(ask, kv, monkeypatch):
+    monkeypatch.setattr(limits, "COMBINED_MEMBERS", 1000)
+    kv.sorted_set("large").update({str(number): number for number in range(3 * MAX_ITEMS)})
+    kv.set("some").update(map(str, range(-50, 150)))
+    assert [ask("zintercard", 2, "some", "large"), ask("zdiffstore", "out", 2, "some", "large")] == [150, 50]
+    requests = [["zadd", "large", 1, "-1", 1, "-2"], ["zrem", "large", "7"], ["zintercard", 2, "some", "large"]]
+    assert ask.pipeline([["multi"], *requests, ["exec"]])[-1] == [2, 1, 151]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import compress
+from math import inf
 from typing import Any
 
 from zkv import AsyncTransaction
@@ -119,22 +121,29 @@ async def _union(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
     return members
 
 
-async def _intersection(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
-    """Read only the smallest set, and look for its members in the others."""
+async def _intersection(tx: AsyncTransaction, keys: Sequence[Name], enough: float = inf) -> set[Any]:
+    """Read only the smallest set, and look for its members in the others, until `enough` are found."""
     lengths = {key: await tx.set(key).length() for key in dict.fromkeys(keys)}
     smallest, *others = sorted(lengths, key=lengths.__getitem__)
-    members = list(await tx.set(smallest).copy())
-    for key in others:
-        members = list(compress(members, await tx.set(key).contains_many(members)))
-    return set(members)
+    found, after = set[Any](), None
+    while True:
+        members, after = await tx.set(smallest).page(after)
+        for key in others:
+            members = list(compress(members, await tx.set(key).contains_many(members)))
+        found.update(members)
+        if after is None or len(found) >= enough:
+            return found
 
 
 async def _difference(tx: AsyncTransaction, keys: Sequence[Name]) -> set[Any]:
+    """Read the first set. Read each other set if it is smaller, and otherwise look for the members in it."""
     members = await tx.set(keys[0]).copy()
-    for key in dict.fromkeys(keys[1:]):
-        if await tx.set(key).length():
+    for other in map(tx.set, dict.fromkeys(keys[1:])):
+        if (length := await other.length()) > len(members):
             candidates = list(members)
-            members.difference_update(compress(candidates, await tx.set(key).contains_many(candidates)))
+            members.difference_update(compress(candidates, await other.contains_many(candidates)))
+        elif length:
+            members -= await other.copy()
     return members
 
 
@@ -198,4 +207,5 @@ def sintercard(session: Session, numkeys: bytes, key: bytes, *rest: bytes) -> Pl
         if arguments[at].lower() != b"limit" or at + 1 == len(arguments):
             raise CommandError(SYNTAX)
         limit = at_least(0, arguments[at + 1], "ERR LIMIT can't be negative")
-    return _computed(_intersection, arguments[:count], lambda members: min(len(members), limit or len(members)))
+    algebra = partial(_intersection, enough=limit or inf)
+    return _computed(algebra, arguments[:count], lambda members: min(len(members), limit or len(members)))

@@ -1,11 +1,18 @@
-"""Unions, intersections and differences of sorted sets. A plain set counts as one whose scores are 1."""
+"""Unions, intersections and differences of sorted sets. A plain set counts as one whose scores are 1.
+
+An intersection reads its smallest input, and a difference its first. Their cost does not depend on the size of a much
+larger input, in which they only look up members.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
-from math import isnan
-from typing import Any, Final
+from itertools import compress
+from math import inf, isnan
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 from zkv import AsyncTransaction
 from zkv.errors import WrongType
@@ -20,6 +27,10 @@ from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 
 _Scores = dict[Any, float]
+_Aggregate = Callable[[float, float], float]
+_LOOKUP_COST: Final = 16
+"""Looking up the score of one member takes about as long as reading this many members."""
+_LOOKUPS_AT_ONCE: Final = 64
 
 
 def _number(score: float) -> float:
@@ -27,7 +38,7 @@ def _number(score: float) -> float:
     return 0.0 if isnan(score) else score + 0.0
 
 
-_AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
+_AGGREGATES: Final[dict[bytes, _Aggregate]] = {
     b"sum": lambda total, score: _number(total + score),
     b"min": min,
     b"max": max,
@@ -63,50 +74,101 @@ def _parse(words: Sequence[bytes], inputs: int, allowed: Sequence[bytes]) -> _Op
     return options
 
 
-async def _read(tx: AsyncTransaction, key: Name) -> _Scores:
+class _Input(NamedTuple):
+    """A key that a command combines."""
+
+    key: Name
+    length: int
+    has_scores: bool
+    weight: float = 1.0
+
+
+async def _describe(tx: AsyncTransaction, key: Name) -> _Input:
     try:
-        return {member: float(score) for member, score in await tx.sorted_set(key).range_by_rank()}
+        return _Input(key, await tx.sorted_set(key).length(), has_scores=True)
     except WrongType:
-        return dict.fromkeys(await tx.set(key).copy(), 1.0)
+        return _Input(key, await tx.set(key).length(), has_scores=False)
 
 
-def _smallest_first(inputs: list[_Scores], options: _Options) -> list[tuple[_Scores, float]]:
-    """Return the inputs with their weights in the order of Redis, on which a sum of floats depends."""
-    return sorted(zip(inputs, options.weights, strict=True), key=lambda pair: len(pair[0]))
+async def _read(tx: AsyncTransaction, source: _Input) -> _Scores:
+    if not source.length:
+        return {}
+    if not source.has_scores:
+        return dict.fromkeys(await tx.set(source.key).copy(), 1.0)
+    return {member: float(score) for member, score in await tx.sorted_set(source.key).range_by_rank()}
 
 
-def _union(inputs: list[_Scores], options: _Options) -> _Scores:
-    result, aggregate = _Scores(), _AGGREGATES[options.aggregate]
-    for scores, weight in _smallest_first(inputs, options):
-        for member, score in scores.items():
-            weighted = _number(weight * score)
+async def _look_up(tx: AsyncTransaction, source: _Input, wanted: Collection[Any]) -> _Scores:
+    """Return the scores of the `wanted` members that an input has. Others are included if reading all is cheaper."""
+    if source.length <= len(wanted) * (_LOOKUP_COST if source.has_scores else 1):
+        return await _read(tx, source)
+    members = list(wanted)
+    if not source.has_scores:
+        return dict.fromkeys(compress(members, await tx.set(source.key).contains_many(members)), 1.0)
+    found = _Scores()
+    for start in range(0, len(members), _LOOKUPS_AT_ONCE):
+        part = members[start : start + _LOOKUPS_AT_ONCE]
+        scores = await asyncio.gather(*map(tx.sorted_set(source.key).score, part), return_exceptions=True)
+        for member, score in zip(part, scores, strict=True):
+            if isinstance(score, BaseException):  # raised only now, so that no lookup outlives the attempt
+                raise score
+            if score is not None:
+                found[member] = float(score)
+    return found
+
+
+def _smallest_first(inputs: list[_Input]) -> list[_Input]:
+    """Return the inputs in the order of Redis, on which a sum of floats depends."""
+    return sorted(inputs, key=attrgetter("length"))
+
+
+def _check_size(inputs: list[_Input], most_of_each: float = inf) -> None:
+    if sum(min(source.length, most_of_each) for source in inputs) > limits.COMBINED_MEMBERS:
+        raise CommandError(f"ERR a command may combine at most {limits.COMBINED_MEMBERS:,} members of sorted sets")
+
+
+async def _union(tx: AsyncTransaction, inputs: list[_Input], aggregate: _Aggregate) -> _Scores:
+    _check_size(inputs)
+    result, found = _Scores(), dict[Name, _Scores]()
+    for source in _smallest_first(inputs):
+        if source.key not in found:
+            found[source.key] = await _read(tx, source)
+        for member, score in found[source.key].items():
+            weighted = _number(source.weight * score)
             result[member] = aggregate(result[member], weighted) if member in result else weighted
     return result
 
 
-def _intersection(inputs: list[_Scores], options: _Options) -> _Scores:
-    (first, weight), *others = _smallest_first(inputs, options)
-    result, aggregate = (
-        {member: _number(weight * score) for member, score in first.items()},
-        _AGGREGATES[options.aggregate],
-    )
-    for scores, weight in others:
+async def _intersection(tx: AsyncTransaction, inputs: list[_Input], aggregate: _Aggregate) -> _Scores:
+    first, *others = _smallest_first(inputs)
+    _check_size(inputs, first.length)
+    found = {first.key: await _read(tx, first)}
+    result = {member: _number(first.weight * score) for member, score in found[first.key].items()}
+    for source in others:
+        if source.key not in found:
+            found[source.key] = await _look_up(tx, source, result)
+        scores = found[source.key]
         result = {
-            member: aggregate(total, weight * scores[member] + 0.0)
+            member: aggregate(total, source.weight * scores[member] + 0.0)
             for member, total in result.items()
             if member in scores
         }
     return result
 
 
-def _difference(inputs: list[_Scores], options: _Options) -> _Scores:
-    removed = {member for scores in inputs[1:] for member in scores}
-    return {member: score for member, score in inputs[0].items() if member not in removed}
+async def _difference(tx: AsyncTransaction, inputs: list[_Input], aggregate: _Aggregate) -> _Scores:
+    first, *others = inputs
+    _check_size(inputs, first.length)
+    result = await _read(tx, first)
+    for source in dict.fromkeys(others):
+        for member in await _look_up(tx, source, result):
+            result.pop(member, None)
+    return result
 
 
 def _plan(
     name: str,
-    algebra: Callable[[list[_Scores], _Options], _Scores],
+    algebra: Callable[[AsyncTransaction, list[_Input], _Aggregate], Awaitable[_Scores]],
     arguments: Sequence[bytes],
     allowed: Sequence[bytes],
     destination: bytes | None = None,
@@ -119,14 +181,10 @@ def _plan(
     keys = all_stored(arguments[1 : count + 1])
 
     async def procedure(tx: AsyncTransaction) -> Reply:
-        found = {key: await _read(tx, key) for key in dict.fromkeys(keys)}
+        found = {key: await _describe(tx, key) for key in dict.fromkeys(keys)}
         options = _parse(arguments[count + 1 :], count, allowed)  # Redis reports a wrong type first
-        inputs = [found[key] for key in keys]
-        if sum(map(len, inputs)) > limits.COMBINED_MEMBERS:
-            raise CommandError(
-                f"ERR the inputs of '{name}' may have at most {limits.COMBINED_MEMBERS:,} members in all"
-            )
-        result = algebra(inputs, options)
+        inputs = [found[key]._replace(weight=weight) for key, weight in zip(keys, options.weights, strict=True)]
+        result = await algebra(tx, inputs, _AGGREGATES[options.aggregate])
         if destination is not None:
             return await store(tx, stored(destination), list(result.items()))
         if b"limit" in allowed:
