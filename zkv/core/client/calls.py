@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from zkv.core import operations
 from zkv.core.protocol import wire
 
 _DEADLINE_MS: Final = attrgetter("deadline_ms")
@@ -229,6 +230,10 @@ class BatchKind(NamedTuple):
     """Whether the calls have values, and operands. A caller may give a column that its operation ignores."""
 
 
+BESIDE_WINDOW: Final = operations.LONG_POLLS | (operations.STEPS - {operations.ATOMIC})
+"""The operations whose attempts are urgent. The clients limit the number of transactions that are committing."""
+
+
 class Batch:
     """Operations for one primary (or for a replica that may serve them instead), which are sent together.
 
@@ -439,7 +444,19 @@ class Batch:
 class BatchAttempt:
     """One request that carries a batch, or some of its operations, to one node."""
 
-    __slots__ = ("batch", "hedged", "indices", "kind", "large", "number", "offset_ms", "op", "sent_ms", "timeout_ms")
+    __slots__ = (
+        "batch",
+        "hedged",
+        "indices",
+        "is_urgent",
+        "kind",
+        "large",
+        "number",
+        "offset_ms",
+        "op",
+        "sent_ms",
+        "timeout_ms",
+    )
 
     def __init__(
         self, batch: Batch, op: int | bytes, indices: Sequence[int], attempt: int, kind: BatchKind | None = None
@@ -453,6 +470,11 @@ class BatchAttempt:
         """Number of this attempt among those of its batch, starting at 1."""
         self.kind = kind
         """Set if the operations come from small calls."""
+        self.is_urgent = op in BESIDE_WINDOW or batch.busy_cause == wire.KEY_LOCKED
+        """Whether it is sent at once and does not count against the window (SAFETY 58).
+
+        This holds for the requests that may wait at their node for long, and for those that end such waits.
+        """
         self.hedged = False
         """Whether the read was also sent to another replica."""
         self.large = False

@@ -500,8 +500,9 @@ class ClientCore:
         if to_retry and attempt.op in operations.REPLICA_READS:
             self.router.retry(batch, to_retry)  # go to the primary at once; for replica reads this is not a retry
         elif to_retry and wire.BUSY in statuses:
+            made_progress = wire.OK in statuses or batch.busy_cause == wire.KEY_LOCKED
             self.sender.schedule_retry(
-                batch, to_retry, versions[statuses.index(wire.BUSY)], made_progress=wire.OK in statuses
+                batch, to_retry, versions[statuses.index(wire.BUSY)], made_progress=made_progress
             )
         elif to_retry:
             self.sender.schedule_retry(batch, to_retry)

@@ -75,7 +75,7 @@ class Link:
         self.passed_over = 0
         """Number of reads sent to other replicas since the latency was last measured."""
         self.queue: list[BatchAttempt] = []
-        """Attempts that have not been sent yet, oldest first."""
+        """Attempts that have not been sent yet: the urgent ones and then the others, each oldest first."""
         self.small_ops: dict[BatchKind, OpQueue] = {}
         """Operations of small calls that wait for the next request."""
         self.in_flight: dict[int, BatchAttempt] = {}

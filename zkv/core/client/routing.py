@@ -8,6 +8,7 @@ operation permanently, so that nodes can deduplicate retries (SAFETY 24). `Relea
 from __future__ import annotations
 
 import random
+from bisect import insort
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -234,7 +235,11 @@ class Router:
         attempt = self._new_attempt(batch, op, indices)
         if boot not in self.state.links:
             self.state.links[boot] = Link()
-        self.state.links[boot].queue.append(attempt)
+        queue = self.state.links[boot].queue
+        if attempt.is_urgent:
+            insort(queue, attempt, key=lambda other: not other.is_urgent)
+        else:
+            queue.append(attempt)
         return attempt
 
     def _new_attempt(

@@ -32,7 +32,7 @@ from zkv.core.transport.fragments import Fragments
 from zkv.core.transport.retry_policy import RetryBudget, backoff_ms
 
 WINDOW: Final = 8
-"""Maximum number of attempts in flight to one node. Further batches are queued."""
+"""Maximum number of attempts in flight to one node. Further batches are queued, unless they are urgent."""
 STEP_OPS: Final = 512
 """Number of queued operations after which a step packs no further batch.
 
@@ -131,7 +131,7 @@ class Sender:
         if link.direct_request is not None:
             return False
         return bool(link.queue) and (
-            len(link.in_flight) < WINDOW or link.queue[0].op in operations.LONG_POLLS or self._occupied(link) < WINDOW
+            len(link.in_flight) < WINDOW or link.queue[0].is_urgent or self._occupied(link) < WINDOW
         )
 
     def _repeat_ms(self, boot: int, link: Link) -> float:
@@ -173,8 +173,8 @@ class Sender:
             state.tick_due = True  # they wait for the attempts in flight, for up to `HOLD_MS`
 
     def _occupied(self, link: Link) -> int:
-        """Return the number of attempts that count against the window. Long polls do not."""
-        return len(link.in_flight) - sum(attempt.op in operations.LONG_POLLS for attempt in link.in_flight.values())
+        """Return the number of attempts that count against the window."""
+        return len(link.in_flight) - sum(attempt.is_urgent for attempt in link.in_flight.values())
 
     def _may_send_shared(self, link: Link, kind: BatchKind) -> bool:
         """Return whether the queued small operations of `kind` can be sent now."""
@@ -319,7 +319,8 @@ class Sender:
         """Schedule a retry, after a backoff, of operations that were refused, definitely or not.
 
         `hint_ms` is the delay that the node requested. If the node `made_progress` on the batch, the backoff does not
-        grow, and the retry is free: a batch of large values takes several attempts even at an idle node.
+        grow, and the retry is free: a batch of large values takes several attempts even at an idle node. The same
+        applies if the operations have waited for a lock, because the node keeps their place only briefly.
         """
         if made_progress:
             self._budget.on_progress()

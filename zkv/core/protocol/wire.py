@@ -245,6 +245,8 @@ FAILED: Final = frozenset((UNMET, WRONG_TYPE, TOO_LARGE, NO_ROOM, GONE, CONFLICT
 FINAL_STATUSES: Final = FAILED | {OK}
 DEFINITE: Final = frozenset((MOVED, NOT_READY, OLD_ROUTE, BUSY, LATE, THIN, FAR))
 """Statuses that guarantee that this attempt had no effect and never will."""
+KEY_LOCKED: Final = "a transaction locks the key"
+"""The cause of a BUSY after a wait for a lock. The client retries at once, and the retry waits again (SAFETY 58)."""
 
 # Codes of REFUSED, which refuses a whole message
 BAD_REQUEST: Final = 1
