@@ -11,10 +11,11 @@ from collections.abc import Generator
 
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import SHARDS
+from zkv.client.contention.key_queues import Park
+from zkv.client.contention.shared import SharedState
 from zkv.client.plans import FetchMap, Invoke, Pause
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
-from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.function import run_function
 from zkv.client.transactions.interface import Transaction
 from zkv.client.translate import call_of, outcome_of
@@ -61,7 +62,7 @@ def leftovers(nodes):
         store = node.state.storage.store
         marks = set(map(mark_key, store.locks.marks))
         found += [key for table in store.tables for key in table if is_internal(key) and key not in marks]
-        found += [*store.locks.by_shard, *node.admission.lock_queue.waiting]
+        found += [*store.locks.by_shard, *node.admission.lock_queue.places]
     return found
 
 
@@ -175,7 +176,7 @@ class Runner:
         """The operation of each call so far."""
         self.before = self.after = lambda op: None
         """Called around each call, with its operation. An exception is thrown into the coordinator."""
-        self._decided = DecidedTransactions(lambda: self.core.state.gate.has(features.HOME_FINISHES))
+        self.shared = SharedState(lambda name: self.core.state.gate.has(name), self.clock_ms)
         self._rng, self._loses_reply = random.Random(1), 0
 
     def connect(self):
@@ -185,6 +186,12 @@ class Runner:
 
     def clock_ms(self):
         return self.bench.clock_ms("c")
+
+    def _shared_state(self):
+        return self.shared
+
+    def _clean_up(self, steps):
+        self._run(steps)
 
     def submit(self, call):
         fault = self.bench.drop(receiver="c", kind="REPLY") if len(self.sent) == self._loses_reply else None
@@ -197,7 +204,7 @@ class Runner:
         self._loses_reply = number
 
     def transact(self, function, timeout_ms=5000.0):
-        coordinator = Coordinator(self.manager, timeout_ms, self._decided, self.clock_ms, self._rng)
+        coordinator = Coordinator(self, timeout_ms, self._rng)
         return self._run(run_function(self, Transaction, BoundFunction(function, (), {}), coordinator))
 
     def _run(self, plan):
@@ -205,7 +212,7 @@ class Runner:
             return self._run_procedure(plan)
         if isinstance(plan, Invoke):
             return plan.function()
-        if isinstance(plan, Pause):
+        if isinstance(plan, Pause | Park):
             return self.bench.advance(1000 * plan.seconds)
         if isinstance(plan, FetchMap):
             return self.core.map

@@ -16,6 +16,7 @@
     events          the `Event` type, and the watch requests that fetch events
     locks           the public import path of the lock classes
     transactions/   transactions, and the atomic forms of batches and pipelines
+    contention/     lets the callers that share a key take turns
     polling/        the polls of watches, and waits for the first of several things
     collections/    hashes, deques, sets and sorted sets
     recipes/        locks, queues, caches and other tools built on the operations

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from zkv.client.arguments import checked_prefix
 from zkv.client.collections.factories import AwaitingCollections
-from zkv.client.namespaces import in_namespace
+from zkv.client.contention.key_queues import Park
+from zkv.client.contention.shared import SharedState, shared_state_of
+from zkv.client.namespaces import in_namespace, stored_key
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import AsyncPipeline
@@ -29,6 +31,7 @@ from zkv.client.plans import (
     Many,
     One,
     Pause,
+    Procedure,
     Protected,
     WaitAny,
     bind_operations,
@@ -38,7 +41,7 @@ from zkv.client.ranges import RangeOperations
 from zkv.client.recipes.locks import AsyncLock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
-from zkv.client.results import DeleteResult, Entry, Key, PutResult
+from zkv.client.results import DeleteResult, Entry, Key, PutResult, StoredKey
 from zkv.client.scan import Scan, ScanOperations
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
@@ -179,10 +182,14 @@ class AsyncClient(
         [2, 1]
         """
         check_call(self, function)
-        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s), self._decided)
-        steps = run_function(self, AsyncTransaction, BoundFunction(function, args, kwargs), coordinator)
-        result: T = await self._run(steps)
+        result: T = await self._transact_on((), BoundFunction(function, args, kwargs), timeout_s)
         return result
+
+    async def _transact_on(self, keys: Iterable[StoredKey], function: BoundFunction, timeout_s: Duration | None) -> Any:
+        """Run a transaction that is known to use `keys`, so that it can wait for its turn before its first run."""
+        coordinator = Coordinator(self, self._timeout_ms(timeout_s))
+        coordinator.declare(stored_key(self.namespace, key) for key in keys)
+        return await self._run(run_function(self, AsyncTransaction, function, coordinator))
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> AsyncIterator[Entry]:
         """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
@@ -444,6 +451,8 @@ class AsyncClient(
             return await self._cleanups.protect(self._run(plan.steps), undo)
         if kind is Pause:
             return await timers.sleep(plan.seconds)
+        if kind is Park:
+            return await self._park(plan)
         if kind is WaitAny:
             return await self._wait_any(plan)
         if kind is Begin:
@@ -453,6 +462,33 @@ class AsyncClient(
                 pending.connection.give_up((pending,))
             return None
         return await self._run_procedure(plan)
+
+    def _shared_state(self) -> SharedState:
+        return shared_state_of(self._get_connection())
+
+    def _clean_up(self, steps: Procedure[None]) -> asyncio.Task[None] | None:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return None  # the event loop has stopped before the caller finished
+        return self._cleanups.start(self._run(steps))
+
+    async def _park(self, plan: Park) -> None:
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+
+        def wake() -> None:
+            if not (woken.done() or loop.is_closed()):
+                woken.set_result(None)
+
+        plan.ticket.wake = wake
+        timer = timers.call_later(loop, plan.seconds, wake)
+        try:
+            await woken
+        finally:
+            timer.cancel()
+        if self._user.closed:
+            raise ClosedError("the client was closed during this call")
 
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_wait_connection()

@@ -25,11 +25,11 @@ from zkv.client.arguments import (
     put_condition,
     read_op,
 )
+from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import FetchMap, Many, One, Operation, Plan, Step, operation
+from zkv.client.plans import FetchMap, Many, One, Operation, Plan, Procedure, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.transactions.coordinator import execute_atomically
-from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.transactions.interface import read_atomically
 from zkv.client.translate import (
     call_error,
@@ -475,8 +475,9 @@ class Operations(KeyOperations):
     manager: str
     namespace: str | None
     timeout_s: float
-    _decided: DecidedTransactions
     _run: Callable[[Any], Any]
+    _shared_state: Callable[[], SharedState]
+    _clean_up: Callable[[Procedure[None]], object]
     _timeout_ms: Callable[[Duration | None], float]
 
     @operation

@@ -17,7 +17,6 @@ from zkv.client.arguments import ack_level, read_op
 from zkv.client.namespaces import in_namespace
 from zkv.client.plans import Many
 from zkv.client.results import CallReport
-from zkv.client.transactions.decided import DecidedTransactions
 from zkv.client.translate import call_of
 from zkv.core import features
 from zkv.core.client.calls import Call
@@ -134,7 +133,6 @@ class ClientBase:
         self._codec, self._given_codec = _encoding(raw, codec), codec
         self._numbers: Encoding = TYPED
         self._user = ConnectionUser()
-        self._decided = DecidedTransactions(partial(_has_feature, self._user, features.HOME_FINISHES))
         self._waiting: tuple[Any, Any] | None = None
         """(the connection for calls, the connection for waits that belongs to it), once this client has waited."""
         self._local_cluster: Any = None

@@ -58,6 +58,8 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         self._queued: _Queued = []
         self._undos: list[Procedure[Any]] = []
         """For each pop whose result is being delivered, the procedure that puts its items back."""
+        self._waits = True
+        """Whether an atomic pipeline waits for other transactions. The gateway has a cheaper way if it would."""
         self.results: list[Any] = []
         """The results of the last execution, in order, with an exception for each operation that failed."""
 
@@ -142,7 +144,7 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         limit_ms = self._client._timeout_ms(self._timeout_s)
         plans = [plan for plan, _ in queued]
         try:
-            _, replies, shard_map = yield from execute_atomically(self._client, plans, limit_ms)
+            _, replies, shard_map = yield from execute_atomically(self._client, plans, limit_ms, waits=self._waits)
         except ZkvError as error:
             self._deliver([error] * len(queued), ShardMap.empty(), queued)
             return self._results_of(queued)

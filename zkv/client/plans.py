@@ -15,13 +15,14 @@ from functools import wraps
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
+from zkv.client.contention.key_queues import Park
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
+    from zkv.client.contention.shared import SharedState
     from zkv.client.results import StoredKey
-    from zkv.client.transactions.decided import DecidedTransactions
     from zkv.core.client.calls import Call, OpResult
     from zkv.core.shardmap import ShardMap
     from zkv.values import Encoding
@@ -227,7 +228,17 @@ def as_shared_wait(plan: Many[T], wait_s: float) -> Many[T]:
 
 
 Step = (
-    One[Any] | Many[Any] | FetchMap | Pause | Invoke | Protected | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
+    One[Any]
+    | Many[Any]
+    | FetchMap
+    | Pause
+    | Park
+    | Invoke
+    | Protected
+    | Begin
+    | WaitAny
+    | Cancel
+    | Generator[Any, Any, Any]
 )
 """What a procedure may yield: a single step or a nested procedure."""
 Procedure = Generator[Step, Any, T]
@@ -252,7 +263,9 @@ class WaitingClient(ClientIdentity, Protocol):
 class Committer(ClientIdentity, Protocol):
     """What the commit of a transaction needs of its client."""
 
-    _decided: DecidedTransactions
+    def _shared_state(self) -> SharedState: ...
+    def _clean_up(self, steps: Procedure[None]) -> object:
+        """Run a procedure that handles its own errors, for a caller that is interrupted or need not wait for it."""
 
 
 class PlanRunner(Committer, Protocol):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
@@ -18,6 +19,8 @@ from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from zkv.client.arguments import checked_prefix
 from zkv.client.collections.factories import BlockingCollections
+from zkv.client.contention.key_queues import Park
+from zkv.client.contention.shared import SharedState, shared_state_of
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
@@ -31,6 +34,7 @@ from zkv.client.plans import (
     Many,
     One,
     Pause,
+    Procedure,
     Protected,
     WaitAny,
     bind_operations,
@@ -183,7 +187,7 @@ class Client(
         10
         """
         check_call(self, function)
-        coordinator = Coordinator(self.manager, self._timeout_ms(timeout_s), self._decided)
+        coordinator = Coordinator(self, self._timeout_ms(timeout_s))
         result: T = run_blocking(self, BoundFunction(function, args, kwargs), coordinator)
         return result
 
@@ -460,6 +464,8 @@ class Client(
             return plan.function()
         if kind is Pause:
             return time.sleep(plan.seconds)
+        if kind is Park:
+            return self._park(plan)
         if kind is WaitAny:
             return self._wait_any(plan)
         if kind is Begin:
@@ -473,6 +479,26 @@ class Client(
                 partial(self._run_procedure, plan.steps), plan.undo and partial(self._undo, plan)
             )
         return self._run_procedure(plan)
+
+    def _shared_state(self) -> SharedState:
+        return shared_state_of(self._get_connection())
+
+    def _clean_up(self, steps: Procedure[None]) -> None:
+        self._run(steps)
+
+    def _park(self, plan: Park) -> None:
+        signal = threading.Lock()
+        signal.acquire()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # it has been woken already
+                signal.release()
+
+        plan.ticket.wake = wake
+        if not plan.ticket.has_turn:
+            signal.acquire(timeout=plan.seconds)
+        if self._user.closed:
+            raise ClosedError("the client was closed during this call")
 
     def _undo(self, plan: Any, result: Any) -> None:
         with suppress(ZkvError):  # the caller gets the exception of its signal handler instead

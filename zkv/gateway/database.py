@@ -9,15 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
 from zkv import AsyncClient, AsyncTransaction
+from zkv.client.arguments import checked_key
+from zkv.client.results import StoredKey
+from zkv.client.transactions.arguments import BoundFunction
+from zkv.client.transactions.commit import BRIEF_PREPARE_S
 from zkv.core.limits import TRANSACTION_KEYS
-from zkv.errors import ConditionFailed, TimedOut, TooLarge, WrongType, ZkvError
+from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.budget import RepliesTooLarge, ReplyBudget
 from zkv.gateway.data import Name
@@ -58,6 +61,13 @@ def _uses_key_after_pop(calls: Iterable[Call]) -> bool:
         elif call.key in popped:
             return True
     return False
+
+
+def _valid(keys: Iterable[Name]) -> Iterator[StoredKey]:
+    """Yield the checked form of each valid key. The command that uses another one reports the error."""
+    for key in keys:
+        with suppress(UsageError):
+            yield checked_key(key)
 
 
 def keys_of(plan: Plan) -> Sequence[Name]:
@@ -103,8 +113,6 @@ class Database:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
-        self._turns: WeakValueDictionary[Name, asyncio.Lock] = WeakValueDictionary()
-        """For each key, the line of this gateway's transactions, which would otherwise conflict with each other."""
 
     async def execute(self, plan: Plan) -> Reply:
         """Execute a `Call`, `Calls` or `Steps`, and return its reply, also if that is an error."""
@@ -159,13 +167,20 @@ class Database:
 
         return list(await self.transact(keys, run, until_s))
 
-    async def execute_in_order(self, calls: Sequence[Call]) -> list[Reply] | None:
-        """Execute the calls of a pipeline at one moment. Return None, and change nothing, if one of them fails."""
+    async def execute_in_order(self, calls: Sequence[Call]) -> list[Reply]:
+        """Try to execute the calls of a pipeline at one moment, which is the cheapest way to keep their order.
+
+        Return the replies to the first calls. The others have changed nothing, and must be executed one by one. That is
+        so for all of them if one fails, or if the batch would have to wait for another transaction or a silent node.
+        """
+        started_s = now_s()
         try:
-            return await self._try_batch(calls, {}, is_pipeline=True)
+            return await self._try_batch(calls, {}, is_pipeline=True) or []
         except ZkvError as error:
-            is_outage = error.outcome_unknown or isinstance(error, TimedOut)
-            return [reply_to(error)] * len(calls) if is_outage else None
+            if error.outcome_unknown:
+                return [reply_to(error)] * len(calls)
+            # The client must get a reply before it sends the pipeline again, so the first call has had its time.
+            return [reply_to(error)] if now_s() - started_s > limits.DEADLINE_S / 2 else []
 
     async def execute_by_key(self, calls: Sequence[Call]) -> list[Reply]:
         """Execute calls in their order for each key. Only the last on a key may be one that is ever run again."""
@@ -196,18 +211,15 @@ class Database:
             async with _until(until_s, "its transaction did not finish in time"):  # a script waits for more than `tx`
                 return await procedure(tx)
 
-        async with AsyncExitStack() as turns:
-            async with _until(until_s, "other commands kept its keys busy"):
-                for key in sorted(set(keys), key=repr):
-                    await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
-            return await self.client.transact(run, timeout_s=max(until_s - now_s(), _SHORTEST_S))
+        timeout_s = max(until_s - now_s(), _SHORTEST_S)
+        return await self.client._transact_on(_valid(keys), BoundFunction(run, (), {}), timeout_s)
 
     async def _try_batch(
         self, calls: Sequence[Call], versions: Mapping[Name, int], *, is_pipeline: bool
     ) -> list[Reply] | None:
         """Execute calls at one moment, and return their replies. Return None if they were rejected as a whole."""
         try:
-            results = await self._send_batch(calls, versions)
+            results = await self._send_batch(calls, versions, waits=not is_pipeline)
         except ZkvError as error:
             if _is_rejection(error):
                 return None
@@ -248,10 +260,12 @@ class Database:
         values = await self.client.mget(distinct, **options)
         return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
 
-    async def _send_batch(self, calls: Sequence[Call], versions: Mapping[Name, int]) -> list[Any]:
+    async def _send_batch(self, calls: Sequence[Call], versions: Mapping[Name, int], *, waits: bool) -> list[Any]:
         if not versions and all(call.is_get for call in calls):
-            return await self._get_all(calls, atomic=True) if calls else []
+            timeout_s = None if waits else BRIEF_PREPARE_S
+            return await self._get_all(calls, atomic=True, timeout_s=timeout_s) if calls else []
         pipeline = self.client.pipeline(atomic=True, return_exceptions=True)
+        pipeline._waits = waits
         for call in calls:
             call.send(pipeline)
         for key, version in versions.items():

@@ -103,11 +103,11 @@ class Session:
         plan = self._next_plan()
         while plan is not _NOTHING:
             run, following = self._gather_run(plan) if type(plan) is Call else ([plan], _NOTHING)
-            if len(run) > 1 and (replies := await self._execute_together(run)) is not None:
+            if len(run) > 1 and (replies := await self._execute_together(run)):
                 self.peer.send(Several(replies))
-            else:
-                for single in run:
-                    self.peer.send(await self.execute(single))
+                run = run[len(replies) :]
+            for single in run:
+                self.peer.send(await self.execute(single))
             plan = self._next_plan() if following is _NOTHING else following
 
     async def execute(self, plan: Plan) -> Reply:
@@ -199,8 +199,8 @@ class Session:
             run.append(plan)
         return run, _NOTHING
 
-    async def _execute_together(self, run: list[Call]) -> list[Reply] | None:
-        """Return the replies to a run of calls, or None if they must be executed one by one."""
+    async def _execute_together(self, run: list[Call]) -> list[Reply]:
+        """Return the replies to the first calls of a run. The others must be executed one by one."""
         if self.host.orders_by_key:
             return await self.database.execute_by_key(run)
-        return await self.database.execute_in_order(run) if len(run) >= SHORTEST_BATCH else None
+        return await self.database.execute_in_order(run) if len(run) >= SHORTEST_BATCH else []

@@ -19,7 +19,7 @@ import pytest
 from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
 from tests.process.support import STEADY, WAIT_S, gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
-from zkv.client.recipes import ephemeral, locks
+from zkv.client.recipes import ephemeral, lock_line, locks
 from zkv.client.transactions import commit
 from zkv.runtime.client import cleanups
 
@@ -96,7 +96,8 @@ def port() -> Iterator[int]:
 @pytest.fixture(autouse=True)
 def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the client's fixed timeouts, so that a slow reply neither fails a short `acquire` nor ends a cleanup."""
-    monkeypatch.setattr(locks, "MIN_STEP_S", WAIT_S)
+    for module in (locks, lock_line):
+        monkeypatch.setattr(module, "MIN_STEP_S", WAIT_S)
     monkeypatch.setattr(cleanups, "GRACE_S", WAIT_S)
     for module in (commit, ephemeral, locks):
         monkeypatch.setattr(module, "CLEANUP_S", WAIT_S)

@@ -131,7 +131,7 @@ class Writer(Runner):
 
     def commit(self, ops, *, with_locks=False):
         """Run a transaction. `with_locks` makes it conflict until it has taken locks, aborted, and taken them again."""
-        coordinator = Coordinator(self.manager, ANSWER_MS, self._decided, self.clock_ms, self._rng)
+        coordinator = Coordinator(self, ANSWER_MS, self._rng)
 
         def body(footprint, _):
             for op in ops:

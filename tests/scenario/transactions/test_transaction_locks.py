@@ -9,7 +9,7 @@ from tests.scenario.transaction_calls import NEW, ROW1, ROW2, Steps, ask_range, 
 from zkv.core import operations
 from zkv.core.keys import PREFIX, internal_key
 from zkv.core.node.storage import expiration
-from zkv.core.node.transactions.lock_queue import MAX_WAIT_MS
+from zkv.core.node.transactions.blockers import MAX_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Op
 
@@ -34,7 +34,7 @@ def test_rule_44_write_to_a_key_that_was_read_is_refused_after_its_wait(write):
     ask = WRITES[write](bench)
     bench.advance(MAX_WAIT_MS + 1)
     assert bench.held_by("P", S) == before
-    assert ask.status == "BUSY"
+    assert ask.status == ("BUSY/OK" if write in ("batch", "mixed") else "BUSY")
 
 
 @pytest.mark.parametrize("write", ["put", "atomic"])
@@ -66,16 +66,36 @@ def test_rule_44_wait_ends_before_the_deadline():
     assert ask.status == "BUSY"
 
 
-@pytest.mark.parametrize("later", [S, T], ids=["same-key", "other-shard"])
+LATER_READS = {
+    "same-key": lambda bench: bench.get("P", S),
+    "batch": lambda bench: bench.get("P", [T, S]),
+    "scan": lambda bench: bench.scan("P", "s"),
+    "stale": lambda bench: bench.op(operations.GET_STALE, "P", [S], None),
+    "step": lambda bench: Steps(bench, "x").atomic("s", Op(operations.GET, S)),
+}
+
+
+@pytest.mark.parametrize("later", LATER_READS)
 def test_rule_44_waiting_write_is_refused_before_a_later_read_of_its_client(later):
     bench = cluster(t="PB")
     steps = Steps(bench)
     steps.prepare("s", reads=[read(bench, S)])
     write = bench.put("P", S, "other")
-    assert bench.get("P", later).value == "old"
+    assert LATER_READS[later](bench).status == "OK"
     assert write.status == "BUSY"
     steps.abort("s")
     assert values(bench)[0] == "old"
+
+
+def test_rule_44_fast_path_does_not_overtake_a_write_that_waits_in_another_shard():
+    bench = cluster(t="PB")
+    steps = Steps(bench)
+    steps.prepare("s", reads=[read(bench, S)])
+    write = bench.put("P", [S, T], ["first", "first"])
+    assert bench.put("P", T, "second").status == "OK"
+    steps.abort("s")
+    assert values(bench)[1] == "second"
+    assert write.status == "BUSY/OK"
 
 
 def test_rule_44_locked_entry_expires_only_after_the_transaction():

@@ -2,6 +2,7 @@
 
 locks           `Lock` and `AsyncLock`: distributed locks with a time to live and fencing tokens
 lock_record     the key that stores a lock's owner
+lock_line       the line in which processes wait for a lock
 lock_stamp      a second key that records how long a lock has been unchanged
 queues          `WorkQueue` and `AsyncWorkQueue`: work queues with at-least-once delivery
 ephemeral       `Client.ephemeral`: a key that exists while its process is alive

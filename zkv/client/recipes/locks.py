@@ -18,6 +18,10 @@ not interfere with renewals. Fencing tokens are versions of that key and do not 
 derived from the shard's epoch and its primary's counter, so they keep increasing even after the key and its tombstone
 have been removed.
 
+Waiting callers get the lock in the order of their arrival. Those of one connection queue in their process
+(`zkv.client.contention`), and the first of each process queues in the cluster (`zkv.client.recipes.lock_line`), so only
+one caller polls the lock. Exclusion does not depend on either queue.
+
 Threads that share a `Lock` object, and tasks that share an `AsyncLock` object, exclude each other as with
 `threading.Lock` or `asyncio.Lock`: the second waits until the first has released it. A copy in a forked child, or an
 unpickled copy, is a separate lock object with the same name, and is not held.
@@ -44,11 +48,13 @@ from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self
 
+from zkv.client.contention.key_queues import Ticket
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import PerProcess
+from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp, StampReading
 from zkv.client.recipes.waits import POLL_S, checked_wait_s
@@ -63,11 +69,27 @@ if TYPE_CHECKING:
     from zkv.runtime.client.cleanups import Cleanups
 
 MAX_POLL_S: Final = 0.1
-"""The longest delay between two attempts to acquire a lock. The delay starts at `POLL_S` and doubles."""
+"""The longest delay between two attempts to acquire a lock."""
+MIN_POLL_S: Final = 0.001
+POLL_SHARE: Final = 0.2
+"""The delay is this share of the time for which the lock has not changed, so a lock is idle for little of its time."""
+LONG_HOLD_S: Final = 0.02
+"""After holding a lock for this long, a process acquires it again behind any that are waiting.
+
+After a shorter time it does not ask, because a waiting process then polls often enough to find the lock free.
+"""
 MIN_STEP_S: Final = 0.2
 """The shortest timeout of a request in `acquire`, so that it makes one attempt however little time is left."""
 CLEANUP_S: Final = 1.0
 """The timeout of each request that releases a lock after an interrupt. It is long enough for a shard takeover."""
+
+
+class _Turn(NamedTuple):
+    """What a holder must do for the order of the waiting callers when it releases the lock."""
+
+    ticket: Ticket
+    line: LockLine
+    acquired_s: float
 
 
 class _LockState:
@@ -92,6 +114,8 @@ class _LockState:
         """
         self.block: WithBlock | None = None
         """The `with` block until whose end `local_owner` stays set, even if the lock is released or lost earlier."""
+        self.turn: _Turn | None = None
+        """The holder's turn among the callers of its connection."""
         self.guard = threading.Lock()
         """Makes `_claim_locally` atomic. It is never held while waiting."""
 
@@ -208,9 +232,14 @@ class LockOperations:
         self._end_interrupted_block()
         if self.held and (self._state.local_owner in (None, caller) or self._has_exited(self._state.local_owner)):
             raise UsageError(f"the lock {self.name!r} is already held through this object: release() it first")
+        ticket = self._client._shared_state().queues.new_ticket()
+        line = LockLine(self._client, self.name, ticket, deadline)
         try:
             try:
+                if not (ticket.try_take((), (line.lock_key,)) or (yield from ticket.wait(lambda _: 1000 * deadline))):
+                    ticket.release()  # it still makes one attempt, because the holder may have expired
                 while not self._claim_locally(caller):
+                    ticket.renew()
                     left_s = deadline - now_s()
                     if left_s <= 0:
                         reason = "another thread or task that shares this object has not released it"
@@ -221,12 +250,19 @@ class LockOperations:
                     yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
                     pause_s = min(2 * pause_s, MAX_POLL_S)
                     self._end_interrupted_block()
-                return (yield from self._take_steps(deadline, limit_s))
+                token = yield from self._take_steps(line, deadline, limit_s)
+                ticket.renew(1000 * self.ttl_s)
+                self._state.turn = _Turn(ticket, line, now_s())
+                yield from line.leave()
+                return token
             except ZkvError:
                 if self._state.local_owner is caller:
                     self._release_locally()
+                yield from line.leave()
                 raise
         except BaseException as error:  # includes GeneratorExit, which means that the caller was interrupted
+            ticket.release()
+            line.abandon()
             if not isinstance(error, ZkvError) and self._state.local_owner is caller:
                 self._abandon()
                 self._release_locally()
@@ -246,8 +282,17 @@ class LockOperations:
 
     def _release_locally(self) -> None:
         """Let other threads or tasks use this object, unless the local owner is still inside its `with` block."""
+        self._end_turn()
         if self._state.block is None:
             self._state.local_owner = None
+
+    def _end_turn(self) -> None:
+        """Let the next caller of the connection acquire the lock."""
+        turn, self._state.turn = self._state.turn, None
+        if turn is not None:
+            if turn.line.has_waited or now_s() - turn.acquired_s >= LONG_HOLD_S:
+                turn.line.expect_others()
+            turn.ticket.release()
 
     def _end_block(self) -> None:
         """Leave a `with` block.
@@ -257,6 +302,7 @@ class LockOperations:
         state = self._state
         state.in_doubt |= state.token is not None
         state.token = state.block = state.local_owner = None
+        self._end_turn()
 
     def _end_interrupted_block(self) -> None:
         """Leave a `with` block that an exception has ended before `__exit__` could do so."""
@@ -265,12 +311,14 @@ class LockOperations:
             if (block := state.block) is not None and not block.is_running and state.block is block:
                 self._end_block()
 
-    def _take_steps(self, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
-        """Acquire the lock in the cluster, polling until it is free or has expired."""
-        pause_s = POLL_S
+    def _take_steps(self, line: LockLine, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
+        """Acquire the lock in the cluster. Wait in its line, and then poll until it is free or has expired."""
+        last_version, changed_s = 0, now_s()
         timeout_error: TimedOut | None = None
         has_read = False
-        read_first = self._state.in_doubt or not limit_s  # otherwise write first, because most locks are free
+        read_first = self._state.in_doubt or changed_s >= deadline  # otherwise write first: most locks are free
+        if not read_first and line.expects_others():
+            yield from line.wait()
         while True:
             began_s = now_s()
             step_s = min(max(deadline - began_s, MIN_STEP_S), self._client.timeout_s)
@@ -280,6 +328,8 @@ class LockOperations:
                     entry = yield self._state.key.read(step_s)
                     version = 0 if entry is None else entry.version
                     has_read = True
+                    if version != last_version:
+                        last_version, changed_s = version, now_s()
                     is_free = (
                         entry is None or self._state.key.is_ours(entry) or (yield from self._has_expired(entry, step_s))
                     )
@@ -302,9 +352,14 @@ class LockOperations:
             if left_s <= 0 and has_read:
                 yield from self._stamp_for_holder()
                 raise TimedOut(f"could not acquire the lock {self.name!r} within {limit_s:g} s", outcome_unknown=False)
+            if timeout_error is None and left_s > 0:
+                line.has_waited = True
+                if (yield from line.wait()):
+                    read_first = False
+                    continue
             if read_first and left_s > 0:
-                yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
-                pause_s = min(2 * pause_s, MAX_POLL_S)
+                pause_s = min(max(MIN_POLL_S, POLL_SHARE * (now_s() - changed_s)), MAX_POLL_S)
+                yield Pause(max(0.0, min(pause_s * random.uniform(0.5, 1.0), deadline - now_s())))
             # Alternate, because a client that always reads first loses the race against clients that write at once.
             read_first = not read_first or self._state.in_doubt
 
@@ -496,6 +551,7 @@ class _AsyncClient(FullClient, Protocol):
 
     @property
     def _cleanups(self) -> Cleanups: ...
+    def _clean_up(self, steps: Generator[Step, Any, None]) -> Task[None] | None: ...
 
 
 class AsyncLock(LockOperations, Awaiting):
@@ -536,13 +592,7 @@ class AsyncLock(LockOperations, Awaiting):
         raise await wait_after_cancellation(cleanup, cancellation)
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
-        from asyncio import get_running_loop
-
-        try:
-            get_running_loop()
-        except RuntimeError:
-            return  # the event loop stopped before the task finished
-        self._cleanup_task = self._client._cleanups.start(self._client._run(steps))
+        self._cleanup_task = self._client._clean_up(steps)
 
     async def __aenter__(self) -> Self:
         await self.acquire()

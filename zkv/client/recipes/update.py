@@ -1,4 +1,8 @@
-"""`Client.update`: read a value, compute the next one, and store it by compare-and-swap, retrying on conflicts."""
+"""`Client.update`: read a value, compute the next one, and store it by compare-and-swap, retrying on conflicts.
+
+The callers of one connection take turns on the key. If other processes keep changing it, the update becomes a
+transaction that locks the key first, so that the processes take turns too (SAFETY 58).
+"""
 
 from __future__ import annotations
 
@@ -8,15 +12,21 @@ from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import ack_level, checked_key, checked_ttl_ms
-from zkv.client.namespaces import user_key
-from zkv.client.plans import Many, One, Pause, Step, operation
+from zkv.client.contention.shared import SharedState
+from zkv.client.namespaces import stored_key, user_key
+from zkv.client.plans import Committer, Many, One, Pause, Procedure, Step, operation
 from zkv.client.results import Key, StoredKey
+from zkv.client.transactions.commit import Conflict, TransactionAttempt
+from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
+from zkv.client.transactions.footprint import Footprint, size_on_wire
 from zkv.client.translate import call_error, check_status
-from zkv.core import operations
+from zkv.core import features, operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
+from zkv.core.limits import TRANSACTION_BYTES
+from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
-from zkv.errors import TimedOut, Unsupported, UsageError
+from zkv.errors import Unsupported, UsageError
 from zkv.runtime.clock import now_ms
 from zkv.values import Encoding
 from zkv.values.codes import short
@@ -25,6 +35,8 @@ FIRST_BACKOFF_MS: Final = 1.0
 MAX_BACKOFF_MS: Final = 64.0
 """After a conflict, the client sleeps for a random time up to the backoff, which doubles between these bounds."""
 _GET_AND_TTL: Final = bytes((operations.GET, operations.TTL))
+_Compute = Callable[[Any], tuple[Any, Any]]
+"""Maps the encoded value, or None, to the next value and its encoding."""
 
 
 class _Current(NamedTuple):
@@ -41,6 +53,10 @@ class UpdateOperations:
     """The client operation for an atomic read-modify-write of one key."""
 
     manager: str
+    namespace: str | None
+    timeout_s: float
+    _shared_state: Callable[[], SharedState]
+    _clean_up: Callable[[Procedure[None]], object]
     _codec: Encoding
     _ack: int
     _timeout_ms: Callable[[Duration | None], float]
@@ -78,16 +94,12 @@ class UpdateOperations:
         checked, ttl_ms, limit_ms = checked_key(key), checked_ttl_ms(ttl_s), self._timeout_ms(timeout_s)
         level = self._ack if ack is None else ack_level(ack)
 
+        def compute(stored: Any) -> tuple[Any, Any]:
+            value = function(_copy_default(default) if stored is None else self._codec.decode(stored))
+            return value, self._codec.encode(value)
+
         def steps() -> Generator[Step, Any, Any]:
-            attempts = _Attempts(checked, self.manager, level, limit_ms)
-            while True:
-                current = yield attempts.read()
-                if current is not None:
-                    missing = current.value is None
-                    value = function(_copy_default(default) if missing else self._codec.decode(current.value))
-                    if (yield from attempts.swap(current, self._codec.encode(value), ttl_ms)):
-                        return value
-                yield attempts.back_off()
+            return (yield from _Update(self, checked, compute, ttl_ms, level, limit_ms).run())
 
         return steps()
 
@@ -97,20 +109,65 @@ def _copy_default(default: Any) -> Any:
     return deepcopy(default) if isinstance(default, list | dict | set) else default
 
 
-class _Attempts:
+class _Update:
     """The requests of one `update`, which share a deadline.
 
     Invariant: another attempt starts only after a node has replied that the condition of the last write did not hold.
     Every other failure of a write is raised, so at most one write takes effect.
     """
 
-    def __init__(self, key: StoredKey, manager: str, ack: int, limit_ms: float) -> None:
-        self._key, self._manager, self._ack, self._limit_ms = key, manager, ack, limit_ms
-        self._deadline_ms = now_ms() + limit_ms
-        self._backoff_ms = FIRST_BACKOFF_MS
-        self._conflicts = 0
+    def __init__(
+        self, client: Committer, key: StoredKey, compute: _Compute, ttl_ms: int, ack: int, limit_ms: float
+    ) -> None:
+        self._shared, self._coordinator = client._shared_state(), Coordinator(client, limit_ms)
+        self._coordinator.describe = self._describe
+        self._key, self._stored = key, stored_key(client.namespace, key)
+        self._compute, self._ttl_ms, self._ack = compute, ttl_ms, ack
 
-    def read(self) -> Many[_Current | None]:
+    def run(self) -> Generator[Step, Any, Any]:
+        """Wait for the turn, and try until a value is stored. Return that value."""
+        coordinator = self._coordinator
+        try:
+            yield from coordinator.take_turn((), (self._stored,))
+            while not self._should_lock():
+                current = yield self._read()
+                if current is not None:
+                    value, encoded = self._compute(current.value)
+                    if (yield from self._swap(current, encoded)):
+                        return value
+                backoff_ms = min(FIRST_BACKOFF_MS * 2 ** min(coordinator.conflicts, 16), MAX_BACKOFF_MS)
+                coordinator.conflicts += 1
+                yield Pause(min(random.uniform(0, backoff_ms) / 1000, coordinator.left_s()))
+            coordinator.declare([self._stored])
+            return (yield from coordinator.run(self._run_locked)).result
+        finally:
+            coordinator.ticket.release()
+
+    def _should_lock(self) -> bool:
+        """Return whether other processes are changing the key, so that the update must queue at the node."""
+        if self._coordinator.conflicts >= OPTIMISTIC_ATTEMPTS:
+            self._shared.hot_keys.add([self._stored])
+        return self._shared.hot_keys.any_of([self._stored]) and self._shared.has_feature(features.TRANSACTIONS)
+
+    def _run_locked(self, footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:
+        """Compute the value while `attempt` locks the key, and leave its write to the commit."""
+        if (current := (yield self._read())) is None:
+            raise Conflict
+        value, encoded = self._compute(current.value)
+        if size_on_wire(encoded) + 2 * size_on_wire(self._stored) > TRANSACTION_BYTES:
+            yield from attempt.abort()
+            if not (yield from self._swap(current, encoded)):
+                raise Conflict
+            return value
+        version = 0 if current.value is None else current.version
+        footprint.add_read(self._stored, version)
+        if current.expires_ms is not None and not self._ttl_ms:
+            footprint.add_op(Op(operations.PUT_KEEPING_TTL, self._stored, encoded, version))
+        else:
+            footprint.add_op(Op(operations.PUT, self._stored, encoded, 0, self._ttl_ms))
+        return value
+
+    def _read(self) -> Many[_Current | None]:
         """Return a plan that reads the value and expiry from the primary.
 
         Its result is None if a write came in between.
@@ -118,16 +175,16 @@ class _Attempts:
 
         def finish(call: Call, _: ShardMap) -> _Current | None:
             if call.failures:
-                raise call_error(call, self._manager)
+                raise call_error(call, self._coordinator.manager)
             (version, ttl_version), (value, left_ms), _statuses, _sources = call.columns()
             expires_ms = None if left_ms in (None, operations.NO_EXPIRY) else now_ms() + left_ms
             return _Current(version, value, expires_ms) if version == ttl_version else None
 
-        return Many(_GET_AND_TTL, [self._key] * 2, finish, timeout_s=self._left_s())
+        return Many(_GET_AND_TTL, [self._key] * 2, finish, timeout_s=self._coordinator.left_s())
 
-    def swap(self, current: _Current, value: Any, ttl_ms: int) -> Generator[Step, Any, bool]:
+    def _swap(self, current: _Current, value: Any) -> Generator[Step, Any, bool]:
         """Store the encoded value if the entry is still `current`. Return whether it was."""
-        version = operations.MISSING_VERSION if current.value is None else current.version
+        version, ttl_ms = operations.MISSING_VERSION if current.value is None else current.version, self._ttl_ms
         if not ttl_ms and current.expires_ms is not None:
             try:
                 return bool((yield self._write(operations.PUT_KEEPING_TTL, version, value, 0)))
@@ -135,32 +192,13 @@ class _Attempts:
                 ttl_ms = max(1, round(current.expires_ms - now_ms()))
         return bool((yield self._write(operations.PUT_IF_VERSION, version, value, ttl_ms)))
 
-    def back_off(self) -> Pause:
-        """Count a conflict, and return the pause before the next attempt."""
-        self._conflicts += 1
-        pause_ms = random.uniform(0, self._backoff_ms)
-        self._backoff_ms = min(2 * self._backoff_ms, MAX_BACKOFF_MS)
-        return Pause(min(pause_ms / 1000, self._left_s()))
-
     def _write(self, op: int, version: int, value: Any, ttl_ms: int) -> One[bool]:
         def finish(reply: OpResult, shard_map: ShardMap) -> bool:
             check_status(reply, self._key, shard_map)
             return not reply.status
 
-        return One(
-            op, self._key, finish, value=value, operand=version, timeout_s=self._left_s(), ack=self._ack, ttl_ms=ttl_ms
-        )
+        left_s = self._coordinator.left_s()
+        return One(op, self._key, finish, value=value, operand=version, timeout_s=left_s, ack=self._ack, ttl_ms=ttl_ms)
 
-    def _left_s(self) -> float:
-        """Return the time until the deadline. Raise TimedOut if it has passed."""
-        left_ms = min(self._deadline_ms - now_ms(), self._limit_ms)
-        if left_ms <= 0:
-            raise TimedOut(
-                (
-                    f"could not update {short(user_key(self._key))} within {self._limit_ms / 1000:g} s "
-                    f"({self._conflicts} conflicts with other writes): raise timeout_s, or spread the updates over "
-                    "more keys"
-                ),
-                outcome_unknown=False,
-            )
-        return left_ms / 1000
+    def _describe(self) -> tuple[str, str]:
+        return f"could not update {short(user_key(self._key))}", "spread the updates over more keys"

@@ -13,7 +13,8 @@ revises that.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from math import ceil
 from typing import Any, Final
 
 from zkv.client.collections.calls import call_failure, step_replies
@@ -36,11 +37,20 @@ CLEANUP_S: Final = 1.0
 """Timeout of ABORT and FINISH. After this time the nodes take over."""
 RENEW_MS: Final = 300.0
 """Age at which a record that holds locks is written again, so that its primary does not abort it."""
+LOCK_WAIT_MS: Final = 300.0
+"""The longest wait of one LOCK. The next one continues in its place, and the record is renewed in between."""
+BRIEF_WAIT_MS: Final = 20
+BRIEF_PREPARE_S: Final = 1.0
+"""How long an attempt that does not wait lets an ATOMIC wait for locks, and waits for the reply to a PREPARE."""
 _NO_SHARE: Final = Share([], [], [], [])
 
 
 class Conflict(Exception):
     """An attempt has certainly not committed, and another one may."""
+
+
+class StillLocked(Conflict):
+    """Other transactions have held the locks that an attempt needs for as long as it could wait."""
 
 
 class TransactionAttempt:
@@ -53,8 +63,13 @@ class TransactionAttempt:
         decided: DecidedTransactions,
         left_s: Callable[[], float],
         clock: Callable[[], float],
+        *,
+        waits: bool = True,
     ) -> None:
-        """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds."""
+        """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds.
+
+        Unless it `waits`, the attempt soon gives up at a lock or a silent node that it meets before its decision.
+        """
         self.transaction = transaction
         self._pid = os.getpid()
         self._manager = manager
@@ -72,19 +87,44 @@ class TransactionAttempt:
         self._home_share = _NO_SHARE
         self._renewed_ms = 0.0
         self._map = ShardMap.empty()
+        self._waits = waits
+        self._lock_wait_ms = 1
+        self.contended: list[int] = []
+        """The shards in which it has waited for a lock or has had a conflict."""
+
+    @property
+    def has_locks(self) -> bool:
+        """Whether it may hold locks or wait for them, and has certainly not committed."""
+        return bool(self._holding) and not self._may_have_committed
+
+    def check_process(self) -> None:
+        """Raise ClosedError in a forked child, whose steps could commit twice, or abort half of the parent's writes."""
+        if os.getpid() != self._pid:
+            raise ClosedError("the process has forked inside a transaction, which only the parent can commit")
 
     # --- locking first ------------------------------------------------------------------------------------------------
 
-    def lock(self, shares: Mapping[int, Share]) -> Generator[Step, Any, None]:
-        """Lock the keys of `shares`, waiting for each shard in ascending order. The first is the home."""
+    def lock(self, shares: Mapping[int, Share], until_ms: float) -> Generator[Step, Any, None]:
+        """Lock the keys of `shares`, waiting for each shard in ascending order. The first is the home.
+
+        Raises `Conflict`, which is `StillLocked` if the wait has lasted until `until_ms`.
+        """
         for shard, share in shares.items():
             keys_only = share._replace(ops=[steps.Op(_lock_op(step_op.op), step_op.key) for step_op in share.ops])
             if self._home is None:
                 self._home, self._home_share = shard, keys_only
-                yield from self._lock_home()
-            else:
-                yield from self.renew()
-                yield from self._send_checked(operations.LOCK, {shard: keys_only})
+            while not (yield from self._try_lock(shard, keys_only, until_ms)):
+                if self._clock() >= until_ms:
+                    raise StillLocked
+
+    def _try_lock(self, shard: int, share: Share, until_ms: float) -> Generator[Step, Any, bool]:
+        yield from self.renew()
+        self._lock_wait_ms = ceil(max(1.0, min(LOCK_WAIT_MS, until_ms - self._clock())))
+        try:
+            yield from self._lock_home() if shard == self._home else self._send_checked(operations.LOCK, {shard: share})
+        except StillLocked:
+            return False
+        return True
 
     def renew(self) -> Generator[Step, Any, None]:
         """Write the record again if this attempt holds locks and has not done so recently. Raises `Conflict`."""
@@ -99,9 +139,11 @@ class TransactionAttempt:
     # --- committing ---------------------------------------------------------------------------------------------------
 
     def commit(
-        self, shares: Mapping[int, Share], *, writes: bool, needs_versions: bool
+        self, shares: Mapping[int, Share], *, writes: bool, needs_versions: bool, home: int | None = None
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Validate and commit `shares`. Return the result of each operation by its index in the footprint.
+
+        `home` is the shard to prepare first, unless the attempt has locked one.
 
         Raises `Conflict`, or a ZkvError whose `outcome_unknown` says whether the writes may have been applied.
         """
@@ -110,7 +152,9 @@ class TransactionAttempt:
             (reply,) = yield from self._send_checked(operations.ATOMIC, shares, decides=writes)
             self._holding.clear()
             return _results(next(iter(shares.values())), reply, None)
-        home = self._home = next(iter(shares)) if self._home is None else self._home
+        if self._home is None:
+            self._home = next(iter(shares)) if home is None else home
+        home = self._home
         others = {shard: share for shard, share in shares.items() if shard != home}
         self._home_finishes = self._decided.home_finishes()
         prepared = yield from self._send_checked(operations.PREPARE, {home: shares[home]}, participants=list(others))
@@ -143,7 +187,7 @@ class TransactionAttempt:
 
     def abort(self) -> Generator[Step, Any, None]:
         """Release what this attempt holds, unless it may have committed (SAFETY 48)."""
-        if self._may_have_committed or not self._holding:
+        if not self.has_locks:
             return
         holding, self._holding = self._holding, {}
         # A prepared participant asks the home, which has an answer once it has aborted.
@@ -160,6 +204,8 @@ class TransactionAttempt:
     ) -> Generator[Step, Any, list[OpResult]]:
         """Send a step to each shard of `shares` and return the replies. `decides` means that it commits writes."""
         home, timeout_s = self._home or 0, self._left_s()
+        if op == operations.PREPARE and not self._waits:
+            timeout_s = min(timeout_s, BRIEF_PREPARE_S)
         values = None
         if op != operations.COMMIT:
             values = [
@@ -182,10 +228,10 @@ class TransactionAttempt:
         for shard, reply in zip(shares, replies, strict=True):
             if isinstance(reply, OpResult) and reply.status:
                 self._may_have_committed = False
-                if shard not in held:
+                # After a wait, only an ABORT gives up the place in the node's queue at once.
+                if shard not in held and not (op == operations.LOCK and _is_still_locked(reply)):
                     self._holding.pop(shard, None)
-        if any(isinstance(reply, OpResult) and reply.status == wire.CONFLICT for reply in replies):
-            raise Conflict
+        self._raise_conflict(op, shares, replies)
         for share, reply in zip(shares.values(), replies, strict=True):
             if isinstance(reply, ZkvError):
                 reply.outcome_unknown &= decides
@@ -198,19 +244,34 @@ class TransactionAttempt:
         """Return `decided` for a PREPARE. The attempt's own id stands for no transaction."""
         return (self._decided.last_in(shard) or self.transaction) if self._home_finishes else None
 
+    def _raise_conflict(self, op: int, shards: Iterable[int], replies: Sequence[OpResult | ZkvError]) -> None:
+        """Record the shards in which a step has met another transaction, and raise `Conflict` if it has failed."""
+        conflict: type[Conflict] | None = None
+        for shard, reply in zip(shards, replies, strict=True):
+            if isinstance(reply, ZkvError):
+                continue
+            if reply.status == wire.CONFLICT or _is_still_locked(reply):
+                conflict = Conflict if reply.status == wire.CONFLICT else StillLocked
+                self.contended.append(shard)
+            elif op == operations.LOCK and reply.value is True:  # it has waited
+                self.contended.append(shard)
+        if conflict is not None:
+            raise conflict
+
     def _send(
         self, op: int, shards: Sequence[int], values: Sequence[bytes] | None, timeout_s: float
     ) -> Generator[Step, Any, list[OpResult | ZkvError]]:
         """Send a step to each of `shards` in parallel, and return the reply or the error of each."""
-        if os.getpid() != self._pid:  # a step of the child could commit twice, or abort half of the parent's writes
-            raise ClosedError("the process has forked inside a transaction, which only the parent can commit")
+        self.check_process()
         keys = [internal_key(shard, self.transaction) for shard in shards]
         plan: Step
         if len(keys) == 1 and op != operations.LOCK:
-            operand = self._version if op == operations.COMMIT else None
+            wait_ms = BRIEF_WAIT_MS if op == operations.ATOMIC and not self._waits else None
+            operand = self._version if op == operations.COMMIT else wait_ms
             plan = One(op, keys[0], self._one_reply, value=values and values[0], operand=operand, timeout_s=timeout_s)
         else:  # with `shards`, a LOCK gets a request of its own, so that its wait delays no other transaction
             plan = Many(op, keys, self._all_replies, values=values, timeout_s=timeout_s, shards=shards, stored=True)
+            plan.operands = [self._lock_wait_ms] * len(keys) if op == operations.LOCK else None
         try:
             replies: list[OpResult | ZkvError] = yield plan
         except ZkvError as error:
@@ -245,6 +306,11 @@ class TransactionAttempt:
         return rejection_of(reply.status, details, reply.source, key, self._map) or ConditionFailed(
             f"the condition on {short(key)} does not hold, so none of the operations was executed"
         )
+
+
+def _is_still_locked(reply: OpResult) -> bool:
+    """Return whether a step has reached the limit of its wait (`steps.wait_limit_ms`)."""
+    return reply.status == wire.UNMET and reply.value is None
 
 
 def _lock_op(op: int) -> int:

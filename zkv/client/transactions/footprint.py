@@ -31,6 +31,11 @@ class Share(NamedTuple):
         """Whether any operation may change an entry."""
         return any(step_op.op in operations.WRITES for step_op in self.ops)
 
+    @property
+    def keys(self) -> set[StoredKey]:
+        """The keys that it reads or writes, without ranges."""
+        return {read.key for read in self.reads} | {step_op.key for step_op in self.ops}
+
 
 class Footprint:
     """The reads and the operations of one attempt. All keys are in stored form."""

@@ -421,7 +421,7 @@ for _front_end in (Transaction, AsyncTransaction):
 
 def read_atomically(client: PlanRunner, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:
     """Return the encoded values that checked keys had at one moment."""
-    coordinator = Coordinator(client.manager, limit_ms, client._decided)
+    coordinator = Coordinator(client, limit_ms)
     committed = yield from coordinator.run(lambda *attempt: TransactionView(client, coordinator, *attempt)._read(keys))
     values: list[Any] = committed.result
     return values

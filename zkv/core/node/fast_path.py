@@ -73,6 +73,7 @@ class FastPath:
         self.primary = admission.primary
         self.admission = admission
         self.memory = admission.memory
+        self._lock_queue = admission.lock_queue
         self.collections = dispatcher.collections
         self.steps = dispatcher.steps
         self.guard = dispatcher.guard
@@ -146,6 +147,7 @@ class FastPath:
             or not self.admission.admits_all(
                 shards, state.map.version, op in WRITES, ttls is not None, op in NEVER_WAITING
             )
+            or (self._lock_queue.places and self._lock_queue.concerns(client, shards[0]))
             or (storage.store.expiry.count and self.expiration.is_behind)
         ):
             return False

@@ -140,6 +140,16 @@ CODECS.factories[TransactionStep] = with_optional_last
 CODECS.factories[Op] = as_array
 
 
+def wait_limit_ms(op: int | bytes, operands: Sequence[int] | None) -> int:
+    """Return how long the steps of a request want to wait for locks, or 0 if they leave that to the node.
+
+    The limit is the operand of a LOCK or ATOMIC. When it is reached, the step fails as UNMET without a result, so that
+    the transaction decides whether to go on. Otherwise the step is refused as BUSY, and is retried until its deadline.
+    Nodes before zkv 0.4 ignore the limit.
+    """
+    return min(operands) if operands and op in (operations.LOCK, operations.ATOMIC) else 0
+
+
 def range_digest(keys: Sequence[Any], versions: Sequence[int]) -> bytes:
     """Return the digest of the entries of a range, given in ascending order."""
     return xxhash.xxh3_128_digest(wire.pack((keys, versions)))

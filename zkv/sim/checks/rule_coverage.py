@@ -68,6 +68,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     55: ("watch events delivered by shared waits", "tokens advanced by marks", "shared waits that ended in doubt"),
     56: ("calls of users served", "calls of users refused"),
     57: ("user-remove commands confirmed", "user-revoke commands confirmed", "tables of users recovered from nodes"),
+    58: ("waits for a turn", "crowds checked", "requests that waited for a lock"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

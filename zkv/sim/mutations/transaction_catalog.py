@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from zkv.client.contention.key_queues import Ticket
 from zkv.client.transactions.commit import TransactionAttempt
-from zkv.client.transactions.coordinator import Coordinator
+from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
 from zkv.core.node.eviction.evictor import Evictor
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.serving.admission import Admission
@@ -206,7 +207,7 @@ def rule_44_locked_entries_expire_on_access(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_expired_entries_read(patch: Patch) -> None:
     """An operation reads an expired entry that a lock has kept."""
-    patch.edit(Executor, "_evaluate", " or 0 < entry[2] <= state.cluster_ms", "")
+    patch.edit(Executor, "_evaluate", "0 < entry[2] <= state.cluster_ms", "False")
 
 
 @transaction_mutation
@@ -224,25 +225,25 @@ def rule_44_records_evicted(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_waiting_write_overtaken(patch: Patch) -> None:
     """A write keeps waiting for a lock while a later request of its client is executed."""
-    patch.set(LockQueue, "release_writes_of", lambda self, client: None)
+    patch.set(LockQueue, "release_earlier_writes", lambda *_: False)
 
 
 @transaction_mutation
 def rule_44_fast_path_overtakes_waiting_write(patch: Patch) -> None:
     """The fast path serves a client whose earlier write waits for a lock in another shard."""
-    patch.edit(Admission, "admits_all", "not self.lock_queue.waiting", "True")
+    patch.set(LockQueue, "concerns", lambda *_: False)
 
 
 @transaction_mutation
 def rule_44_waiting_locks_overtaken(patch: Patch) -> None:
     """A waiting LOCK has no precedence over later steps, and can starve."""
-    patch.edit(LockQueue, "blocks_step", "if not self.waiting or", "if True or")
+    patch.set(LockQueue, "has_precedence", lambda *_: False)
 
 
 @transaction_mutation
 def rule_45_reads_ignore_prepared_writes(patch: Patch) -> None:
     """A read returns the value that a prepared write will replace."""
-    patch.edit(Locks, "blocks", "key in claim.writes", "False")
+    patch.edit(Locks, "blocks", "key in lock.claim.writes", "False")
 
 
 @transaction_mutation
@@ -430,4 +431,22 @@ def rule_48_undecided_transaction_named(patch: Patch) -> None:
 @transaction_mutation
 def rule_48_attempts_share_an_id(patch: Patch) -> None:
     """All attempts of a transaction have the same id."""
-    patch.edit(Coordinator, "run", "self._rng.randbytes(ID_BYTES)", "bytes(ID_BYTES)")
+    patch.set(Coordinator, "_new_id", lambda self: bytes(ID_BYTES))
+
+
+@transaction_mutation
+def rule_58_places_forgotten(patch: Patch) -> None:
+    """A request whose wait has ended starts again at the end of the queue."""
+    patch.set(LockQueue, "_keep_for_retry", lambda self, place, *_: self._remove(place))
+
+
+@transaction_mutation
+def rule_58_aborted_lock_granted(patch: Patch) -> None:
+    """A LOCK keeps waiting after its transaction was aborted, and then locks the keys for nobody."""
+    patch.set(LockQueue, "_end_lock_steps", lambda *_: None)
+
+
+@transaction_mutation
+def rule_58_callers_take_no_turns(patch: Patch) -> None:
+    """The transactions of one client do not wait for each other, so they all conflict."""
+    patch.set(Ticket, "try_take", lambda *_: True)

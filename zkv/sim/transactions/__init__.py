@@ -7,6 +7,8 @@
 - `random_calls`, `model_calls`, `pipelines`: random calls on them, which run alone, in transactions or in pipelines.
 - `model_check`: the check of every result against the model.
 - `followers`: producers and followers of streams, and the check of every delivery.
+- `crowds`: more callers of one client on one key than any window has room for, and the check that they take turns.
+- `committers`: what the production coordinator needs of a simulated client.
 - `interpreter`: runs the production client's procedures on a simulated client.
 - `interruptions`: raises exceptions at any point of those procedures.
 - `history`: what each attempt has read and written, and the checks of what clients saw.

@@ -16,12 +16,11 @@ from zkv.checkers.violations import Violation
 from zkv.client.plans import Many, One, Pause, PlanRunner, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.transactions.commit import TransactionAttempt
-from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Committed, Coordinator
-from zkv.client.transactions.decided import DecidedTransactions
+from zkv.client.transactions.coordinator import Committed, Coordinator
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.interface import TransactionOperations
 from zkv.client.translate import check_status, replies_of
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.keys import TupleKey, is_internal, is_member, is_tuple, pack_tuple, unpack_tuple
 from zkv.core.protocol import wire
@@ -31,6 +30,7 @@ from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavailable, WrongType, ZkvError
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.committers import SimCommitter
 from zkv.sim.transactions.history import LIST, Observation, SeenRange
 from zkv.sim.transactions.interruptions import INTERRUPTIONS, ProcedureSupervisor
 from zkv.sim.transactions.timeline import Timeline
@@ -126,8 +126,8 @@ class Actions:
         """Precedes each token, so that values are spilled if they can be."""
         self._numbers = count(1)
         self._list_tokens = 0
-        self._decided: dict[str, DecidedTransactions] = {}
-        functions = (self._append, self._transfer, self._audit, self._look, self._move_item, self._swap, self._count)
+        self._committers: dict[str, SimCommitter] = {}
+        functions = (self._append, self._transfer, self._audit, self._look, self._move_item, self._swap, self.count)
         self.transactions: list[Action] = [*map(self._transaction_of, functions), self._pipeline]
         self.transfer = self._transaction_of(self._transfer)
         self.reads: list[Action] = [self._get, self._get_any, self._range]
@@ -190,14 +190,11 @@ class Actions:
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
-    def _decided_of(self, client: ClientProcess) -> DecidedTransactions:
-        """Return a client's memory of its commits. Every third client finishes them itself, as zkv 0.2 does."""
-        if client.pid not in self._decided:
-            is_current = len(self._decided) % 3 != 2
-            self._decided[client.pid] = DecidedTransactions(
-                lambda: is_current and client.core.state.gate.has(features.HOME_FINISHES)
-            )
-        return self._decided[client.pid]
+    def committer_of(self, client: ClientProcess) -> SimCommitter:
+        """Return what the transactions of a client share. Every third client finishes them itself."""
+        if client.pid not in self._committers:
+            self._committers[client.pid] = SimCommitter(client, finishes_itself=len(self._committers) % 3 == 2)
+        return self._committers[client.pid]
 
     def transact(
         self,
@@ -208,14 +205,14 @@ class Actions:
     ) -> Procedure[ZkvError | None]:
         """Run `function` as a transaction, and return the error with which that failed, if any."""
         counters = self.sim.counters
-        coordinator = Coordinator(MANAGER_PID, 1000 * timeout_s, self._decided_of(client), client.now_ms, self.rng)
+        coordinator = Coordinator(self.committer_of(client), 1000 * timeout_s, self.rng)
         attempts = [self.begin(client)]
 
         def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
             self.end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
             attempts.append(self.begin(client))
             counters["attempts after a conflict"] += coordinator.conflicts > 0
-            counters["attempts that locked first"] += coordinator.conflicts >= OPTIMISTIC_ATTEMPTS
+            counters["attempts that locked first"] += attempt.has_locks
             return (yield from function(RecordingTransaction(attempts[-1], coordinator, footprint, attempt)))
 
         try:
@@ -308,7 +305,8 @@ class Actions:
         tx.delete(self.rng.choice(self.cells))
         tx.put(self.rng.choice(self.cells), self._new_value(), self._ttl_ms())
 
-    def _count(self, tx: RecordingTransaction) -> Procedure[None]:
+    def count(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Add 1 to the counter, and write a cell."""
         yield from tx.incr(COUNTER)
         tx.put(self.rng.choice(self.cells), self._new_value(), self._ttl_ms())
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv.client.collections import calls
+from zkv.client.contention.key_queues import Park
 from zkv.client.plans import FetchMap, Many, One, Pause, Procedure
 from zkv.client.streams import followers
 from zkv.client.translate import call_of, outcome_of
@@ -18,6 +19,8 @@ from zkv.sim.processes import MANAGER_PID, ClientProcess
 
 RESUME_POLL_MS: Final = 10.0
 """How often a procedure looks whether its paused client has resumed."""
+MIN_PARK_MS: Final = 0.001
+"""A shorter wait might not advance the client's clock, because of rounding."""
 DEFAULT_TIMEOUT_S: Final = 2.0
 UNFINISHED: Final = object()
 
@@ -79,6 +82,8 @@ class Interpreter:
             return
         if isinstance(step, Pause):
             self.client.sim.clock.after(1000 * step.seconds / self.client.rate, self.start)
+        elif isinstance(step, Park):
+            self._park(step)
         elif isinstance(step, FetchMap) and self.client.core.map.version:
             self._advance(lambda: self.client.core.map)
         elif isinstance(step, FetchMap):
@@ -90,6 +95,19 @@ class Interpreter:
             assert isinstance(step, One | Many), f"the simulator cannot run the step {step!r}"
             self._before_call(self.client, step)
             self._when_running(partial(self._call, step))
+
+    def _park(self, step: Park) -> None:
+        clock, is_parked = self.client.sim.clock, True
+
+        def wake() -> None:
+            nonlocal is_parked
+            if is_parked and self.client.alive:  # the tickets of a dead client are released at any time
+                is_parked = False
+                clock.after(0.0, self.start)
+
+        step.ticket.wake = wake
+        self.client.sim.counters["waits for a turn"] += 1
+        clock.after(max(1000 * step.seconds / self.client.rate, MIN_PARK_MS), wake)
 
     def _call(self, plan: One[Any] | Many[Any] | FetchMap, watched: Watched | None = None) -> None:
         client, timeout_s = self.client, plan.timeout_s or DEFAULT_TIMEOUT_S

@@ -26,6 +26,7 @@ from zkv.sim.checks.room import room_ms
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.collection_actions import CollectionActions
+from zkv.sim.transactions.crowds import Crowds
 from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Actions
@@ -65,6 +66,7 @@ class TransactionWorkload:
         self.streams = StreamFollowers(self.actions, self._run_in_background)
         self._following_clients = rng.choice((0, 1, 2))
         self._mix += [self.streams.produce] * (len(self._mix) // 4 if self._following_clients else 0)
+        self.crowds = Crowds(self.actions, self._run)
         self.pause_ms = rng.choice((15.0, 25.0, 40.0)) * (3 if isinstance(sim.network, ThrottledNetwork) else 1)
         """Mean pause between two actions of one client."""
         self._fault_rate = rng.choice((0.0, 0.01, 0.03, 0.06))
@@ -92,6 +94,7 @@ class TransactionWorkload:
         """Start the clients, which act until the fault phase is over."""
         for _ in range(self.rng.choice((2, 3))):
             self._start_client()
+        self.crowds.schedule(self._new_client, self._in_fault_phase)
         for _ in range(self._following_clients):
             self.streams.follow(client := self._new_client())
             self.sim.clock.after(self.rng.uniform(0.0, 1000.0), partial(self._pause, client))
@@ -228,6 +231,7 @@ class TransactionWorkload:
                 raise Violation("unavailable", f"a transaction fails after all faults were healed: {errors}")
             if self._following_clients:
                 self.streams.check_healed(client, wait)
+            self.crowds.check_healed(client, wait)
             self._run(client, self.collections.read_all(client))
             wait(lambda: not self._running, SETTLE_MS)
             for procedure in self.collections.exercise(client):

@@ -20,7 +20,7 @@ from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.sessions import BatchRecord, Session
 from zkv.core.node.serving.validation import limit_details
 from zkv.core.node.storage.memory_limit import MemoryLimit
-from zkv.core.node.transactions.lock_queue import Blocker, LockQueue
+from zkv.core.node.transactions.lock_queue import FindBlocker, LockQueue, QueueFull
 from zkv.core.protocol import wire
 
 _NEWEST: Final = 2**64
@@ -53,21 +53,19 @@ class Admission:
             return False
         return request.may_wait and self.deferred.defer(request.shards, request.arrival)
 
-    def waits_for_lock(
-        self, request: ClientRequest, reply: PendingReply, find_blocker: Callable[[ClientRequest], Blocker | None]
-    ) -> bool:
-        """Queue a request if a lock blocks it, or refuse it if the queue is full."""
-        if not (request.may_wait_for_lock and (self.state.storage.store.locks.by_shard or self.lock_queue.waiting)):
+    def waits_for_lock(self, request: ClientRequest, reply: PendingReply, find_blocker: FindBlocker) -> bool:
+        """Like `waits_for`, for a request that only locks can block."""
+        if not (self.state.storage.store.locks.by_shard or self.lock_queue.places):
             return False
-        return self.waits_for(request, reply, find_blocker(request))
+        return self.waits_for(request, reply, find_blocker)
 
-    def waits_for(self, request: ClientRequest, reply: PendingReply, blocker: Blocker | None) -> bool:
-        """Queue a request if `blocker` blocks it, or refuse it if the queue is full."""
-        if blocker is None or not blocker.is_blocking():
-            return False
-        if not self.lock_queue.add(request, blocker, reply.deadline_ms):
+    def waits_for(self, request: ClientRequest, reply: PendingReply, find_blocker: FindBlocker) -> bool:
+        """Queue a request if it is blocked, or refuse it if the queue is full."""
+        try:
+            return self.lock_queue.holds(request, reply, find_blocker)
+        except QueueFull:
             self.refuse_attempt(request, reply, wire.BUSY)
-        return True
+            return True
 
     # --- executing ----------------------------------------------------------------------------------------------------
 
@@ -90,7 +88,6 @@ class Admission:
             and routed_by >= primary.newest_term_start
             and primary.active.issuperset(shards)
             and len(primary.waiting) < REPLIES_LIMIT
-            and not self.lock_queue.waiting
             and not (
                 state.storage.store.locks.by_shard and state.storage.store.locks.any_in(shards) and not checks_locks
             )

@@ -39,6 +39,7 @@ from zkv.core.node.serving.validation import kind_of
 from zkv.core.node.serving.watch import Watches
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.transactions.blockers import names_its_keys
 from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.node.waits.subscriptions import Subscriptions
@@ -96,8 +97,6 @@ class Dispatcher:
         """
         state, (source, header, frame) = self.state, arrival
         message = messages.read(messages.Request, frame)
-        if self.admission.lock_queue.waiting and may_wait_for_lock:
-            self.admission.lock_queue.release_writes_of(header.sender)
         number, attempt, batch, watermark, deadline_ms, op, indices, shards, keys, values, ack, operands, ttls = message
         expiries = None if ttls is None else self._expiries(ttls)
         identity = arrival, header.sender, header.map_version, attempt, batch, watermark
@@ -117,8 +116,11 @@ class Dispatcher:
         if len(request.distinct_shards) < len(shards):
             reply.distinct_shards = request.distinct_shards
         reply.timing = op, keys[0], state.now_ms, frame[:REQUEST_ID_BYTES]
-        if not self._is_refused(request, reply, busy_ms):
-            handler.serve(request, reply)
+        if self._is_refused(request, reply, busy_ms):
+            return
+        if self.admission.lock_queue.places and may_wait_for_lock and not names_its_keys(request):
+            self.admission.lock_queue.release_earlier_writes(request.client, None)
+        handler.serve(request, reply)
 
     def _deny(self, request: ClientRequest, reply: PendingReply, denied: Denied) -> None:
         """Refuse a request that lacks a right. A copy of it may have been executed before the right was revoked."""

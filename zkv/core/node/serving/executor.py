@@ -205,9 +205,17 @@ class Executor:
         effects = _Effects()
         busy: set[int] = set()
         """Shards on which an operation was refused as BUSY. Later operations on them are refused to preserve order."""
+        locked: set[Any] = set()
+        """The same for keys, if the cause was a lock. A lock must not delay the other keys of its shard."""
         failed: list[tuple[int, int]] = []
         for position in chosen:
             shard = shards[position]
+            if self.state.storage.store.locks.by_shard and (
+                keys[position] in locked or self._is_locked(request, position)
+            ):
+                locked.add(keys[position])
+                reply.set_status(position, wire.BUSY)
+                continue
             version, outcome = _BUSY if shard in busy else self._evaluate(reply, request, position, effects)
             versions[position], values[position] = version, outcome.result
             if outcome.status:
@@ -230,6 +238,11 @@ class Executor:
         if not any(value is not None for value in values):
             reply.values = None
 
+    def _is_locked(self, request: ClientRequest, position: int) -> bool:
+        """Return whether a lock keeps an operation from being executed (SAFETY 44, 45)."""
+        writes = request.op_at(position) in operations.WRITES
+        return self.state.storage.store.locks.blocks(request.shards[position], request.keys[position], writes=writes)
+
     def _evaluate(
         self, reply: PendingReply, request: ClientRequest, position: int, effects: _Effects
     ) -> tuple[int, Outcome]:
@@ -238,9 +251,7 @@ class Executor:
         op, shard, key = request.op_at(position), reply.shards[position], request.keys[position]
         entry = self._current_entry(shard, key, effects.entries)
         version = entry[0]
-        if locks.by_shard and (
-            locks.blocks(shard, key, writes=op in operations.WRITES) or 0 < entry[2] <= state.cluster_ms
-        ):  # only a lock can have kept an expired entry (SAFETY 44, 45)
+        if locks.by_shard and 0 < entry[2] <= state.cluster_ms:  # only a lock can have kept it (SAFETY 44)
             return _BUSY
         if op in operations.NEEDS_VALUE:
             # The value is spilled and the disk queue is full, or this request has already copied too many bytes.

@@ -1,7 +1,8 @@
 """Derive the locks of transactions from their stored records and intents (SAFETY 43, 44, 45).
 
-Every replica does this, so the locks follow a shard wherever its entries go. A shard has few open transactions, so a
-check visits each of them. An intent is unpacked only when a check needs it, or when it is deleted.
+Every replica does this, so the locks follow a shard wherever its entries go. A shard usually has few open transactions,
+so a check visits each of them. If it has many, they are indexed by key. An intent is unpacked only when a check needs
+it, or when it is deleted.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain
 from math import inf
 from typing import Any, Final
 
@@ -21,6 +23,8 @@ from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep
 Key = str | bytes
 MAX_FINISHED: Final = 32_768
 """The size at which a generation of `FinishedIntents` ends early."""
+MAX_UNINDEXED: Final = 16
+"""The most open transactions of a shard that a check visits one by one."""
 
 
 class Claim:
@@ -94,6 +98,11 @@ class OpenTransaction:
         return Intent(*wire.unpack(self.packed))
 
     @property
+    def is_prepared(self) -> bool:
+        """Whether its writes are evaluated, and not yet applied."""
+        return self.intent.state == PREPARED
+
+    @property
     def is_finished(self) -> bool:
         """Whether this is a committed record, and all participants have told this node that they have finished."""
         return self.intent.state == COMMITTED and self.finished.issuperset(self.intent.participants)
@@ -102,6 +111,43 @@ class OpenTransaction:
     def claim(self) -> Claim:
         """The locks that it holds."""
         return Claim(self.intent.read_keys, self.intent.written_keys, self.intent.ranges)
+
+
+class KeyIndex:
+    """The open transactions of one shard by the keys that they lock."""
+
+    def __init__(self, transactions: Iterable[OpenTransaction]) -> None:
+        self._unindexed = dict.fromkeys(transactions)
+        self._by_key: dict[Key | None, dict[OpenTransaction, None]] = {}
+        """The transactions that lock ranges are also listed under None."""
+
+    def add(self, lock: OpenTransaction) -> None:
+        """Add a transaction. It is unpacked at the next lookup."""
+        self._unindexed[lock] = None
+
+    def remove(self, lock: OpenTransaction) -> None:
+        """Remove a transaction that was added."""
+        if lock in self._unindexed:
+            del self._unindexed[lock]
+            return
+        for key in self._keys_of(lock):
+            del self._by_key[key][lock]
+            if not self._by_key[key]:
+                del self._by_key[key]
+
+    def find(self, keys: Iterable[Key]) -> Iterator[OpenTransaction]:
+        """Yield the transactions that lock one of `keys`, or any range. Some may be yielded several times."""
+        while self._unindexed:
+            lock = next(iter(self._unindexed))
+            for key in self._keys_of(lock):
+                self._by_key.setdefault(key, {})[lock] = None
+            del self._unindexed[lock]
+        for key in (None, *keys):
+            yield from self._by_key.get(key, ())
+
+    @staticmethod
+    def _keys_of(lock: OpenTransaction) -> set[Key | None]:
+        return {*lock.claim.reads, *lock.claim.writes, *([None] if lock.claim.ranges else [])}
 
 
 class FinishedIntents:
@@ -140,7 +186,7 @@ class FinishedIntents:
 class Locks:
     """The open transactions of one node. Only `Store` changes them."""
 
-    __slots__ = ("by_shard", "finished", "marks", "size", "with_ended_streams")
+    __slots__ = ("_indexes", "by_shard", "finished", "marks", "released", "size", "with_ended_streams")
 
     def __init__(self) -> None:
         self.by_shard: dict[int, dict[bytes, OpenTransaction]] = {}
@@ -152,22 +198,31 @@ class Locks:
         self.size = 0
         """The bytes of all records and intents."""
         self.finished = FinishedIntents()
+        self.released: set[int] = set()
+        """The shards in which locks may have been released. The `LockQueue` empties this when it has looked at them."""
+        self._indexes: dict[int, KeyIndex] = {}
 
     def update(self, shard: int, key: bytes, version: int, value: Any) -> None:
         """Record the new entry of an internal key."""
         if (former := self.find(shard, key)) is not None:
             self.size -= len(former.packed)
+            self.released.add(shard)
+            if shard in self._indexes:
+                self._indexes[shard].remove(former)
         if key == mark_key(shard):
             self.marks[shard] = version
         elif key == ended_streams_key(shard):
             self.with_ended_streams.add(shard)
         elif type(value) is bytes:  # anything else is a delete, or comes from a faulty peer
             self.size += len(value)
-            self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
+            lock = self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
+            if shard in self._indexes:
+                self._indexes[shard].add(lock)
         elif former is not None:
             del self.by_shard[shard][key]
             if not self.by_shard[shard]:
                 del self.by_shard[shard]
+                self._indexes.pop(shard, None)
             self._record_finish(shard, key, former, version)
 
     def _record_finish(self, shard: int, key: bytes, former: OpenTransaction, version: int) -> None:
@@ -179,6 +234,7 @@ class Locks:
     def clear(self, shard: int) -> None:
         """Forget the transactions of a shard whose copy is cleared."""
         self.size -= sum(len(lock.packed) for lock in self.by_shard.pop(shard, {}).values())
+        self._indexes.pop(shard, None)
         self.marks.pop(shard, None)
         self.with_ended_streams.discard(shard)
         self.finished.clear(shard)
@@ -202,8 +258,8 @@ class Locks:
         if shard not in self.by_shard:
             return False
         if writes:
-            return any(lock.claim.covers(key) for lock in self.by_shard[shard].values())
-        return any(key in claim.writes for _, claim in self.prepared(shard))
+            return any(lock.claim.covers(key) for lock in self._candidates(shard, (key,)))
+        return any(key in lock.claim.writes and lock.is_prepared for lock in self._candidates(shard, (key,)))
 
     def blocks_range(self, shard: int, low: bytes, high: bytes) -> bool:
         """Return whether a transaction has prepared a write into a range."""
@@ -211,9 +267,22 @@ class Locks:
 
     def is_pinned(self, shard: int, key: Key) -> bool:
         """Return whether a prepared transaction depends on `key`, so that it may neither expire nor be evicted."""
-        return shard in self.by_shard and any(claim.covers(key) for _, claim in self.prepared(shard))
+        return shard in self.by_shard and any(
+            lock.is_prepared and lock.claim.covers(key) for lock in self._candidates(shard, (key,))
+        )
 
     def conflicts(self, shard: int, own_key: bytes, claim: Claim) -> bool:
         """Return whether `claim` conflicts with the locks of a transaction other than that with `own_key`."""
-        others = self.by_shard.get(shard, {}).items()
-        return any(key != own_key and claim.conflicts_with(lock.claim) for key, lock in others)
+        transactions = self.by_shard.get(shard, {})
+        others = transactions.values() if claim.ranges else self._candidates(shard, chain(claim.reads, claim.writes))
+        own = transactions.get(own_key)
+        return any(lock is not own and claim.conflicts_with(lock.claim) for lock in others)
+
+    def _candidates(self, shard: int, keys: Iterable[Key]) -> Iterable[OpenTransaction]:
+        """Return the transactions of a shard that may lock one of `keys`, each of them once."""
+        transactions = self.by_shard.get(shard, {}).values()
+        if len(transactions) <= MAX_UNINDEXED:
+            return transactions
+        if shard not in self._indexes:
+            self._indexes[shard] = KeyIndex(transactions)
+        return dict.fromkeys(self._indexes[shard].find(keys))

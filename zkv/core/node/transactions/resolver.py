@@ -83,7 +83,7 @@ class Resolver:
         while ready := [row for row in unreported if row[0] not in self.primary.active or self._is_committed(*row)]:
             for shard, key in ready:
                 home = unreported.pop((shard, key))
-                if self.steps.lock_queue.waiting:
+                if self.steps.lock_queue.places:
                     self.state.timer.request()
                 if not self._finishes_at_once:
                     continue

@@ -28,13 +28,24 @@ from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
 from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.transactions import room
+from zkv.core.node.transactions.blockers import Blocker, any_prepared, writers_under
 from zkv.core.node.transactions.dump_barrier import DumpBarrier
-from zkv.core.node.transactions.lock_queue import Blocker, LockQueue
+from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.staging import Failed, Row, Staging
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import ALONE, CODE_POPPED
 from zkv.core.protocol.messages import WritesPart
-from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent, Op, StepResult, TransactionStep, range_digest
+from zkv.core.protocol.steps import (
+    COMMITTED,
+    LOCKED,
+    PREPARED,
+    Intent,
+    Op,
+    StepResult,
+    TransactionStep,
+    range_digest,
+    wait_limit_ms,
+)
 
 RANGE_KEY_BYTES: Final = 256
 """The validation of one key of a range counts as copying this many bytes."""
@@ -119,12 +130,15 @@ class StepExecutor:
         self._check_record(shard, step, own, is_atomic=op == operations.ATOMIC)
         if self.lock_queue.blocks_step(op, shard, key, claim):
             # A transaction that holds locks or is about to must not wait, except in shard order (LOCK).
-            raise Failed(wire.BUSY if self.lock_queue.may_wait(op, shard, key) else wire.CONFLICT)
+            if not self.lock_queue.may_wait(op, shard, key):
+                raise Failed(wire.CONFLICT)
+            raise Failed(wire.UNMET if wait_limit_ms(op, request.operands) else wire.BUSY)
         if op != operations.ATOMIC:
             self.before_lock(shard, claim)
         intent = Intent(LOCKED, step.home, step.participants, [*claim.reads], [*claim.writes], claim.ranges)
         if op == operations.LOCK:
-            return self.apply(writer, shard, [(key, wire.pack(intent), 0)])
+            has_waited = key in self.lock_queue.places
+            return self.apply(writer, shard, [(key, wire.pack(intent), 0)], has_waited or None)
         used = self._remove_due_entries(shard, step, claim, may_wait=self.lock_queue.may_wait(op, shard, key))
         if not self._reads_are_current(shard, step):
             raise Failed(wire.CONFLICT)
@@ -247,9 +261,9 @@ class StepExecutor:
 
     def blocker_of_events(self, prefixes: Sequence[Any], shards: Sequence[int]) -> Blocker:
         """Return the present transactions whose writes under the prefixes may not be committed yet (SAFETY 45)."""
-        locks, unreported = self.lock_queue, self.unreported
-        names = locks.writers_under(prefixes, shards) + [name for name in unreported if name[0] in shards]
-        return Blocker(lambda: locks.any_prepared(names) or not unreported.keys().isdisjoint(names), is_strict=True)
+        primary, unreported = self.primary, self.unreported
+        names = writers_under(primary, prefixes, shards) + [name for name in unreported if name[0] in shards]
+        return Blocker(lambda: any_prepared(primary, names) or not unreported.keys().isdisjoint(names), is_strict=True)
 
     def _abort(self, writer: Writer, shard: int, key: bytes) -> None:
         """Execute a client's ABORT. A prepared intent stays, and the `Resolver` asks its home at once (SAFETY 46)."""
@@ -289,6 +303,6 @@ class StepExecutor:
         self.primary.write({}, part)
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)
-        if self.lock_queue.waiting:
+        if self.lock_queue.places:
             self.state.timer.request()
         return result

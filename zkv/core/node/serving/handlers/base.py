@@ -9,7 +9,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import Blocker
 
 
 class RequestHandler(ABC):

@@ -15,7 +15,7 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import Blocker, blocker_of_keys
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.collections import SET, STREAM, header_of
 from zkv.core.protocol.steps import DraftCall, read_collection_ops
@@ -73,7 +73,7 @@ class CollectionHandler(PrimaryHandler):
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks on the collections."""
-        return self.admission.lock_queue.blocker_of_keys(request)
+        return blocker_of_keys(self.primary, request)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
         """Execute the chosen calls."""

@@ -13,7 +13,7 @@ from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import Blocker, blocker_of_keys
 from zkv.core.protocol import wire
 
 
@@ -70,7 +70,7 @@ class KeyHandler(PrimaryHandler):
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks on the request's keys."""
-        return self.admission.lock_queue.blocker_of_keys(request)
+        return blocker_of_keys(self.primary, request)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
         """Execute the chosen operations."""

@@ -29,7 +29,7 @@ from zkv.core.node.serving.scan import REPLY_BYTES, Scans, page_of
 from zkv.core.node.storage.entries import StoredEntry, is_live, location_of, size_of_all_stored, size_of_stored
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.sizes import size_of, size_of_all
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import Blocker, blocker_of_prefixes
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins
@@ -111,7 +111,7 @@ class MultiScanHandler(RequestHandler):
 
     def _find_blocker(self, request: ClientRequest) -> Blocker | None:
         shards = list(chain.from_iterable(request.values or ()))
-        return self.admission.lock_queue.blocker_of_prefixes(request.keys, shards)
+        return blocker_of_prefixes(self.primary, request.keys, shards)
 
     def _is_small(self, request: ClientRequest) -> bool:
         store = self.state.storage.store

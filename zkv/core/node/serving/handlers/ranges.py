@@ -23,7 +23,7 @@ from zkv.core.node.serving.scan import REPLY_BYTES, page_of
 from zkv.core.node.storage.entries import is_tombstone, size_of_stored, spilled_length
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.store import Store
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import Blocker
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.wire import Malformed

@@ -12,8 +12,8 @@ from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.scan import Budget, Scans
 from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.transactions.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.transactions.dump_barrier import OLD_DUMP
-from zkv.core.node.transactions.lock_queue import Blocker
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.wire import Malformed
@@ -54,7 +54,7 @@ class ScanHandler(PrimaryHandler):
         """Return the prepared writes under the request's prefixes."""
         if min(request.values or ()) & wire.FOR_DUMP:
             return None  # a dump does not read the state after a prepared transaction (SAFETY 49)
-        return self.admission.lock_queue.blocker_of_prefixes(request.keys, request.shards)
+        return blocker_of_prefixes(self.primary, request.keys, request.shards)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:
         """Read a page for each of the chosen scans."""

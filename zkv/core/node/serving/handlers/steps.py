@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, Final
 
 from zkv.core import operations
@@ -15,7 +14,7 @@ from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.storage.locks import Claim
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import MAX_WAIT_MS, Blocker, keys_used, wait_ms_of
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.protocol.steps import read_step
 from zkv.core.protocol.wire import Malformed
@@ -66,19 +65,27 @@ class StepHandler(PrimaryHandler):
         return storage.overflow.wait(names, request.arrival)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
-        """Return the locks that an ATOMIC or a LOCK needs."""
+        """Return the locks that an ATOMIC or a LOCK needs. The wait ends as soon as one of its steps can go on."""
         if request.op in NEVER_WAITING:
             return None
-        claims = list(zip(request.shards, map(Claim.of, request.values or ()), strict=True))
-        return Blocker(partial(self._is_blocked, request, claims), claims if request.op == operations.LOCK else ())
+        steps = list(zip(request.shards, request.keys, map(Claim.of, request.values or ()), strict=True))
+        blocked = [step for step in steps if self._is_blocked(request.op, *step)]
+        if not blocked:
+            return None
+        free_keys = keys_used(request) if len(blocked) < len(steps) else ()
+        return Blocker(
+            lambda: all(self._is_blocked(request.op, *step) for step in blocked),
+            [(shard, claim) for shard, _, claim in blocked],
+            wait_ms=MAX_WAIT_MS if request.op == operations.LOCK else wait_ms_of(request, free_keys),
+            free_keys=free_keys,
+        )
 
-    def _is_blocked(self, request: ClientRequest, claims: Sequence[tuple[int, Claim]]) -> bool:
+    def _is_blocked(self, op: int | bytes, shard: int, key: bytes, claim: Claim) -> bool:
         lock_queue = self.admission.lock_queue
-        return any(
+        return (
             shard in self.primary.active
-            and lock_queue.may_wait(request.op, shard, key)
-            and lock_queue.blocks_step(request.op, shard, key, claim)
-            for key, (shard, claim) in zip(request.keys, claims, strict=True)
+            and lock_queue.may_wait(op, shard, key)
+            and lock_queue.blocks_step(op, shard, key, claim)
         )
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[Group, int]:

@@ -11,7 +11,7 @@ from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.watch import Watches
-from zkv.core.node.transactions.lock_queue import Blocker
+from zkv.core.node.transactions.blockers import Blocker, blocker_of_prefixes
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
@@ -64,7 +64,7 @@ class WatchHandler(PrimaryHandler):
             return self.admission.waits_for_lock(request, reply, self.find_blocker)
         # A mirror takes the reply for all acknowledged writes, and a write becomes an event only when it is committed.
         return request.may_wait_for_lock and self.admission.waits_for(
-            request, reply, self._steps.blocker_of_events(request.keys, request.shards)
+            request, reply, lambda _: self._steps.blocker_of_events(request.keys, request.shards)
         )
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
@@ -74,7 +74,7 @@ class WatchHandler(PrimaryHandler):
         """
         if wire.NOW not in (request.operands or ()):
             return None
-        return self.admission.lock_queue.blocker_of_prefixes(request.keys, request.shards)._replace(is_strict=False)
+        return blocker_of_prefixes(self.primary, request.keys, request.shards)._replace(is_strict=False)
 
     def _poll(self, request: ClientRequest, reply: PendingReply, wait: int) -> None:
         self.state.timer.request()

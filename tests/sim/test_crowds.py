@@ -1,0 +1,98 @@
+"""Tests of many callers that share a key, with the production coordinator in virtual time (SAFETY 58)."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from tests.sim.test_transactions import formed_cluster, open_transactions
+from zkv.errors import TimedOut
+from zkv.sim.processes import ClientProcess
+from zkv.sim.transactions.crowds import Crowds
+from zkv.sim.transactions.functions import COUNTER, Actions
+from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.timeline import Timeline
+
+
+class Crowd:
+    """Clients in a cluster without faults, whose links take a millisecond."""
+
+    def __init__(self, clients):
+        sim = self.sim = formed_cluster()
+        sim.network.latency_ms = (0.9, 1.1)
+        self.actions = Actions(sim, random.Random(1), Timeline(sim.commit_checker), expires=False)
+        self.clients = [ClientProcess(sim, f"client{number}", subscribed=True) for number in range(clients)]
+        sim.processes.update((client.pid, client) for client in self.clients)
+        self.commits, self.errors, self.running = Counter(), [], 0
+
+    def run(self, client, procedure):
+        Interpreter(client, procedure, lambda: None, lambda *_: None).start()
+
+    def wait(self, holds, limit_ms):
+        until_ms = self.sim.clock.now_ms + limit_ms
+        while not holds() and self.sim.clock.now_ms < until_ms:
+            self.sim.run(self.sim.clock.now_ms + 20)
+        return holds()
+
+    def keep_calling(self, callers, function, *, lasting_ms, timeout_s=5.0):
+        """Let each client's callers repeat a transaction. Return the commits per second until the time is over."""
+        until_ms, in_time = self.sim.clock.now_ms + lasting_ms, 0
+
+        def call(client, name):
+            nonlocal in_time
+            while self.sim.clock.now_ms < until_ms:
+                error = yield from self.actions.transact(client, lambda tx: function(tx, name), timeout_s)
+                self.errors += [error] * (error is not None)
+                self.commits[name] += error is None
+                in_time += error is None and self.sim.clock.now_ms < until_ms
+            self.running -= 1
+
+        for client in self.clients:
+            for number in range(callers):
+                self.running += 1
+                self.run(client, call(client, b"%b.%d" % (client.pid.encode(), number)))
+        assert self.wait(lambda: not self.running, lasting_ms + 2000 * timeout_s)
+        assert self.wait(lambda: not open_transactions(self.sim), 500)
+        self.requests = sum(client.core.counts["requests"] for client in self.clients)
+        for client in self.clients:
+            client.kill()
+        return 1000 * in_time / lasting_ms
+
+
+def blind(tx, name):
+    for key in (name, b"events", b"invoices"):
+        tx.put(key, "value")
+    yield from ()
+
+
+def counting(tx, name):
+    yield from tx.incr(COUNTER)
+    tx.put(name, "value")
+
+
+def test_rule_58_crowd_commits_with_few_runs():
+    crowd = Crowd(1)
+    crowds = Crowds(crowd.actions, crowd.run)
+    crowds.is_enabled = True
+    crowds.check_healed(crowd.clients[0], crowd.wait)
+    assert crowd.sim.counters["crowds checked"] == 1
+
+
+@pytest.mark.parametrize("function", [blind, counting])
+@pytest.mark.parametrize(("clients", "callers"), [(1, 64), (40, 1), (4, 16)])
+def test_rule_58_callers_take_turns_at_half_the_rate_of_one_or_more(function, clients, callers):
+    alone, crowd = Crowd(1), Crowd(clients)
+    rate_alone = alone.keep_calling(1, function, lasting_ms=300)
+    assert crowd.keep_calling(callers, function, lasting_ms=2000) >= rate_alone / 2
+    assert not crowd.errors
+    assert max(crowd.commits.values()) - min(crowd.commits.values()) <= 2
+    assert crowd.requests / crowd.commits.total() <= 3 * alone.requests / alone.commits.total()
+
+
+@pytest.mark.parametrize("function", [blind, counting])
+@pytest.mark.parametrize(("clients", "callers"), [(1, 200), (40, 1)])
+def test_rule_58_excess_fails_without_doubt_and_the_rate_stays(function, clients, callers):
+    normal, overloaded = Crowd(min(clients, 8)), Crowd(clients)
+    rate = normal.keep_calling(min(callers, 8), function, lasting_ms=500)
+    assert overloaded.keep_calling(callers, function, lasting_ms=1500, timeout_s=0.3) >= 0.8 * rate
+    assert {(type(error), error.outcome_unknown) for error in overloaded.errors} == {(TimedOut, False)}

@@ -1,0 +1,35 @@
+"""Give a simulated client what the production coordinator needs of a `Client`."""
+
+from __future__ import annotations
+
+from zkv.client.contention.shared import SharedState
+from zkv.client.plans import Procedure
+from zkv.core import features
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S, Interpreter
+
+
+class SimCommitter:
+    """A `Committer` for one simulated client."""
+
+    manager = MANAGER_PID
+    namespace: str | None = None
+    timeout_s = DEFAULT_TIMEOUT_S
+
+    def __init__(self, client: ClientProcess, *, finishes_itself: bool) -> None:
+        """If it `finishes_itself`, it sends FINISH for its transactions, as zkv 0.2 does."""
+        self._client = client
+
+        def has_feature(name: str) -> bool:
+            return not (finishes_itself and name == features.HOME_FINISHES) and client.core.state.gate.has(name)
+
+        self.shared = SharedState(has_feature, client.now_ms)
+
+    def _shared_state(self) -> SharedState:
+        return self.shared
+
+    def _clean_up(self, steps: Procedure[None]) -> None:
+        if self._client.alive:  # the procedures of a dead client are closed at any time
+            self._client.sim.counters["aborts after a cancellation"] += 1
+            interpreter = Interpreter(self._client, steps, lambda: None, lambda *_: None)
+            self._client.sim.clock.after(0.0, interpreter.start)
