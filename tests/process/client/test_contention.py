@@ -1,0 +1,279 @@
+"""Tests of many threads, tasks and processes that share a key (SAFETY 58). They count requests and runs, not time."""
+
+import asyncio
+import multiprocessing
+import os
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from tests.process.client.front_ends import script_call
+from tests.process.support import WAIT_S, eventually
+from zkv import AsyncClient, Client, ClosedError, TimedOut
+from zkv.client.contention import hot_keys, key_queues
+from zkv.client.namespaces import stored_key
+from zkv.client.recipes.lock_record import LOCK_PREFIX
+from zkv.client.transactions.commit import TransactionAttempt
+from zkv.core import operations
+from zkv.core.limits import TRANSACTION_BYTES
+
+CALLERS = 100
+
+
+@pytest.fixture(autouse=True)
+def lasting_turns(monkeypatch):
+    """A stall must neither end a turn nor cool a key down."""
+    monkeypatch.setattr(key_queues, "LAPSE_MS", 1000 * WAIT_S)
+    monkeypatch.setattr(hot_keys, "HOT_MS", 1000 * WAIT_S)
+
+
+def waiting_in(kv):
+    """Return the number of callers that wait in the process."""
+    return sum(map(len, list(kv._shared_state().queues._queues.values())))
+
+
+def transaction(kv, *calls):
+    """Run calls, which are functions of `tx`, as a transaction of a blocking or an asynchronous client."""
+
+    async def awaiting(tx):
+        for call in calls:
+            await call(tx)
+
+    return kv.transact(awaiting if isinstance(kv, AsyncClient) else lambda tx: [call(tx) for call in calls])
+
+
+def counter(kv, name):
+    return transaction(kv, lambda tx: tx.incr("total"), lambda tx: tx.put(name, 1))
+
+
+def order(kv, name):
+    return transaction(kv, lambda tx: tx.put(name, 1), lambda tx: tx.queue("jobs").put(name))
+
+
+def batch(kv, name):
+    pipeline = kv.pipeline(atomic=True)
+    pipeline.incr("total")
+    pipeline.put(name, 1)
+    return pipeline.execute()
+
+
+def update(kv, name):
+    return kv.update("total", lambda total: total + 1, 0)
+
+
+def locked(name):
+    def acquire(kv):
+        locks.append(kv.lock("shared"))
+        return locks[0].acquire()
+
+    locks = []
+    yield acquire
+    total = yield script_call("get", "total", 0)
+    yield script_call("put", "total", total + 1)
+    yield lambda _: locks[0].release()
+
+
+def script_of(workload, name):
+    if workload is locked:
+        yield from locked(name)
+    else:
+        yield lambda kv: workload(kv, name)
+
+
+WORKLOADS = [counter, order, batch, update, locked]
+
+
+@pytest.mark.parametrize("workload", WORKLOADS)
+def test_many_callers_all_succeed_with_few_more_requests_than_one(front_end, kv, setup_client, workload):
+    def sent():
+        return sum(connection.core.counts["operations"] for connection in getattr(kv, "inner", kv)._user.connections)
+
+    def operations_of(scripts, at_once):
+        before = sent()
+        for start in range(0, len(scripts), at_once):
+            front_end.run(kv, scripts[start : start + at_once])
+        return (sent() - before) / len(scripts)
+
+    scripts = [script_of(workload, f"own{number}") for number in range(CALLERS + 20)]
+    alone, together = operations_of(scripts[:20], 1), operations_of(scripts[20:], CALLERS)
+    assert together <= 2.5 * alone
+    total = setup_client.queue("jobs").counts()["ready"] if workload is order else setup_client.get("total")
+    assert total == CALLERS + 20
+
+
+def _work_in_process(manager, workload, name, calls, barrier):
+    with Client(manager, timeout_s=WAIT_S) as kv:
+        kv.get("connect")
+        barrier.wait(WAIT_S)
+        for number in range(calls):
+            script, result = script_of(workload, f"{name}.{number}"), None
+            with suppress(StopIteration):
+                while True:
+                    result = script.send(result)(kv)
+
+
+@pytest.mark.parametrize("workload", [counter, batch, update, locked])
+def test_processes_lose_no_update(cluster, setup_client, workload):
+    setup_client.delete("total")
+    context = multiprocessing.get_context("spawn")
+    barrier = context.Barrier(4)
+    processes = [
+        context.Process(target=_work_in_process, args=(cluster.manager, workload, name, 40, barrier)) for name in "abcd"
+    ]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+    assert ([process.exitcode for process in processes], setup_client.get("total")) == ([0] * 4, 160)
+
+
+@pytest.mark.parametrize("workload", ["transact", "update", "lock", "shared lock object"])
+def test_threads_are_served_in_order_of_arrival(cluster, workload):
+    with cluster.client(timeout_s=WAIT_S, namespace=workload.split()[0]) as kv, ThreadPoolExecutor(12) as pool:
+        shared = kv.lock("name")
+
+        def with_lock(number):
+            with shared if workload == "shared lock object" else kv.lock("name"):
+                kv.put("order", [*kv.get("order", []), number])
+
+        call = {
+            "transact": lambda number: kv.transact(lambda tx: tx.put("order", [*tx.get("order", []), number])),
+            "update": lambda number: kv.update("order", lambda order: [*order, number], []),
+        }.get(workload, with_lock)
+        blocker = kv._shared_state().queues.new_ticket()
+        assert blocker.try_take((), [_stored(kv, "order"), _stored(kv, LOCK_PREFIX + "name")])
+        futures = []
+        for number in range(12):
+            futures.append(pool.submit(call, number))
+            eventually(lambda: waiting_in(kv) == len(futures), "the thread waits")
+        blocker.release()
+        for future in futures:
+            future.result()
+        assert kv.get("order") == list(range(12))
+
+
+def _stored(kv, key):
+    return stored_key(kv.namespace, key)
+
+
+def test_connections_get_a_lock_in_order_of_arrival_and_its_last_holder_does_not_overtake_them(cluster, monkeypatch):
+    in_line, try_lock = set(), TransactionAttempt._try_lock
+
+    def recording(attempt, *arguments):
+        is_first = yield from try_lock(attempt, *arguments)
+        in_line.add(attempt)  # the node has its place
+        return is_first
+
+    monkeypatch.setattr(TransactionAttempt, "_try_lock", recording)
+    options = [{"hedge": hedge, "sticky": sticky} for hedge in (False, True) for sticky in (False, True)]
+    clients = [cluster.client(timeout_s=WAIT_S, namespace="line", **how) for how in options]  # a connection each
+
+    def append(number):
+        with clients[number].lock("name", ttl_s=60):
+            clients[number].append("order", str(number))
+
+    with ThreadPoolExecutor(3) as pool:
+        with clients[0].lock("name", ttl_s=60):
+            futures = []
+            for number in (1, 2, 3):
+                futures.append(pool.submit(append, number))
+                eventually(lambda: len(in_line) == len(futures), "the client is in the line")
+        append(0)
+    assert clients[0].get("order") == "1230"
+    for client in clients:
+        client.close()
+
+
+def test_waiter_that_times_out_has_done_nothing_and_other_keys_do_not_wait(cluster):
+    with cluster.client(timeout_s=WAIT_S, namespace="busy") as kv:
+        blocker = kv._shared_state().queues.new_ticket()
+        blocker.try_take((), [_stored(kv, "total")])
+        for call in (
+            lambda: kv.transact(lambda tx: (tx.put("total", 1), tx.mget(["a", "b"])), timeout_s=0.2),
+            lambda: kv.update("total", lambda _: 1, timeout_s=0.2),
+        ):
+            with pytest.raises(TimedOut) as caught:
+                call()
+            assert not caught.value.outcome_unknown
+        assert kv.transact(lambda tx: tx.incr("other")) == 1
+        assert kv.incr("total") == 1, "a plain call takes no turn"
+        blocker.release()
+        assert not len(kv._shared_state().queues)
+
+
+def test_closing_the_client_ends_its_waiting_callers(cluster):
+    with cluster.client(namespace="closing") as other, ThreadPoolExecutor(3) as pool:
+        kv = cluster.client(timeout_s=WAIT_S, namespace="closing")
+        blocker = other._shared_state().queues.new_ticket()
+        blocker.try_take((), [_stored(kv, "total")])
+        futures = [pool.submit(update, kv, "") for _ in range(3)]
+        eventually(lambda: waiting_in(other) == 3, "the threads wait")
+        kv.close()
+        blocker.release()
+        assert [type(future.exception()) for future in futures] == [ClosedError] * 3
+        assert other.get("total") is None
+
+
+def test_interrupted_waiter_gives_up_its_place(cluster):
+    def interrupt():
+        eventually(lambda: waiting_in(kv) == 1, "the main thread waits")
+        os.kill(os.getpid(), signal.SIGINT)
+
+    with cluster.client(timeout_s=WAIT_S, namespace="interrupted") as kv:
+        blocker = kv._shared_state().queues.new_ticket()
+        blocker.try_take((), [_stored(kv, "total")])
+        thread = threading.Thread(target=interrupt)
+        thread.start()
+        with pytest.raises(KeyboardInterrupt):
+            counter(kv, "own")
+        thread.join()
+        blocker.release()
+        assert not len(kv._shared_state().queues)
+
+
+def test_cancelled_holder_and_waiters_free_the_key_at_once(cluster):
+    async def main():
+        async with AsyncClient(cluster.manager, timeout_s=WAIT_S, namespace="cancelled", on_call=reports.append) as kv:
+            await kv.put("total", 0)
+            shared, holds_lock = kv._shared_state(), asyncio.Event()
+            shared.hot_keys.add([_stored(kv, "total")])
+
+            async def stuck(tx):
+                await tx.incr("total")
+                if tx._attempt.has_locks:
+                    holds_lock.set()
+                    await asyncio.Event().wait()
+                await kv.incr("total", 0)  # a conflict, so that the next run locks the key
+
+            tasks = [asyncio.create_task(kv.transact(stuck))]
+            await holds_lock.wait()
+            tasks += [asyncio.create_task(counter(kv, f"own{number}")) for number in range(10)]
+            while waiting_in(kv) < 10:
+                await asyncio.sleep(0.01)
+            reports.clear()
+            for task in tasks[:6]:
+                task.cancel()
+            await asyncio.gather(*tasks[6:])
+            assert (await kv.get("total"), len(shared.queues)) == (5, 0)
+            assert operations.label_of(operations.ABORT) in [report.op for report in reports]
+
+    reports = []
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("size", [1, TRANSACTION_BYTES], ids=["small", "too-large-for-a-transaction"])
+@pytest.mark.parametrize("ttl_s", [None, 500])
+def test_update_of_a_hot_key_has_the_same_effect(cluster, size, ttl_s):
+    with cluster.client(timeout_s=WAIT_S, namespace=f"hot{size}{ttl_s}") as kv:
+        kv.put("expiring", b"", ttl_s=1000)
+        kv._shared_state().hot_keys.add([_stored(kv, key) for key in ("missing", "expiring")])
+        for key in ("missing", "expiring"):
+            assert kv.update(key, lambda value: value + b"x" * size, b"", ttl_s=ttl_s) == kv.get(key) == b"x" * size
+        assert kv.ttl("missing") == pytest.approx(ttl_s or float("inf"), abs=100)
+        assert kv.ttl("expiring") == pytest.approx(ttl_s or 1000, abs=100)
+        with pytest.raises(ZeroDivisionError):
+            kv.update("missing", lambda _: 1 / 0)
+        assert kv.delete("missing").existed
