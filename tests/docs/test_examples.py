@@ -23,6 +23,13 @@ SAYS: Final = {
     "chat": ["the reader got all 60 messages once and in order: True"],
     "counter": ["4 processes counted 500 times each: 2000", "every call returned a unique number: True"],
     "leader_election": ["tokens grow: True", "late write of the first leader: rejected"],
+    "orders": [
+        "killed the queue's primary",
+        "all 384 orders were accepted: True",
+        "the same order again: 200",
+        "another order with the same id: 409",
+        "every order has exactly one job and one event: True",
+    ],
     "sessions": ["ada's cart: ['lamp', 'book']", "secrets in use: 1", "20 vouchers were won 20 times"],
     "shared_arrays": ["equal to the local product: True"],
     "training_barrier": ["after 25 steps: y = 2.92 * x + 1.14", "all 3 workers have the same model: True"],
