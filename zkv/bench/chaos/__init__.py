@@ -8,6 +8,7 @@
 - `bank`, `teller`, `bank_check`: the crew that runs transactions on plain keys, and its checks.
 - `datatypes`: the crew that uses ranges, collections and a work queue, and its checks.
 - `streams`: the worker that writes and follows streams, and its check.
+- `crowd`: the worker whose many tasks and threads share one key, and its check.
 - `recorder`: writes every operation to files.
 - `check`: finds violations in those files.
 - `outages`: measures how long each kind of fault made clients wait.

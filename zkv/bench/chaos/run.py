@@ -5,7 +5,8 @@ single, multi-key and bulk calls, conditional writes, counters, appends, TTLs, p
 scans, counts, flushes, watches and dumps. Each dump is loaded into a second cluster and compared. Meanwhile `nemesis`
 injects faults into the nodes, the manager and the manager's state. A third, small cluster is an evicting cache whose
 nodes are killed. The main cluster also holds a bank, and a warehouse of ranges, collections and a work queue. Their
-clients run transactions, and are killed, paused and interrupted.
+clients run transactions, and are killed, paused and interrupted. In one further process, a crowd of 96 tasks or
+threads shares a counter and a lock.
 
 Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
 
@@ -16,6 +17,7 @@ Every operation is recorded with its start and end times, and the history is che
 - Entries expire on time, and no two clients hold a lock at once.
 - Transactions are strictly serializable, keep the total of the accounts, and leave no key locked.
 - Ranges and collections behave like a sequential model, and each job is completed exactly once.
+- Each caller of the crowd gets a different value of the counter, and once the faults are over, none of them fails.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from zkv.bench.chaos.bank_check import BANK_BREACHES, check_bank
 from zkv.bench.chaos.bulk import BulkLoader
 from zkv.bench.chaos.check import BREACHES, OTHER, ClusterRecords, breach_of, check, totals
 from zkv.bench.chaos.crews.member import MemberJob
+from zkv.bench.chaos.crowd.worker import CALLERS, FAILED, SUCCEEDED, CrowdWorker
 from zkv.bench.chaos.datatypes.summary import check_warehouse
 from zkv.bench.chaos.datatypes.warehouse import Warehouse
 from zkv.bench.chaos.dump import OTHER_LIMIT_BYTES, Dumper
@@ -208,6 +211,7 @@ class ChaosTest:
             (Loader, job("cache", "cache", 0.1)),
             (BulkLoader, job("bulk", "main")),
             (StreamWorker, job("streams", "main", 0.05)),
+            (CrowdWorker, job("crowd", "main", 0.05)),
         ]
         watching = [(WatchWorker, job("watcher", "main")), (WatchWorker, job("cache-watcher", "cache"))]
         for kind, plan in [*watching, *busy]:
@@ -305,6 +309,7 @@ class ChaosTest:
             "bank": bank,
             "warehouse": warehouse,
             "streams": {"added": self.counts[ADDED], "delivered": self.counts[DELIVERED]},
+            "crowd": {"callers": CALLERS, "succeeded": self.counts[SUCCEEDED], "failed": self.counts[FAILED]},
             "calls": _counts(self.counts, "call: "),
             "events": _counts(self.counts, "event: "),
             "counts": _counts(self.counts),

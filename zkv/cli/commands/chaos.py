@@ -151,6 +151,9 @@ def format_report(figures: Mapping[str, Any]) -> str:
         *_warehouse_lines(figures["warehouse"]),
         "",
         "{added:,} entries added to streams, {delivered:,} deliveries to followers".format(**figures["streams"]),
+        "{succeeded:,} calls of {callers} callers that share a key; {failed:,} more failed or were cancelled".format(
+            **figures["crowd"]
+        ),
         "",
         _outage_table(figures["outages"]),
         "",
