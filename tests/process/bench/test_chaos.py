@@ -89,6 +89,14 @@ def test_ctrl_c_does_not_end_a_worker_that_is_starting(local_cluster: Any, tmp_p
         assert [report.failure for report in pool.stop(["bulk"])] == [""]
 
 
+def test_recorder_leaves_out_the_steps_of_transactions(steady_cluster: Any, tmp_path: Path) -> None:
+    recorder, keys = records.Recorder(tmp_path, "client", 0), [f"key{number}" for number in range(20)]
+    with records.RecordingClient(steady_cluster(1, 1, shards=4).manager, recorder) as kv:
+        kv.mput(dict.fromkeys(keys, 1), atomic=True)
+        assert kv.get(keys[0]) == 1
+    assert list(recorder.counts.elements()) == ["get"]
+
+
 def check_history(lines: list[dict[str, Any]]) -> None:
     """Check that the lines have the documented fields, and that those suffice to check the order of versions."""
     described = history_export.__doc__

@@ -41,6 +41,8 @@ C = TypeVar("C", Connection, AsyncConnection)
 
 KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
 """Key prefixes. "raw" keys are bytes. `zkv.checkers.linearizability` has additional checks for the last three."""
+UNRECORDED: Final = frozenset((operations.WATCH, *operations.STEPS))
+"""Requests that name a shard instead of a key. Clients that wait for a lock send steps of transactions."""
 FLUSH_BYTES: Final = 32 * 1024
 """A group's buffered rows are written to its file when they reach this size."""
 KNOWN_LIMIT: Final = 20_000
@@ -188,11 +190,13 @@ class Recorder:
         end_ms = self.now_ms()
         if call.op in (operations.SCAN, operations.SURVEY):
             self._take_pages(call, start_ms, end_ms)
-        elif call.op != operations.WATCH:
+        elif call.op not in UNRECORDED:
             self._take_operations(call, start_ms, end_ms)
 
     def record_abandoned(self, call: Call, start_ms: float) -> None:
         """Record a call that raised an exception. The outcome of its writes is unknown."""
+        if call.op in UNRECORDED:
+            return
         for place, key in enumerate(call.keys):
             op = call.op if isinstance(call.op, int) else call.op[place]
             if op in operations.WRITES:
