@@ -88,10 +88,13 @@ class FirstOperations(CollectionCalls):
         existed, before = yield read
         if expected is not None and not operations.matches_version(before, existed or None, expected):
             return True
+        awaited = before if existed else ~before  # see `zkv.core.protocol.waits.KEY`
         while (left_s := until_s - now_s()) > 0:
-            change = yield from self._await_change(checked, before * existed, None, left_s)
+            change = yield from self._await_change(checked, awaited, None, left_s)
             if change is None and now_s() >= until_s:
                 break
+            if change is not None and change.is_known:
+                awaited = max(awaited, 0)  # a node of zkv 0.3 would end the same wait at once again
             exists, current = yield read
             # The version of a missing key is that of its tombstone, and falls to 0 when that is dropped.
             if exists != existed or (current != before if exists else current > before):

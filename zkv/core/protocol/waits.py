@@ -21,7 +21,9 @@ ITEM: Final = 0
 KEY: Final = 1
 """`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`.
 
-A read of a missing stream also fires if a stream has ended after the id from which it reads.
+A read of a missing stream also fires if a stream has ended after the id from which it reads. Without a call, the
+version of a missing key may be `~tombstone`, so that it also fires if the key has a later tombstone. A node of zkv 0.3
+fires such an interest at once.
 """
 PREFIX: Final = 2
 """`[id, PREFIX, prefix, shards, tokens]` fires with `[[shard, token, events or None], …]`, as a WATCH would reply."""

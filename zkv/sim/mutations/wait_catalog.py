@@ -6,6 +6,7 @@ from typing import Final
 
 from zkv.core.client.waits import results, waits
 from zkv.core.client.waits.waits import Waits
+from zkv.core.node.waits import keys
 from zkv.core.node.waits.audiences import Audience
 from zkv.core.node.waits.interests import Round
 from zkv.core.node.waits.keys import KeyInterest
@@ -21,6 +22,12 @@ _VERSION: Final = "self.state.storage.store.version(shards[0], key)"
 def rule_55_present_version_not_compared(patch: Patch) -> None:
     """A new interest in a key waits for the next write, although the key has changed already."""
     patch.edit(Subscriptions, "_add", "details[0], details[1]), shards[0]", f"{_VERSION}, details[1]), shards[0]")
+
+
+@transaction_mutation
+def rule_55_tombstone_not_compared(patch: Patch) -> None:
+    """A new interest in a missing key waits for the next write, although the key has come and gone."""
+    patch.set(keys, "is_deleted_after", lambda tombstone, version: False)
 
 
 @mutation

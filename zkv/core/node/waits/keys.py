@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.node.serving.watch import BYTES_PER_WORK, Watches
+from zkv.core.node.storage.entries import StoredEntry, version_of
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.streams import ended
 from zkv.core.node.transactions.staging import Failed, Staging
@@ -32,6 +33,11 @@ READ_WORK: Final = 16
 def work_of_call(packed: bytes | None) -> int:
     """Return the work of evaluating a call with this result, in the unit of `watch.STEP_WORK`."""
     return CALL_WORK + READ_WORK * len(packed or b"") // BYTES_PER_WORK
+
+
+def is_deleted_after(tombstone: StoredEntry, version: int) -> bool:
+    """Return whether a missing key has come and gone since it had a tombstone of this version."""
+    return version_of(tombstone) > version
 
 
 class KeyInterests:
@@ -64,6 +70,8 @@ class KeyInterests:
     def has_changed(self, shard: int, key: Key, version: int, call: bytes | None) -> bool:
         """Return whether a key has changed. A stream that came and went has the version 0 again, but a later end."""
         store = self.state.storage.store
+        if version < 0 and call is None:
+            return bool(store.version(shard, key)) or is_deleted_after(store.entry(shard, key), ~version)
         if version != store.version(shard, key):
             return True
         if version or call is None:
