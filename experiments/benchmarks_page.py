@@ -216,11 +216,11 @@ def overload() -> str:
         ]
         for line in lines
     ]
-    (normal, many), timeout_s = lines[-1]["callers"], lines[-1]["timeout_s"]
+    (normal, many), timeout_s, pause_s = (lines[-1][name] for name in ("callers", "timeout_s", "pause_s"))
     head = ["", "normal, per second", "overloaded, per second", "failed calls", "with `outcome_unknown`"]
     return (
-        f"Under overload, {many} callers have a timeout of {timeout_s:g} s, and call again as soon as a call fails. "
-        f"The normal load is\n{normal} callers with the default timeout.\n\n{table(head, rows)}"
+        f"Under overload, {many} callers have a timeout of {timeout_s:g} s, and pause for up to {pause_s:g} s after "
+        f"a failure.\nThe normal load is {normal} callers with the default timeout.\n\n{table(head, rows)}"
     )
 
 

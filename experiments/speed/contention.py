@@ -20,7 +20,8 @@ shows the steady state. After each turn, the stored totals are checked. A rate i
 whose turns have taken twice their planned total gets no further round. Requests are counted by the nodes.
 
 The part `overload` gives 512 callers a timeout in which only some of them can commit, in turn with 32 callers that have
-the default timeout.
+the default timeout. After a failure, a caller pauses for a random time up to --pause. With 0, the failing calls alone
+can use all the processor time of the callers' process. This part has one round, because its turns are long.
 
 The exit status is 1 if a total is wrong or a target is missed. Up to 128 callers, no call may fail, and the rate must
 be at least half of one caller's. With 32 threads on a queue, no call may take over a second. With more callers, the
@@ -117,14 +118,15 @@ def by_callers(
     return missed
 
 
-def overload(bed: Testbed, workload: str, mode: str, timeout_s: float, rounds: int) -> list[str]:
+def overload(bed: Testbed, workload: str, mode: str, timeout_s: float, pause_s: float) -> list[str]:
     """Measure and record one workload under overload. Return the targets that it misses."""
-    setups = Setup(bed.zkv, mode, NORMAL_CALLERS), Setup(bed.zkv._replace(timeout_s=timeout_s), mode, OVERLOAD_CALLERS)
-    normal, overloaded = in_turn(bed, workload, setups, OVERLOAD_TIMEOUTS * timeout_s, rounds).values()
+    hurried = bed.zkv._replace(timeout_s=timeout_s)
+    setups = Setup(bed.zkv, mode, NORMAL_CALLERS), Setup(hurried, mode, OVERLOAD_CALLERS, pause_s)
+    normal, overloaded = in_turn(bed, workload, setups, OVERLOAD_TIMEOUTS * timeout_s, rounds=1).values()
     show(f"{workload}, {mode}, normal", normal, normal)
     show(f"{workload}, {mode}, overloaded", overloaded, normal)
-    callers = [NORMAL_CALLERS, OVERLOAD_CALLERS]
-    save("overload", workload, mode, timeout_s=timeout_s, callers=callers, normal=normal, overloaded=overloaded)
+    settings = {"timeout_s": timeout_s, "pause_s": pause_s, "callers": [NORMAL_CALLERS, OVERLOAD_CALLERS]}
+    save("overload", workload, mode, **settings, normal=normal, overloaded=overloaded)
     return [f"{workload}, {mode}, overloaded: {text}" for text in targets.missed_under_overload(normal, overloaded)]
 
 
@@ -147,7 +149,8 @@ POSITIVE: Final = click.FloatRange(min=0, min_open=True)
 @click.option("--callers", type=click.IntRange(1, 1024), multiple=True, help="May be repeated. 1 is always measured.")
 @click.option("--seconds", type=POSITIVE, default=0.4, show_default=True, help="How long callers start new calls.")
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each setup.")
-@click.option("--timeout", "timeout_s", type=POSITIVE, default=0.3, show_default=True, help="Under overload, in s.")
+@click.option("--timeout", "timeout_s", type=POSITIVE, default=1.0, show_default=True, help="Under overload, in s.")
+@click.option("--pause", "pause_s", type=click.FloatRange(min=0), default=0.5, show_default=True, help="Likewise.")
 @click.option("--redis/--no-redis", "with_redis", default=True, help="Measure Redis too, if it is installed.")
 def main(
     *,
@@ -158,6 +161,7 @@ def main(
     seconds: float,
     rounds: int,
     timeout_s: float,
+    pause_s: float,
     with_redis: bool,
 ) -> None:
     if with_redis and (missing := redis_servers.missing()):
@@ -172,7 +176,7 @@ def main(
         for workload in (workloads or OVERLOADED_WORKLOADS) if "overload" in parts else ():
             for mode in modes:
                 if mode in ("tasks", "threads") and is_measured(workload, mode):
-                    missed += overload(bed, workload, mode, timeout_s, rounds)
+                    missed += overload(bed, workload, mode, timeout_s, pause_s)
     for text in missed:
         click.echo(f"MISSED {text}")
     sys.exit(bool(missed))

@@ -50,6 +50,9 @@ def test_only_retries_of_a_redis_client_are_excused_by_redis(workload, mode, red
     assert len(list(targets.missed_by_callers(workload, mode, sides))) == misses
 
 
-@pytest.mark.parametrize(("overloaded", "misses"), [(figures(70), 0), (figures(69), 1), (figures(90, unknown=1), 1)])
-def test_overload_must_keep_the_rate_and_know_each_outcome(overloaded, misses):
+@pytest.mark.parametrize(
+    ("changes", "misses"), [({}, 0), ({"per_s": 69}, 1), ({"unknown": 1}, 1), ({"failures": {}}, 1)]
+)
+def test_overload_must_occur_keep_the_rate_and_know_each_outcome(changes, misses):
+    overloaded = figures(70, failures={"TimedOut": 1}) | changes
     assert len(list(targets.missed_under_overload(figures(100), overloaded))) == misses

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -45,6 +46,8 @@ class Turn(NamedTuple):
     callers: int
     is_async: bool
     seconds: float
+    pause_s: float
+    """The longest pause of a caller after a failed call."""
 
 
 @dataclass
@@ -82,7 +85,9 @@ async def call_repeatedly(turn: Turn, client: Any, caller: int, until_s: float) 
                 tally.unknown.append(number)
         tally.ended_s = time.monotonic()
         tally.durations_s.append(tally.ended_s - began_s)
-        if tally.ended_s >= until_s:
+        if turn.pause_s and number not in tally.committed and tally.ended_s < until_s:
+            await result((asyncio.sleep if turn.is_async else time.sleep)(random.uniform(0, turn.pause_s)))
+        if time.monotonic() >= until_s:
             break
     return tally
 

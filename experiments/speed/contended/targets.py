@@ -48,5 +48,7 @@ def missed_under_overload(normal: Figures, overloaded: Figures) -> Iterator[str]
         yield "wrong totals"
     if overloaded["per_s"] < LEVEL * normal["per_s"]:
         yield f"the rate is {overloaded['per_s'] / normal['per_s']:.2f} of the normal one, not {LEVEL}"
+    if not overloaded["failures"]:
+        yield "no call fails, so there is no overload: use a shorter --timeout"
     if overloaded["unknown"]:
         yield f"{overloaded['unknown']} calls fail with an unknown outcome"

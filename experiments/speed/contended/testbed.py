@@ -34,6 +34,7 @@ class Setup(NamedTuple):
     store: Store
     callers_are: str
     callers: int
+    pause_s: float = 0.0
 
 
 class Outcome(NamedTuple):
@@ -110,7 +111,7 @@ class Testbed:
             jobs = range(setup.callers + round(JOBS_PER_S * seconds))
             for first in jobs[::JOBS_AT_ONCE]:
                 functions.add_jobs(client, prefix, jobs[first : first + JOBS_AT_ONCE])
-        turn = Turn(store, workload, prefix, setup.callers, setup.callers_are == "tasks", seconds)
+        turn = Turn(store, workload, prefix, setup.callers, setup.callers_are == "tasks", seconds, setup.pause_s)
         ends = self._prepare(turn, setup.callers if setup.callers_are == "processes" else 1)
         before = self._requests(store)
         for end in ends:
