@@ -216,12 +216,18 @@ class LockQueue:
         while shards := released & self._by_shard.keys():
             released.clear()
             places = {place for shard in shards for place in self._by_shard[shard]}
+            awaited: set[Key] = set()
             for place in sorted(places, key=attrgetter("takes_locks", "number")):
+                writes = place.claims[0][1].writes if place.takes_locks and place.claims else ()
+                if place.waiter is None or not awaited.isdisjoint(writes):  # it is behind a LOCK that still waits
+                    continue
                 if not work_queue.has_time:
                     released |= shards
                     self.state.timer.request()
                     return
-                if place.waiter is not None and not place.waiter.blocker.is_blocking():
+                if place.waiter.blocker.is_blocking():
+                    awaited.update(writes)
+                else:
                     self._release(place)
 
     def tick(self, work_queue: FairQueue) -> float:
