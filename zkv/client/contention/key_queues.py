@@ -119,6 +119,10 @@ class KeyQueues:
         """Return a ticket that is younger than all others, and wants no key yet."""
         return Ticket(self, next(self._numbers))
 
+    def any_busy(self, keys: Collection[Hashable]) -> bool:
+        """Return whether a ticket has its turn to write one of `keys`, or waits for one."""
+        return any(key in self._writers or key in self._queues for key in keys)
+
     def enter(self, ticket: Ticket, reads: Collection[Hashable], writes: Collection[Hashable]) -> bool:
         """Implement `Ticket.try_take`."""
         if os.getpid() != self._pid:  # another thread may have held the mutex at the fork

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from weakref import WeakKeyDictionary
 
 from zkv.client.contention.hot_keys import HotKeys
@@ -23,6 +23,8 @@ class SharedState:
         """Returns the time in milliseconds."""
         self.queues = KeyQueues(clock)
         self.hot_keys = HotKeys(clock)
+        self.updating_functions: set[Hashable] = set()
+        """The functions of transactions that have met others, and whose last run wrote the keys that it read first."""
         self.decided = DecidedTransactions(lambda: has_feature(features.HOME_FINISHES))
 
 

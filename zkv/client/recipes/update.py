@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import ack_level, checked_key, checked_ttl_ms
 from zkv.client.contention.shared import SharedState
-from zkv.client.namespaces import stored_key, user_key
+from zkv.client.namespaces import stored_key
 from zkv.client.plans import Committer, Many, One, Pause, Procedure, Step, operation
 from zkv.client.results import Key, StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
@@ -120,7 +120,7 @@ class _Update:
         self, client: Committer, key: StoredKey, compute: _Compute, ttl_ms: int, ack: int, limit_ms: float
     ) -> None:
         self._shared, self._coordinator = client._shared_state(), Coordinator(client, limit_ms)
-        self._coordinator.describe = self._describe
+        self._coordinator.contender.updated_key = key
         self._key, self._stored = key, stored_key(client.namespace, key)
         self._compute, self._ttl_ms, self._ack = compute, ttl_ms, ack
 
@@ -128,7 +128,7 @@ class _Update:
         """Wait for the turn, and try until a value is stored. Return that value."""
         coordinator = self._coordinator
         try:
-            yield from coordinator.take_turn((), (self._stored,))
+            yield from coordinator.contender.take_turn((), (self._stored,))
             while not self._should_lock():
                 current = yield self._read()
                 if current is not None:
@@ -141,7 +141,7 @@ class _Update:
             coordinator.declare([self._stored])
             return (yield from coordinator.run(self._run_locked)).result
         finally:
-            coordinator.ticket.release()
+            coordinator.contender.ticket.release()
 
     def _should_lock(self) -> bool:
         """Return whether other processes are changing the key, so that the update must queue at the node."""
@@ -199,6 +199,3 @@ class _Update:
 
         left_s = self._coordinator.left_s()
         return One(op, self._key, finish, value=value, operand=version, timeout_s=left_s, ack=self._ack, ttl_ms=ttl_ms)
-
-    def _describe(self) -> tuple[str, str]:
-        return f"could not update {short(user_key(self._key))}", "spread the updates over more keys"

@@ -6,6 +6,7 @@
     collection_writes  the results of calls on a collection that the attempt has changed
     footprint          what one attempt has read and wants to write, and its division into steps
     coordinator        runs attempts until one commits, and takes locks first after several conflicts
+    contender          waits for the other transactions that use the same keys
     commit             the steps of one attempt: two-phase commit with the home's record as the commit point
     decided            the committed transactions that the nodes may still be finishing
 

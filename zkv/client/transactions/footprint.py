@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from msgpack import ExtType
@@ -52,6 +52,13 @@ class Footprint:
         self.needs_versions = False
         """Whether the caller gets the versions of the writes, which a participant assigns only when it finishes."""
         self._keys = self._bytes = 0
+
+    @classmethod
+    def updating(cls, keys: Iterable[StoredKey]) -> Footprint:
+        """Return a stand-in for an attempt that will read and write `keys`. It can be locked, but not committed."""
+        footprint = cls()
+        footprint.ops, footprint.requests = [Op(operations.DELETE, key) for key in keys], 1
+        return footprint
 
     def add_read(self, key: StoredKey, version: int) -> None:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""

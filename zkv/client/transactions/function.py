@@ -57,6 +57,7 @@ def run_function(
         function.end_run()
         return result
 
+    coordinator.contender.function = function.code_id
     committed: Committed = yield from coordinator.run(body)
     function.release()
     return original(committed.result)

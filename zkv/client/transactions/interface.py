@@ -141,7 +141,7 @@ class TransactionOperations(TransactionView):
         interval, count = checked_interval(prefix, start, stop), checked_limit(limit)
         partition: Any = self._stored(interval.partition)
         low, high = partition + interval.low, partition + interval.high
-        yield from self._renew()
+        yield from self._before_read()
         written: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
         values = yield from self._read([interval.partition + key[len(partition) :] for key in written])
         own = {key: RangeRow(key, value, 0, "") for key, value in zip(written, values, strict=True)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
 
 from zkv.client.namespaces import stored_key, user_key
@@ -142,7 +142,7 @@ class TransactionView:
 
     def _evaluate(self, key: StoredKey, op: Op) -> Generator[Step, Any, Any]:
         """Return the result that an operation has after the buffered writes to its key, and record the read."""
-        yield from self._renew()
+        yield from self._before_read([op.key])
         return (yield from self._writes_to(key).evaluate(op))
 
     def _evaluate_headers(self, stored: Sequence[StoredKey]) -> Generator[Step, Any, None]:
@@ -181,7 +181,7 @@ class TransactionView:
         unknown = ((name, key) for name, key in zip(stored, keys, strict=True) if name not in self._seen)
         if lacking := {name: key for name, key in unknown if name not in self._calls}:
             self._footprint.check_room(sum(name not in self._footprint.reads for name in lacking))
-            yield from self._renew()
+            yield from self._before_read(list(lacking))
             found, shard_map = yield self._read_plan(list(lacking.values()))
             self._check_open()
             for name, (version, value, source) in zip(lacking, found, strict=True):
@@ -243,7 +243,7 @@ class TransactionView:
     def _read_metadata(self, op: int, key: StoredKey) -> Generator[Step, Any, int | None]:
         """Return the result of EXISTS, KIND or TTL on a key as it is stored, and record the read."""
         stored = self._stored(key)
-        yield from self._renew()
+        yield from self._before_read([stored])
         reply = yield One(op, key, lambda reply, _: reply, timeout_s=self._coordinator.left_s())
         self._check_open()
         result: int | None = reply.value
@@ -264,12 +264,17 @@ class TransactionView:
             return One(operations.GET, keys[0], _finish_one, timeout_s=timeout_s)
         return Many(operations.GET, keys, finish_many, timeout_s=timeout_s)
 
-    def _renew(self) -> Generator[Step, Any, None]:
+    def _before_read(self, stored: Sequence[StoredKey] = ()) -> Generator[Step, Any, None]:
+        """Wait for other transactions if that is better than a stale read, and keep the locks of this attempt."""
         self._check_open()
         try:
+            yield from self._coordinator.contender.before_read(stored, self._attempt)
+        except BaseException as error:
+            self._footprint.is_stale = True  # it may hold only some locks, and the function may catch the error
+            if not isinstance(error, Conflict):
+                raise
+        with suppress(Conflict):  # the locks are lost, which the commit will find; the function must not see this
             yield from self._attempt.renew()
-        except Conflict:
-            return  # the locks are lost, which the commit will find; the function must not see this exception
 
     def _stored(self, key: StoredKey) -> StoredKey:
         return stored_key(self._client.namespace, key)

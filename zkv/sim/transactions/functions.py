@@ -206,6 +206,7 @@ class Actions:
         """Run `function` as a transaction, and return the error with which that failed, if any."""
         counters = self.sim.counters
         coordinator = Coordinator(self.committer_of(client), 1000 * timeout_s, self.rng)
+        coordinator.contender.function = getattr(function, "__qualname__", None)
         attempts = [self.begin(client)]
 
         def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
@@ -246,6 +247,8 @@ class Actions:
                 yield from self._read_again(tx)
             if self.rng.random() < 0.08:
                 raise GaveUp
+
+        extended.__qualname__ = function.__qualname__
 
         def action(client: ClientProcess) -> Procedure[None]:
             yield from self.transact(client, extended, self._timeout_s())

@@ -1,0 +1,180 @@
+"""Decide where and how long one transaction waits for others that use its keys (SAFETY 58).
+
+A transaction that writes waits for its turn among the callers of its connection as soon as it knows its keys. That is
+usually after the first run of its function. If that function has had to wait before, and has then written the keys that
+it read first, it already waits before this read, which saves a run.
+
+It then locks those of the keys that other processes are known to be changing, which makes it wait at their nodes.
+
+Invariant: a transaction never waits for its turn while it holds a lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
+from typing import Any, Final
+
+from zkv.client.contention.key_queues import COMMITTING
+from zkv.client.contention.shared import SharedState
+from zkv.client.namespaces import user_key
+from zkv.client.plans import Step
+from zkv.client.results import StoredKey
+from zkv.client.transactions.commit import StillLocked, TransactionAttempt
+from zkv.client.transactions.footprint import Footprint, Share
+from zkv.core import operations
+from zkv.core.shardmap import shards_of
+from zkv.errors import TimedOut
+from zkv.values.codes import short
+
+RESERVE_MS: Final = 200.0
+RESERVE_TURNS: Final = 3
+"""A transaction stops waiting when it has once or twice this time left, or that of so many turns, but not before half
+of its time is over.
+"""
+_GOLDEN_RATIO: Final = 0.618
+"""The fractions of its multiples are spread evenly."""
+MAX_REMEMBERED_FUNCTIONS: Final = 1024
+
+
+class Contender:
+    """One transaction among those that share its keys. Its owner must release its `ticket`."""
+
+    def __init__(self, shared: SharedState, limit_ms: float, *, waits: bool) -> None:
+        """Unless it `waits`, it raises TimedOut wherever it would have to."""
+        self._shared, self._limit_ms, self._waits = shared, limit_ms, waits
+        self.updated_key: StoredKey | None = None
+        """The key, if the transaction is an `update`."""
+        self.deadline_ms = shared.clock() + limit_ms
+        self.ticket = shared.queues.new_ticket()
+        self.shards = 0
+        """The number of shards of the cluster, which the coordinator sets before the first attempt."""
+        self.function: Hashable = None
+        """Identifies the code of the transaction's function, if it has one."""
+        self._first_read: Sequence[StoredKey] | None = None
+        self._reads_in_turn = False
+
+    def timed_out(self, cause: str = "other callers kept its keys busy") -> TimedOut:
+        """Return the error of a transaction that has certainly not committed in time."""
+        failure, remedy = "the transaction did not commit", "make it shorter"
+        if self.updated_key is not None:
+            failure = f"could not update {short(user_key(self.updated_key))}"
+            remedy = "spread the updates over more keys"
+        text = f"{failure} within {self._limit_ms / 1000:g} s ({cause}): raise timeout_s, or {remedy}"
+        return TimedOut(text, outcome_unknown=False)
+
+    # --- in the process -----------------------------------------------------------------------------------------------
+
+    def take_turn(self, reads: Collection[Hashable], writes: Collection[Hashable]) -> Generator[Step, Any, None]:
+        """Wait until the other callers of the connection are done with these stored keys.
+
+        Raises TimedOut while there is still time for a commit. Under overload, each turn would otherwise go to a caller
+        that is about to time out, and none would commit.
+        """
+        if not self.ticket.try_take(reads, writes):
+            yield from self._wait()
+
+    def _wait(self) -> Generator[Step, Any, None]:
+        if not (self._waits and (yield from self.ticket.wait(self._last_start_ms))):
+            self.ticket.release()
+            raise self.timed_out()
+
+    def _last_start_ms(self, turn_ms: float = 0.0) -> float:
+        """Return the time at which the transaction stops waiting, given how long a turn takes.
+
+        Callers that have started together give up at different times, or their errors would hold up the last commit.
+        """
+        spread = 1 + self.ticket.number * _GOLDEN_RATIO % 1
+        return self.deadline_ms - min(self._limit_ms / 2, spread * max(RESERVE_MS, RESERVE_TURNS * turn_ms))
+
+    def take_turn_for(self, footprint: Footprint) -> Generator[Step, Any, bool]:
+        """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
+        if not footprint.ops:
+            return False
+        keys = [*footprint.reads, *(step_op.key for step_op in footprint.ops)]
+        spans_shards = len(set(shards_of([*keys, *(span.low for span in footprint.ranges)], self.shards))) > 1
+        if not (spans_shards or footprint.requests):
+            return False  # a single step without reads cannot conflict, and those of many callers share a request
+        writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
+        reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * spans_shards]
+        if self.ticket.try_take(reads, writes):
+            return False
+        is_stale = not self.ticket.queued_for.keys().isdisjoint(footprint.reads)
+        self._remember_function(footprint)
+        yield from self._wait()
+        return is_stale
+
+    # --- at the nodes -------------------------------------------------------------------------------------------------
+
+    def lock(
+        self, footprint: Footprint, attempt: TransactionAttempt, *, everything: bool
+    ) -> Generator[Step, Any, None]:
+        """Lock the shares of a footprint that have hot keys, or all. Raises `Conflict`."""
+        if not (everything or (self._shared.hot_keys and self.ticket.has_turn and footprint.writes)):
+            return
+        shares = footprint.by_shard(self.shards, footprint.ops)
+        shares = shares if everything else self._hot_shares(shares)
+        if shares and not self._waits:
+            raise self.timed_out()
+        try:
+            yield from attempt.lock(shares, self._last_start_ms())
+        except StillLocked:
+            raise self.timed_out() from None
+        finally:
+            self._remember_hot_keys(shares, attempt)
+
+    def home_of(self, shares: Mapping[int, Share]) -> int | None:
+        """Return the first shard with a hot key. If that is the home, a conflict there leaves nothing to abort."""
+        return next(iter(self._hot_shares(shares)), None) if self._shared.hot_keys else None
+
+    def _hot_shares(self, shares: Mapping[int, Share]) -> dict[int, Share]:
+        return {shard: share for shard, share in shares.items() if self._shared.hot_keys.any_of(share.keys)}
+
+    def _remember_hot_keys(self, shares: Mapping[int, Share], attempt: TransactionAttempt) -> None:
+        for shard in shares.keys() & attempt.contended:
+            self._shared.hot_keys.add(shares[shard].keys)
+
+    # --- the runs of the function -------------------------------------------------------------------------------------
+
+    def begin_attempt(
+        self, footprint: Footprint, attempt: TransactionAttempt, *, locks_everything: bool
+    ) -> Generator[Step, Any, None]:
+        """Wait for the keys of `footprint`, which the attempt is expected to use."""
+        self._first_read = None
+        if footprint.ops or locks_everything:
+            yield from self.take_turn_for(footprint)
+            yield from self.lock(footprint, attempt, everything=locks_everything)
+        self._reads_in_turn = self.ticket.has_turn
+
+    def before_read(self, keys: Sequence[StoredKey], attempt: TransactionAttempt) -> Generator[Step, Any, None]:
+        """Wait for the keys of a run's first read, if they are busy and the function is expected to write them."""
+        if self._first_read is not None:
+            return
+        self._first_read, shared = keys, self._shared
+        if self.function not in shared.updating_functions or self._reads_in_turn or attempt.has_locks:
+            return
+        if shared.queues.any_busy(keys) or shared.hot_keys.any_of(keys):
+            yield from self.take_turn((), keys)
+            self._reads_in_turn = True
+            yield from self.lock(Footprint.updating(keys), attempt, everything=False)
+
+    def after_run(self, footprint: Footprint) -> None:
+        """Stop expecting a function to write what it reads first, if it has not."""
+        if self.function in self._shared.updating_functions and not self._writes_first_read(footprint):
+            self._shared.updating_functions.discard(self.function)
+
+    def after_conflict(self, footprint: Footprint, attempt: TransactionAttempt) -> None:
+        """Learn from a failed attempt. If it had its turn before it read anything, another process has caused that."""
+        self._remember_function(footprint)
+        if attempt.contended and self._reads_in_turn and footprint.writes:
+            self._remember_hot_keys(footprint.by_shard(self.shards, footprint.ops), attempt)
+
+    def _remember_function(self, footprint: Footprint) -> None:
+        functions = self._shared.updating_functions
+        if self.function is not None and self._writes_first_read(footprint):
+            if len(functions) >= MAX_REMEMBERED_FUNCTIONS:
+                functions.clear()
+            functions.add(self.function)
+
+    def _writes_first_read(self, footprint: Footprint) -> bool:
+        written = {step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES}
+        return bool(self._first_read) and written.issuperset(self._first_read or ())
