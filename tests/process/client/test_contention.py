@@ -187,6 +187,29 @@ def test_connections_get_a_lock_in_order_of_arrival_and_its_last_holder_does_not
         client.close()
 
 
+def test_function_that_has_waited_before_runs_only_once_unless_it_has_stopped_writing(cluster):
+    def add(tx, amount):
+        runs.append(total := tx.get("total", 0))
+        if amount:
+            tx.put("total", total + amount)
+
+    def runs_behind_a_turn(amount):
+        runs.clear()
+        blocker = kv._shared_state().queues.new_ticket()
+        blocker.try_take((), [_stored(kv, "total")])
+        future = pool.submit(kv.transact, add, amount)
+        eventually(lambda: waiting_in(kv) or future.done(), "the thread waits or has returned")
+        has_waited = not future.done()
+        blocker.release()
+        future.result()
+        return len(runs), has_waited
+
+    runs = []
+    with cluster.client(timeout_s=WAIT_S, namespace="runs") as kv, ThreadPoolExecutor(1) as pool:
+        assert list(map(runs_behind_a_turn, (1, 1, 0, 0))) == [(2, True), (1, True), (1, True), (1, False)]
+        assert kv.get("total") == 2
+
+
 def test_waiter_that_times_out_has_done_nothing_and_other_keys_do_not_wait(cluster):
     with cluster.client(timeout_s=WAIT_S, namespace="busy") as kv:
         blocker = kv._shared_state().queues.new_ticket()

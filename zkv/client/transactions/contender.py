@@ -17,7 +17,7 @@ from typing import Any, Final
 from zkv.client.contention.key_queues import COMMITTING
 from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import user_key
-from zkv.client.plans import Step
+from zkv.client.plans import Pause, Step
 from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import StillLocked, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, Share
@@ -28,11 +28,7 @@ from zkv.values.codes import short
 
 RESERVE_MS: Final = 200.0
 RESERVE_TURNS: Final = 3
-"""A transaction stops waiting when it has once or twice this time left, or that of so many turns, but not before half
-of its time is over.
-"""
-_GOLDEN_RATIO: Final = 0.618
-"""The fractions of its multiples are spread evenly."""
+"""A transaction stops waiting when it has this time left, or that of so many turns, but not before half of its time."""
 MAX_REMEMBERED_FUNCTIONS: Final = 1024
 
 
@@ -67,8 +63,9 @@ class Contender:
     def take_turn(self, reads: Collection[Hashable], writes: Collection[Hashable]) -> Generator[Step, Any, None]:
         """Wait until the other callers of the connection are done with these stored keys.
 
-        Raises TimedOut while there is still time for a commit. Under overload, each turn would otherwise go to a caller
-        that is about to time out, and none would commit.
+        It leaves the queue while there is still time for a commit. Under overload, each turn would otherwise go to a
+        caller that is about to time out, and none would commit. It raises TimedOut only at the deadline, so that
+        callers that retry at once do not keep the process busy.
         """
         if not self.ticket.try_take(reads, writes):
             yield from self._wait()
@@ -76,15 +73,13 @@ class Contender:
     def _wait(self) -> Generator[Step, Any, None]:
         if not (self._waits and (yield from self.ticket.wait(self._last_start_ms))):
             self.ticket.release()
+            if self._waits:
+                yield Pause(max(0.0, self.deadline_ms - self._shared.clock()) / 1000)
             raise self.timed_out()
 
     def _last_start_ms(self, turn_ms: float = 0.0) -> float:
-        """Return the time at which the transaction stops waiting, given how long a turn takes.
-
-        Callers that have started together give up at different times, or their errors would hold up the last commit.
-        """
-        spread = 1 + self.ticket.number * _GOLDEN_RATIO % 1
-        return self.deadline_ms - min(self._limit_ms / 2, spread * max(RESERVE_MS, RESERVE_TURNS * turn_ms))
+        """Return the time at which the transaction stops waiting, given how long a turn takes."""
+        return self.deadline_ms - min(self._limit_ms / 2, max(RESERVE_MS, RESERVE_TURNS * turn_ms))
 
     def take_turn_for(self, footprint: Footprint) -> Generator[Step, Any, bool]:
         """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
