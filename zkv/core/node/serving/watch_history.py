@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from itertools import compress, islice
+from itertools import compress, islice, repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -32,6 +32,8 @@ FREED_AT_ONCE: Final = 2048
 """Number of rows of dropped segments freed with each new part. Freeing a whole segment would take milliseconds."""
 ROW_BYTES: Final = 200
 """Approximate memory of a row in addition to its value: the key, the version and the slots in the columns."""
+EXPORTED_ROWS: Final = 128
+"""The most events that `export` yields at a time. One part, or the inherited events, may be many more."""
 SYSTEM: Final = 0
 """The client id of expirations and evictions. Their batch number holds the kind of event."""
 
@@ -219,13 +221,12 @@ class History:
         parts = [row for rows in numbered for row in rows]
         begun = {shard: self._begun.get(shard, (0, 0))[0] for shard in shards}
         for shard, events in inherited:
-            yield [(shard, event) for event in events], len(events)
+            yield from _in_portions(zip(repeat(shard), list(events)))
         for number, part in parts:
-            if begun.keys().isdisjoint(part.shards):
-                yield [], 1
-            else:
-                rows = [row for row in _events(part, begun) if number >= begun[row[0]]]
-                yield rows, len(part.shards)
+            yield [], 1
+            if not begun.keys().isdisjoint(part.shards):
+                for rows, examined in _in_portions(_events(part, begun)):
+                    yield [row for row in rows if number >= begun[row[0]]], examined
 
     def track(self, tokens: Mapping[int, int], used_ms: float, positions: Mapping[int, int] | None = None) -> int:
         """Track each shard in `tokens` from its token on, as far back as events are known, and until `used_ms`.
@@ -293,6 +294,11 @@ class History:
         for shard, track in self.tracks.items():
             track.floor = max(track.floor, self.floor(shard))
             del track.events[: bisect_right(track.events, track.floor, key=_version_of)]
+
+
+def _in_portions(rows: Iterator[tuple[int, Event]]) -> Iterator[tuple[list[tuple[int, Event]], int]]:
+    while portion := list(islice(rows, EXPORTED_ROWS)):
+        yield portion, len(portion)
 
 
 def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Event]]:
