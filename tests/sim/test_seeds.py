@@ -41,7 +41,7 @@ DISK_RULES = (34, 35, 36, 37, 41)
 STANDBY_RULES = (39, 40)
 TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
-TRANSACTION_RULES = (*range(42, 49), *range(50, 55))
+TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58)
 DUMP_RULES = (49,)
 USER_SEEDS = (120, 121, 128, 129)
 """Seeds that cover `USER_COUNTERS`."""
