@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.client.contention import hot_keys, key_queues
+from zkv.client.contention import commit_limit, hot_keys
 from zkv.client.contention.hot_keys import HOT_MS, HotKeys
 from zkv.client.contention.key_queues import COMMITTING, LAPSE_MS, KeyQueues
 
@@ -62,6 +62,23 @@ def test_ticket_for_two_keys_is_not_starved_by_tickets_for_one(queues):
     assert turns(both, *later) == "x.."
 
 
+def test_ticket_that_is_passed_over_once_queues_for_all_its_keys(queues):
+    first, several, second = want(queues, "a"), want(queues, "abc"), want(queues, "b")
+    first.release()
+    third = want(queues, "c")
+    second.release()
+    assert turns(several, third) == "x."
+
+
+@pytest.mark.parametrize(("network_ms", "each_ms", "expected"), [(5, 1, 128), (5, 10, 25), (5, 100, 8), (600, 1, 128)])
+def test_commit_limit_settles_where_commits_begin_to_be_slow(network_ms, each_ms, expected):
+    limit = commit_limit.CommitLimit()
+    limit.record(network_ms, is_complete=True, is_reached=False)
+    for _ in range(200):
+        limit.record(network_ms + each_ms * limit.room, is_complete=True, is_reached=True)
+    assert limit.room == pytest.approx(expected, abs=1)
+
+
 def test_turn_is_extended_to_a_free_key_and_given_up_for_a_busy_one(queues):
     ticket, other, following = want(queues, "a"), want(queues, "c"), want(queues, "a")
     assert ticket.try_take((), "b")
@@ -90,8 +107,8 @@ def test_end_of_a_wait_depends_on_the_last_turn(queues):
     assert next(waiter.wait(lambda turn_ms: 500 - turn_ms)).seconds == 0.42
 
 
-def test_only_so_many_commit_at_once_and_a_shared_key_keeps_its_room(queues, monkeypatch):
-    monkeypatch.setattr(key_queues, "MAX_COMMITTING", 2)
+def test_only_so_many_commit_at_once_and_a_shared_key_keeps_its_room(queues):
+    queues.commit_limit.room = 2
     tickets = [want(queues, key, [COMMITTING]) for key in "abca"]
     assert turns(*tickets) == "xx.."
     tickets[0].release()

@@ -6,7 +6,8 @@ draws a `Ticket`, and has its *turn* when it gets all the keys that it wants at 
 Invariants:
 
 - A ticket waits only for turns and for older tickets, and has no turn meanwhile, so there is no deadlock.
-- A ticket queues only for keys that it has found busy. It keeps those places, so it does not starve.
+- A ticket first queues only for the keys that are busy, and does not delay the callers of its other keys. If it later
+  finds one of those busy, it queues for all, so it does not starve.
 - A turn lapses unless it is renewed. A caller that is slow, stuck in an outage or interrupted at a bad moment therefore
   delays the others no longer than its locks in the cluster would.
 
@@ -26,15 +27,12 @@ from math import inf
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from zkv.client.contention.commit_limit import CommitLimit
+
 LAPSE_MS: Final = 1000.0
 """How long a turn lasts unless it is renewed."""
-MAX_COMMITTING: Final = 128
-"""The most transactions across shards that one connection commits at a time.
-
-More would not be faster. Their steps would wait so long for each other that the nodes would take them for abandoned.
-"""
 COMMITTING: Final = object()
-"""A key that each such transaction wants to read, and that has room for `MAX_COMMITTING` readers."""
+"""A key that each transaction across shards wants to read, and that has room for `CommitLimit.room` readers."""
 
 _NUMBER: Final = attrgetter("number")
 
@@ -101,6 +99,7 @@ class KeyQueues:
     def __init__(self, clock: Callable[[], float]) -> None:
         """`clock` returns the time in milliseconds."""
         self.clock = clock
+        self.commit_limit = CommitLimit()
         self._numbers = count()
         self._writers: dict[Hashable, Ticket] = {}
         self._readers: dict[Hashable, dict[Ticket, None]] = {}
@@ -180,7 +179,11 @@ class KeyQueues:
     def _try_grant(self, ticket: Ticket) -> bool:
         """Give a ticket its turn if none of its keys is busy. Otherwise queue it for those that are."""
         if (self._writers or self._readers or self._queues) and (busy := self._busy_keys(ticket)):
-            for key in busy:
+            wanted = busy
+            found_before = ticket.queued_for.keys() - {COMMITTING}
+            if found_before and any(key not in found_before and key is not COMMITTING for key in busy):
+                wanted = [*busy, *_in_order((ticket.reads | ticket.writes) - {COMMITTING})]
+            for key in wanted:
                 if key not in ticket.queued_for:
                     ticket.queued_for[key] = None
                     insort(self._queues.setdefault(key, []), ticket, key=_NUMBER)
@@ -202,7 +205,7 @@ class KeyQueues:
         wanted = ticket.reads | ticket.writes
         busy = (self._writers.keys() & wanted) | (self._readers.keys() & ticket.writes)
         busy.update(key for key in self._queues.keys() & wanted if self._is_behind(ticket, key))
-        if COMMITTING in wanted and len(self._readers.get(COMMITTING, ())) >= MAX_COMMITTING:
+        if COMMITTING in wanted and len(self._readers.get(COMMITTING, ())) >= self.commit_limit.room:
             busy.add(COMMITTING)
         return _in_order(busy)
 

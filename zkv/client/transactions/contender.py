@@ -49,9 +49,9 @@ class Contender:
         self._first_read: Sequence[StoredKey] | None = None
         self._reads_in_turn = False
 
-    def timed_out(self, cause: str = "other callers kept its keys busy") -> TimedOut:
+    def timed_out(self, cause: str = "other callers kept its keys busy", remedy: str = "make it shorter") -> TimedOut:
         """Return the error of a transaction that has certainly not committed in time."""
-        failure, remedy = "the transaction did not commit", "make it shorter"
+        failure = "the transaction did not commit"
         if self.updated_key is not None:
             failure = f"could not update {short(user_key(self.updated_key))}"
             remedy = "spread the updates over more keys"
@@ -71,11 +71,15 @@ class Contender:
             yield from self._wait()
 
     def _wait(self) -> Generator[Step, Any, None]:
-        if not (self._waits and (yield from self.ticket.wait(self._last_start_ms))):
-            self.ticket.release()
-            if self._waits:
-                yield Pause(max(0.0, self.deadline_ms - self._shared.clock()) / 1000)
-            raise self.timed_out()
+        if self._waits and (yield from self.ticket.wait(self._last_start_ms)):
+            return
+        lacks_only_room = self.ticket.queued_for.keys() == {COMMITTING}
+        self.ticket.release()
+        if self._waits:
+            yield Pause(max(0.0, self.deadline_ms - self._shared.clock()) / 1000)
+        if lacks_only_room:
+            raise self.timed_out("too many transactions of this process came first", "make fewer calls at once")
+        raise self.timed_out()
 
     def _last_start_ms(self, turn_ms: float = 0.0) -> float:
         """Return the time at which the transaction stops waiting, given how long a turn takes."""
@@ -156,6 +160,12 @@ class Contender:
         """Stop expecting a function to write what it reads first, if it has not."""
         if self.function in self._shared.updating_functions and not self._writes_first_read(footprint):
             self._shared.updating_functions.discard(self.function)
+
+    def after_commit(self, duration_ms: float, *, is_complete: bool) -> None:
+        """Record how long the steps of a commit have taken, whether or not it has succeeded."""
+        if COMMITTING in self.ticket.reads:
+            queues = self._shared.queues
+            queues.commit_limit.record(duration_ms, is_complete=is_complete, is_reached=queues.any_busy((COMMITTING,)))
 
     def after_conflict(self, footprint: Footprint, attempt: TransactionAttempt) -> None:
         """Learn from a failed attempt. If it had its turn before it read anything, another process has caused that."""

@@ -155,7 +155,14 @@ class Coordinator:
         if ops or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
             shares, writes = footprint.by_shard(shards, ops), bool(ops) and footprint.writes
             home, needs_versions = self.contender.home_of(shares), footprint.needs_versions
-            return (yield from attempt.commit(shares, writes=writes, needs_versions=needs_versions, home=home))
+            began_ms = self._clock()
+            try:
+                replies = yield from attempt.commit(shares, writes=writes, needs_versions=needs_versions, home=home)
+            except Conflict:
+                self.contender.after_commit(self._clock() - began_ms, is_complete=False)
+                raise
+            self.contender.after_commit(self._clock() - began_ms, is_complete=True)
+            return replies
         if footprint.requests > 1 and (yield self._read_versions(footprint)) != list(footprint.reads.values()):
             raise Conflict
         yield from attempt.abort()
