@@ -176,7 +176,7 @@ class Runner:
         """The operation of each call so far."""
         self.before = self.after = lambda op: None
         """Called around each call, with its operation. An exception is thrown into the coordinator."""
-        self.shared = SharedState(lambda name: self.core.state.gate.has(name), self.clock_ms)
+        self.shared = SharedState(self.core.state, self.clock_ms)
         self._rng, self._loses_reply = random.Random(1), 0
 
     def connect(self):

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.test_transactions import formed_cluster, open_transactions
+from zkv.core.shardmap import shard_of
 from zkv.errors import TimedOut
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.crowds import Crowds
@@ -17,8 +18,8 @@ from zkv.sim.transactions.timeline import Timeline
 class Crowd:
     """Clients in a cluster without faults, whose links take a millisecond."""
 
-    def __init__(self, clients):
-        sim = self.sim = formed_cluster()
+    def __init__(self, clients, **settings):
+        sim = self.sim = formed_cluster(**settings)
         sim.network.latency_ms = (0.9, 1.1)
         self.actions = Actions(sim, random.Random(1), Timeline(sim.commit_checker), expires=False)
         self.clients = [ClientProcess(sim, f"client{number}", subscribed=True) for number in range(clients)]
@@ -96,3 +97,47 @@ def test_rule_58_excess_fails_without_doubt_and_the_rate_stays(function, clients
     rate = normal.keep_calling(min(callers, 8), function, lasting_ms=500)
     assert overloaded.keep_calling(callers, function, lasting_ms=1500, timeout_s=0.3) >= 0.8 * rate
     assert {(type(error), error.outcome_unknown) for error in overloaded.errors} == {(TimedOut, False)}
+
+
+def start(crowd, function, name, outcomes):
+    def call():
+        outcomes.append((yield from crowd.actions.transact(crowd.clients[0], lambda tx: function(tx, name), 5.0)))
+
+    crowd.run(crowd.clients[0], call())
+
+
+def test_callers_that_have_waited_through_an_outage_commit_when_it_ends():
+    crowd, outcomes = Crowd(1, nodes=1, replicas=1), []
+    (node,) = crowd.sim.nodes.values()
+    start(crowd, blind, b"connect", outcomes)
+    assert crowd.wait(lambda: outcomes, 1000)
+    node.pause()
+    crowd.sim.clock.after(3000.0, node.resume)
+    for number in range(20):
+        start(crowd, blind, b"own%d" % number, outcomes)
+    assert crowd.wait(lambda: len(outcomes) == 21, 8000)
+    assert outcomes == [None] * 21
+
+
+def test_transactions_for_a_silent_node_leave_room_for_the_others():
+    crowd, stuck, healthy = Crowd(1, nodes=2, replicas=1), [], []
+    shards, keys = crowd.sim.map.shards, [b"key%d" % number for number in range(2000)]
+    silent = crowd.sim.by_boot[shards[0].primary]
+
+    def pairs(is_silent):
+        first, second = [at for at, shard in enumerate(shards) if (shard.primary == silent.boot) == is_silent][:2]
+        return zip(*([key for key in keys if shard_of(key, len(shards)) == at] for at in (first, second)), strict=False)
+
+    def put_both(tx, pair):
+        for key in pair:
+            tx.put(key, "value")
+        yield from ()
+
+    silent.pause()
+    for pair in pairs(True):
+        start(crowd, put_both, pair, stuck)
+    crowd.sim.run(crowd.sim.clock.now_ms + 10)
+    start(crowd, put_both, next(pairs(False)), healthy)
+    assert crowd.wait(lambda: healthy, 1500)
+    assert healthy == [None]
+    crowd.clients[0].kill()

@@ -227,6 +227,27 @@ def test_waiter_that_times_out_has_done_nothing_and_other_keys_do_not_wait(clust
         assert not len(kv._shared_state().queues)
 
 
+def test_function_goes_on_after_it_has_stopped_waiting_for_its_first_read(cluster):
+    async def add(tx, wait_s):
+        try:
+            await tx.put("total", await asyncio.wait_for(tx.get("total", 0), wait_s) + 1)
+        except TimeoutError:
+            await tx.put("fallback", 1)
+
+    async def main():
+        async with AsyncClient(cluster.manager, timeout_s=WAIT_S, namespace="fallback") as kv:
+            await kv.get("connect")
+            shared = kv._shared_state()
+            shared.updating_functions.add(id(add.__code__))
+            blocker = shared.queues.new_ticket()
+            blocker.try_take((), [_stored(kv, "total")])
+            await kv.transact(add, 0.01)
+            blocker.release()
+            assert (await kv.mget(["total", "fallback"]), len(shared.queues)) == ([None, 1], 0)
+
+    asyncio.run(main())
+
+
 def test_closing_the_client_ends_its_waiting_callers(cluster):
     with cluster.client(namespace="closing") as other, ThreadPoolExecutor(3) as pool:
         kv = cluster.client(timeout_s=WAIT_S, namespace="closing")

@@ -3,14 +3,24 @@
 import pytest
 
 from tests.scenario.harness import S2, S3, S, T
-from tests.scenario.transaction_calls import Runner, Steps, cluster, leftovers, live_nodes, put, read, values
+from tests.scenario.transaction_calls import (
+    RESOLVED_MS,
+    Runner,
+    Steps,
+    cluster,
+    leftovers,
+    live_nodes,
+    put,
+    read,
+    values,
+)
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.sending import WINDOW
 from zkv.core.keys import internal_key
 from zkv.core.node.storage import locks
 from zkv.core.node.transactions.blockers import BRIEF_WAIT_MS, MAX_WAIT_MS
-from zkv.core.node.transactions.lock_queue import PLACE_MS
+from zkv.core.node.transactions.lock_queue import NEXT_SWAP_MS, PLACE_MS
 from zkv.core.protocol.messages import packed
 from zkv.core.protocol.steps import TransactionStep
 from zkv.core.shardmap import shard_of
@@ -119,6 +129,39 @@ def test_write_that_waits_for_two_keys_does_not_keep_a_holder_from_locking_one_o
     second = holder.lock("t", put(T))
     other.abort("t")
     assert (second.status, bench.held_by("P", T)[1]) == ("OK", 2)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_rule_58_swap_that_has_waited_in_vain_goes_first_next_time(returns):
+    def swap():
+        return bench.op(operations.PUT_IF_VERSION, "P", [S], ["swapped"], operands=[bench.get("P", S).version])
+
+    bench = cluster()
+    lock(bench, "t")
+    first, following = swap(), lock(bench, "u")
+    Steps(bench, "t").atomic("s", put(S))
+    assert (first.status, following.status) == ("UNMET", "UNANSWERED")
+    if returns:
+        assert swap().status == "OK"
+    else:
+        bench.advance(NEXT_SWAP_MS + 1)
+    assert following.status == "OK"
+
+
+def test_function_that_is_too_slow_to_keep_its_locks_commits_in_one_run():
+    def slow(tx):
+        runs.append(tx.get(S))
+        bench.advance(RESOLVED_MS)
+        tx.put(S, "new")
+        tx.put(T, "new")
+
+    bench, runs = cluster(), []
+    runner = Runner(bench)
+    runner.shared.hot_keys.add([S])
+    runner.shared.updating_functions.add(id(slow.__code__))
+    runner.transact(slow)
+    assert (runner.sent[0], runs, values(bench)) == (operations.LOCK, ["old"], ["new", "new"])
+    assert not runner.shared.hot_keys
 
 
 def test_atomic_with_a_limit_fails_at_a_lock_and_keeps_no_place():

@@ -117,6 +117,28 @@ def test_only_so_many_commit_at_once_and_a_shared_key_keeps_its_room(queues):
     assert turns(*tickets) == "..xx"
 
 
+def test_work_of_a_release_does_not_grow_with_the_readers_that_wait_for_another_key(queues, monkeypatch):
+    writer = want(queues, "p")
+    tickets = [want(queues, "h", "p") for _ in range(300)]
+    writer.release()
+    offers, try_grant = [], KeyQueues._try_grant
+    monkeypatch.setattr(KeyQueues, "_try_grant", lambda self, ticket: offers.append(1) or try_grant(self, ticket))
+    for ticket in tickets:
+        assert ticket.has_turn
+        queues.check(tickets[-1])
+        ticket.release()
+    assert len(offers) <= 3 * len(tickets)
+
+
+def test_ticket_that_gives_way_gets_only_a_turn_that_nobody_else_wants(queues):
+    holder, late, other = (want(queues, "a") for _ in range(3))
+    assert not late.give_way()
+    holder.release()
+    assert turns(late, other) == ".x"
+    other.release()
+    assert late.has_turn
+
+
 KEYS = st.sets(st.sampled_from("abcd"), max_size=3)
 
 

@@ -19,9 +19,8 @@ from __future__ import annotations
 
 import os
 import threading
-from bisect import insort
+from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Generator, Hashable
-from contextlib import suppress
 from itertools import count
 from math import inf
 from operator import attrgetter
@@ -34,6 +33,7 @@ LAPSE_MS: Final = 1000.0
 COMMITTING: Final = object()
 """A key that each transaction across shards wants to read, and that has room for `CommitLimit.room` readers."""
 
+_LAST: Final = 2**62
 _NUMBER: Final = attrgetter("number")
 
 
@@ -87,10 +87,40 @@ class Ticket:
         if at_most_ms < LAPSE_MS:
             self._queues.wake_successors(self)
 
+    def give_way(self) -> bool:
+        """Go behind all tickets that have not done so. Return whether it has its turn."""
+        self.release()
+        self.number += _LAST
+        return self.try_take((), ())
+
+    def give_up(self, key: Hashable) -> None:
+        """End the turn on a key that it reads, and keep the others."""
+        self._queues.stop_reading(self, key)
+
     def release(self) -> None:
         """End the turn or the wait."""
         if self.has_turn or self.queued_for:
             self._queues.leave(self)
+
+
+class _Queue:
+    """The tickets that wait for one key, oldest first."""
+
+    __slots__ = ("readers", "turn_ms", "writers")
+
+    def __init__(self) -> None:
+        self.readers: list[Ticket] = []
+        self.writers: list[Ticket] = []
+        self.turn_ms = 0.0
+        """How long the last turn on the key has taken, unless it has lapsed."""
+
+    def __len__(self) -> int:
+        return len(self.readers) + len(self.writers)
+
+    def is_ahead_of(self, ticket: Ticket, *, writes: bool) -> bool:
+        """Return whether an older ticket waits here, unless both only read."""
+        firsts = self.writers[:1] + (self.readers[:1] if writes else [])
+        return any(first.number < ticket.number for first in firsts)
 
 
 class KeyQueues:
@@ -103,10 +133,7 @@ class KeyQueues:
         self._numbers = count()
         self._writers: dict[Hashable, Ticket] = {}
         self._readers: dict[Hashable, dict[Ticket, None]] = {}
-        self._queues: dict[Hashable, list[Ticket]] = {}
-        """The tickets that wait for each key, oldest first."""
-        self._turn_ms: dict[Hashable, float] = {}
-        """How long the last turn has taken, for each key that has a queue."""
+        self._queues: dict[Hashable, _Queue] = {}
         self._mutex = threading.RLock()
         self._pid = os.getpid()
 
@@ -122,24 +149,23 @@ class KeyQueues:
         """Return whether a ticket has its turn to write one of `keys`, or waits for one."""
         return any(key in self._writers or key in self._queues for key in keys)
 
+    # --- what a ticket does -------------------------------------------------------------------------------------------
+
     def enter(self, ticket: Ticket, reads: Collection[Hashable], writes: Collection[Hashable]) -> bool:
         """Implement `Ticket.try_take`."""
         if os.getpid() != self._pid:  # another thread may have held the mutex at the fork
             return True
         with self._mutex:
-            if (
-                ticket.has_turn
-                and ticket.writes.issuperset(writes)
-                and (ticket.reads | ticket.writes).issuperset(reads)
-            ):
-                return True
-            held = self._end_turn(ticket) if ticket.has_turn else ()
+            held: Collection[Hashable] = ()
+            if ticket.has_turn:
+                if ticket.writes.issuperset(writes) and (ticket.reads | ticket.writes).issuperset(reads):
+                    return True
+                held = self._end_turn(ticket)
             ticket.writes.update(writes)
             if reads or ticket.reads:
                 ticket.reads = ticket.reads.union(reads) - ticket.writes
             if not self._try_grant(ticket):
-                self._advance(held)
-                self.check(ticket)
+                self._advance(held, ticket)
             return ticket.has_turn
 
     def leave(self, ticket: Ticket) -> None:
@@ -147,48 +173,59 @@ class KeyQueues:
         if os.getpid() != self._pid:
             return
         with self._mutex:
-            freed = [*self._end_turn(ticket), *ticket.queued_for] if ticket.has_turn else list(ticket.queued_for)
+            if ticket.has_turn and (freed := self._end_turn(ticket)):
+                for key in freed:
+                    if (queue := self._queues.get(key)) is not None:
+                        queue.turn_ms = self.clock() - ticket.granted_ms
+                self._advance(freed, ticket)
             if ticket.queued_for:
-                self._unqueue(ticket, list(ticket.queued_for))
-            if freed:
-                self._advance(freed)
+                awaited = list(ticket.queued_for)
+                queues = ((key, self._queues.get(key, _Queue())) for key in awaited)
+                freed = [key for key, queue in queues if ticket in queue.writers[:1] + queue.readers[:1]]
+                self._unqueue(ticket, awaited)
+                self._advance(freed, ticket)
+
+    def stop_reading(self, ticket: Ticket, key: Hashable) -> None:
+        """Implement `Ticket.give_up`."""
+        with self._mutex:
+            ticket.reads.discard(key)
+            self._remove_reader(ticket, key)
+            self._advance((key,), ticket)
 
     def check(self, ticket: Ticket) -> float:
-        """End the lapsed turns for which a ticket waits. Return the time until it should check again."""
+        """End the lapsed turns for which a ticket waits, and offer it its own. Return the time until the next check."""
         with self._mutex:
             now_ms, wait_ms = self.clock(), LAPSE_MS
             for key in list(ticket.queued_for):
-                for holder in [self._writers.get(key), *self._readers.get(key, ())]:
-                    if holder is not None and holder.lapses_ms > now_ms:
+                readers = self._readers.get(key, ()) if key in ticket.writes or key is COMMITTING else ()
+                for holder in filter(None, [self._writers.get(key), *readers]):
+                    if holder.lapses_ms > now_ms:
                         wait_ms = min(wait_ms, holder.lapses_ms - now_ms)
-                    elif holder is not None:
-                        self._advance(self._end_turn(holder))
-            self._advance(list(ticket.queued_for))  # in case an interrupted release has not done so
+                    else:
+                        self._advance(self._end_turn(holder), holder)
+                if ticket.queued_for and key not in self._writers and key is not COMMITTING:
+                    self._advance_writer(key)  # in case an interrupted release has not done so
+            if not ticket.has_turn:
+                self._try_grant(ticket)
             return wait_ms
 
     def last_turn_ms(self, ticket: Ticket) -> float:
         """Return the longest of the last turns on the keys for which a ticket waits."""
-        return max((self._turn_ms.get(key, 0.0) for key in list(ticket.queued_for)), default=0.0)
+        queues = filter(None, map(self._queues.get, list(ticket.queued_for)))
+        return max((queue.turn_ms for queue in queues), default=0.0)
 
     def wake_successors(self, ticket: Ticket) -> None:
         """Have the first tickets that wait for a turn check it again."""
-        for key in ticket.writes:
-            for successor in self._queues.get(key, [])[:1]:
+        for queue in filter(None, map(self._queues.get, ticket.writes)):
+            for successor in queue.writers[:1]:
                 successor.wake()
 
+    # --- turns --------------------------------------------------------------------------------------------------------
+
     def _try_grant(self, ticket: Ticket) -> bool:
-        """Give a ticket its turn if none of its keys is busy. Otherwise queue it for those that are."""
+        """Give a ticket its turn if none of its keys is busy. Otherwise queue it."""
         if (self._writers or self._readers or self._queues) and (busy := self._busy_keys(ticket)):
-            wanted = busy
-            found_before = ticket.queued_for.keys() - {COMMITTING}
-            if found_before and any(key not in found_before and key is not COMMITTING for key in busy):
-                wanted = [*busy, *_in_order((ticket.reads | ticket.writes) - {COMMITTING})]
-            for key in wanted:
-                if key not in ticket.queued_for:
-                    ticket.queued_for[key] = None
-                    insort(self._queues.setdefault(key, []), ticket, key=_NUMBER)
-            if COMMITTING in ticket.queued_for and COMMITTING not in busy:
-                self._unqueue(ticket, [COMMITTING])  # or each end of a transaction would visit it
+            self._queue(ticket, busy)
             return False
         ticket.granted_ms = self.clock()
         ticket.lapses_ms, ticket.has_turn = ticket.granted_ms + LAPSE_MS, True
@@ -200,62 +237,91 @@ class KeyQueues:
             ticket.wake()
         return True
 
-    def _busy_keys(self, ticket: Ticket) -> list[Hashable]:
+    def _busy_keys(self, ticket: Ticket) -> set[Hashable]:
         """Return the keys on which another ticket has its turn, or is older and waits, unless both only read."""
         wanted = ticket.reads | ticket.writes
         busy = (self._writers.keys() & wanted) | (self._readers.keys() & ticket.writes)
-        busy.update(key for key in self._queues.keys() & wanted if self._is_behind(ticket, key))
-        if COMMITTING in wanted and len(self._readers.get(COMMITTING, ())) >= self.commit_limit.room:
+        for key in self._queues.keys() & wanted:
+            if (queue := self._queues.get(key)) and queue.is_ahead_of(ticket, writes=key in ticket.writes):
+                busy.add(key)
+        if COMMITTING in wanted and not self._has_room():
             busy.add(COMMITTING)
-        return _in_order(busy)
+        return busy
 
-    def _is_behind(self, ticket: Ticket, key: Hashable) -> bool:
-        for other in () if key is COMMITTING else self._queues.get(key, ()):
-            if other.number >= ticket.number:
-                break
-            if key in ticket.writes or key in other.writes:
-                return True
-        return False
+    def _has_room(self) -> bool:
+        return len(self._readers.get(COMMITTING, ())) < self.commit_limit.room
 
     def _end_turn(self, ticket: Ticket) -> list[Hashable]:
         """Free the keys of a ticket, and return those for which others wait."""
-        writers, readers = self._writers, self._readers
+        writers = self._writers
         for key in ticket.writes:
             if writers.get(key) is ticket:
                 writers.pop(key, None)
         for key in ticket.reads:
-            if key in readers:
-                readers[key].pop(ticket, None)
-                if not readers[key]:
-                    readers.pop(key, None)
+            self._remove_reader(ticket, key)
         ticket.has_turn = False
-        if not self._queues:
-            return []
-        awaited = _in_order(self._queues.keys() & (ticket.reads | ticket.writes))
-        self._turn_ms.update(dict.fromkeys(awaited, self.clock() - ticket.granted_ms))
-        return awaited
+        return _in_order(self._queues.keys() & (ticket.reads | ticket.writes)) if self._queues else []
 
-    def _advance(self, keys: Collection[Hashable]) -> None:
-        """Give their turns to the first tickets that wait for `keys`, as far as that is possible."""
+    def _remove_reader(self, ticket: Ticket, key: Hashable) -> None:
+        readers = self._readers.get(key, {})
+        readers.pop(ticket, None)
+        if not readers:
+            self._readers.pop(key, None)
+
+    # --- queues -------------------------------------------------------------------------------------------------------
+
+    def _advance(self, keys: Collection[Hashable], gone: Ticket) -> None:
+        """Give their turns to the tickets for which `gone` has stood in the way on `keys`, as far as that is possible.
+
+        The readers of a key are visited only after a writer, because they may be many, and may wait for other keys.
+        """
         for key in keys:
-            queue, at = self._queues.get(key, []), 0
-            while at < len(queue) and key not in self._writers:
-                ticket = queue[at]
-                if ticket.has_turn or key not in ticket.queued_for:  # left over
-                    queue.remove(ticket)
-                elif not self._try_grant(ticket) and key in ticket.queued_for:
-                    if key is COMMITTING or key in ticket.writes:
-                        break
-                    at += 1
+            if (queue := self._queues.get(key)) is None or key in self._writers:
+                continue
+            if key is COMMITTING:
+                while queue.readers and self._has_room():
+                    self._offer(first := queue.readers[0], key)
+                    self._unqueue(first, (key,))  # if it still waits, then for another key
+                continue
+            if key in gone.writes:
+                before = queue.writers[0].number if queue.writers else inf
+                for reader in queue.readers[: bisect_left(queue.readers, before, key=_NUMBER)]:
+                    self._offer(reader, key)
+            self._advance_writer(key)
+
+    def _advance_writer(self, key: Hashable) -> None:
+        if key not in self._readers and (queue := self._queues.get(key)) is not None:
+            for first in queue.writers[:1]:
+                self._offer(first, key)
+
+    def _offer(self, ticket: Ticket, key: Hashable) -> None:
+        if ticket.has_turn or key not in ticket.queued_for:  # it is left over
+            self._unqueue(ticket, (key,))
+        else:
+            self._try_grant(ticket)
+
+    def _queue(self, ticket: Ticket, busy: set[Hashable]) -> None:
+        if COMMITTING not in busy and COMMITTING in ticket.queued_for:
+            self._unqueue(ticket, (COMMITTING,))
+        new = busy.difference(ticket.queued_for)
+        if new - {COMMITTING} and ticket.queued_for.keys() - {COMMITTING}:  # it has been overtaken
+            new |= (ticket.reads | ticket.writes).difference(ticket.queued_for, (COMMITTING,))
+        for key in _in_order(new):
+            ticket.queued_for[key] = None
+            queue = self._queues.setdefault(key, _Queue())
+            insort(queue.writers if key in ticket.writes else queue.readers, ticket, key=_NUMBER)
 
     def _unqueue(self, ticket: Ticket, keys: Collection[Hashable]) -> None:
         for key in keys:
-            queue = self._queues.get(key, [])
-            with suppress(ValueError):
-                queue.remove(ticket)
+            queue = self._queues.get(key, _Queue())
+            for tickets in (queue.writers, queue.readers):
+                at = bisect_left(tickets, ticket.number, key=_NUMBER)
+                if tickets[at : at + 1] == [ticket]:
+                    del tickets[at]
+                elif tickets[:1] == [ticket]:  # it was left over when its number changed
+                    del tickets[0]
             if not queue:
                 self._queues.pop(key, None)
-                self._turn_ms.pop(key, None)
             ticket.queued_for.pop(key, None)
 
 

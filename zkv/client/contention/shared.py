@@ -3,29 +3,48 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from zkv.client.contention.hot_keys import HotKeys
 from zkv.client.contention.key_queues import KeyQueues
 from zkv.client.transactions.decided import DecidedTransactions
 from zkv.core import features
+from zkv.core.client.failure_outcome import state_of
+from zkv.core.client.state import ClientState
+from zkv.core.shardmap import UP
 from zkv.runtime.client.shared_connections import BaseConnection
 from zkv.runtime.clock import now_ms
+
+SILENT_MS: Final = 250.0
 
 
 class SharedState:
     """The state that the transactions, updates and locks of one connection share."""
 
-    def __init__(self, has_feature: Callable[[str], bool], clock: Callable[[], float]) -> None:
-        self.has_feature = has_feature
-        """Returns whether the cluster is known to have enabled a feature."""
+    def __init__(self, state: ClientState, clock: Callable[[], float]) -> None:
+        self._state = state
         self.clock = clock
         """Returns the time in milliseconds."""
         self.queues = KeyQueues(clock)
         self.hot_keys = HotKeys(clock)
         self.updating_functions: set[Hashable] = set()
         """The functions of transactions that have met others, and whose last run wrote the keys that it read first."""
-        self.decided = DecidedTransactions(lambda: has_feature(features.HOME_FINISHES))
+        self.decided = DecidedTransactions(lambda: state.gate.has(features.HOME_FINISHES))
+
+    def has_feature(self, name: str) -> bool:
+        """Return whether the cluster is known to have enabled a feature."""
+        return self._state.gate.has(name)
+
+    def is_silent(self, shard: int) -> bool:
+        """Return whether the primary of a shard is down, or has not answered this connection for some time."""
+        state = self._state
+        if shard >= len(state.map.shards):
+            return False
+        primary = state.map.shards[shard].primary
+        link = state.links.get(primary)
+        pinged_ms = None if link is None else link.pinged_ms
+        return state_of(state.map, primary) != UP or (pinged_ms is not None and self.clock() - pinged_ms > SILENT_MS)
 
 
 _STATES: WeakKeyDictionary[BaseConnection, SharedState] = WeakKeyDictionary()
@@ -35,5 +54,4 @@ def shared_state_of(connection: BaseConnection) -> SharedState:
     """Return the state of a connection, which all its clients use."""
     if (found := _STATES.get(connection)) is not None:
         return found
-    state = connection.core.state  # not the connection itself, which could then never be freed
-    return _STATES.setdefault(connection, SharedState(lambda name: state.gate.has(name), now_ms))
+    return _STATES.setdefault(connection, SharedState(connection.core.state, now_ms))

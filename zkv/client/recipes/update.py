@@ -137,6 +137,7 @@ class _Update:
                         return value
                 backoff_ms = min(FIRST_BACKOFF_MS * 2 ** min(coordinator.conflicts, 16), MAX_BACKOFF_MS)
                 coordinator.conflicts += 1
+                self._shared.hot_keys.add([self._stored])
                 yield Pause(min(random.uniform(0, backoff_ms) / 1000, coordinator.left_s()))
             coordinator.declare([self._stored])
             return (yield from coordinator.run(self._run_locked)).result
@@ -145,8 +146,8 @@ class _Update:
 
     def _should_lock(self) -> bool:
         """Return whether other processes are changing the key, so that the update must queue at the node."""
-        if self._coordinator.conflicts >= OPTIMISTIC_ATTEMPTS:
-            self._shared.hot_keys.add([self._stored])
+        if 0 < self._coordinator.conflicts < OPTIMISTIC_ATTEMPTS:
+            return False  # the node may have kept its place
         return self._shared.hot_keys.any_of([self._stored]) and self._shared.has_feature(features.TRANSACTIONS)
 
     def _run_locked(self, footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:

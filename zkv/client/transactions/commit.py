@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import suppress
 from math import ceil
 from typing import Any, Final
 
@@ -89,6 +90,8 @@ class TransactionAttempt:
         self._map = ShardMap.empty()
         self._waits = waits
         self._lock_wait_ms = 1
+        self._is_locking = False
+        """Whether `lock` has begun and not succeeded."""
         self.contended: list[int] = []
         """The shards in which it has waited for a lock or has had a conflict."""
 
@@ -109,6 +112,7 @@ class TransactionAttempt:
 
         Raises `Conflict`, which is `StillLocked` if the wait has lasted until `until_ms`.
         """
+        self._is_locking = True
         for shard, share in shares.items():
             keys_only = share._replace(ops=[steps.Op(_lock_op(step_op.op), step_op.key) for step_op in share.ops])
             if self._home is None:
@@ -116,6 +120,7 @@ class TransactionAttempt:
             while not (yield from self._try_lock(shard, keys_only, until_ms)):
                 if self._clock() >= until_ms:
                     raise StillLocked
+        self._is_locking = False
 
     def _try_lock(self, shard: int, share: Share, until_ms: float) -> Generator[Step, Any, bool]:
         yield from self.renew()
@@ -130,6 +135,20 @@ class TransactionAttempt:
         """Write the record again if this attempt holds locks and has not done so recently. Raises `Conflict`."""
         if self._version and self._clock() >= self._renewed_ms + RENEW_MS:
             yield from self._lock_home()
+
+    def drop_lost_locks(self, new_id: Callable[[], bytes]) -> Generator[Step, Any, None]:
+        """Continue as a new attempt without locks if some are lost or were never granted.
+
+        Locks only make a commit likely, and its reads are validated anyway. A function that is too slow to keep them
+        would otherwise never commit.
+        """
+        with suppress(Conflict):
+            if not self._is_locking:
+                yield from self.renew()
+                return
+        yield from self.abort()
+        self.transaction, self._home, self._version = new_id(), None, 0
+        self._is_locking, self.contended = False, []
 
     def _lock_home(self) -> Generator[Step, Any, None]:
         assert self._home is not None

@@ -71,7 +71,12 @@ class Contender:
             yield from self._wait()
 
     def _wait(self) -> Generator[Step, Any, None]:
-        if self._waits and (yield from self.ticket.wait(self._last_start_ms)):
+        if self._waits and (
+            (yield from self.ticket.wait(self._last_start_ms))
+            # The next turn may be shorter than the last, so it still takes one that nobody else wants.
+            or (self._shared.clock() < self._last_start_ms() and self.ticket.give_way())
+            or (yield from self.ticket.wait(lambda _: self._last_start_ms()))
+        ):
             return
         lacks_only_room = self.ticket.queued_for.keys() == {COMMITTING}
         self.ticket.release()
@@ -90,16 +95,21 @@ class Contender:
         if not footprint.ops:
             return False
         keys = [*footprint.reads, *(step_op.key for step_op in footprint.ops)]
-        spans_shards = len(set(shards_of([*keys, *(span.low for span in footprint.ranges)], self.shards))) > 1
+        shards = set(shards_of([*keys, *(span.low for span in footprint.ranges)], self.shards))
+        spans_shards = len(shards) > 1
         if not (spans_shards or footprint.requests):
             return False  # a single step without reads cannot conflict, and those of many callers share a request
         writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
-        reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * spans_shards]
+        # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
+        needs_room = spans_shards and not any(map(self._shared.is_silent, shards))
+        reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * needs_room]
         if self.ticket.try_take(reads, writes):
             return False
         is_stale = not self.ticket.queued_for.keys().isdisjoint(footprint.reads)
         self._remember_function(footprint)
         yield from self._wait()
+        if needs_room and any(map(self._shared.is_silent, shards)):
+            self.ticket.give_up(COMMITTING)
         return is_stale
 
     # --- at the nodes -------------------------------------------------------------------------------------------------
@@ -152,7 +162,11 @@ class Contender:
         if self.function not in shared.updating_functions or self._reads_in_turn or attempt.has_locks:
             return
         if shared.queues.any_busy(keys) or shared.hot_keys.any_of(keys):
-            yield from self.take_turn((), keys)
+            try:
+                yield from self.take_turn((), keys)
+            except BaseException:  # the function may go on without this read
+                self.ticket.release()
+                raise
             self._reads_in_turn = True
             yield from self.lock(Footprint.updating(keys), attempt, everything=False)
 

@@ -152,6 +152,7 @@ class Coordinator:
         """Validate the reads of a footprint and execute `ops`. Raises `Conflict`."""
         if footprint.is_stale:
             raise Conflict
+        yield from attempt.drop_lost_locks(self._new_id)
         if ops or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
             shares, writes = footprint.by_shard(shards, ops), bool(ops) and footprint.writes
             home, needs_versions = self.contender.home_of(shares), footprint.needs_versions

@@ -267,13 +267,8 @@ class TransactionView:
     def _before_read(self, stored: Sequence[StoredKey] = ()) -> Generator[Step, Any, None]:
         """Wait for other transactions if that is better than a stale read, and keep the locks of this attempt."""
         self._check_open()
-        try:
-            yield from self._coordinator.contender.before_read(stored, self._attempt)
-        except BaseException as error:
-            self._footprint.is_stale = True  # it may hold only some locks, and the function may catch the error
-            if not isinstance(error, Conflict):
-                raise
         with suppress(Conflict):  # the locks are lost, which the commit will find; the function must not see this
+            yield from self._coordinator.contender.before_read(stored, self._attempt)
             yield from self._attempt.renew()
 
     def _stored(self, key: StoredKey) -> StoredKey:

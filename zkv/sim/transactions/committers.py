@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from zkv.client.contention.shared import SharedState
 from zkv.client.plans import Procedure
-from zkv.core import features
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S, Interpreter
 
@@ -19,11 +18,9 @@ class SimCommitter:
     def __init__(self, client: ClientProcess, *, finishes_itself: bool) -> None:
         """If it `finishes_itself`, it sends FINISH for its transactions, as zkv 0.2 does."""
         self._client = client
-
-        def has_feature(name: str) -> bool:
-            return not (finishes_itself and name == features.HOME_FINISHES) and client.core.state.gate.has(name)
-
-        self.shared = SharedState(has_feature, client.now_ms)
+        self.shared = SharedState(client.core.state, client.now_ms)
+        if finishes_itself:
+            self.shared.decided.home_finishes = lambda: False
 
     def _shared_state(self) -> SharedState:
         return self.shared

@@ -12,11 +12,13 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.validation import kind_of
 from zkv.core.node.storage.locks import Claim, Key
+from zkv.core.node.storage.store import Store
 
 MAX_WAIT_MS: Final = 300.0
 """Maximum wait of a request. It is shorter than the client's retry timeout."""
 BRIEF_WAIT_MS: Final = 20.0
 """Maximum wait of a request that delays other operations: its own, or those for which its client needs the window."""
+_SWAPS: Final = operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL, operations.DELETE_IF_VERSION
 
 
 class Blocker(NamedTuple):
@@ -46,10 +48,19 @@ def names_its_keys(request: ClientRequest) -> bool:
 
 
 def keys_used(request: ClientRequest) -> Collection[Key]:
-    """Return the keys that a valid request reads or writes. For a step, they include that of its record or intent."""
-    if request.op not in (operations.ATOMIC, operations.PREPARE):
+    """Return the keys that a valid request names. For a step, they include that of its record or intent."""
+    if request.op not in (operations.ATOMIC, operations.LOCK, operations.PREPARE):
         return request.keys
     return [*request.keys, *(named.key for step in request.values or () for named in (*step.reads, *step.ops))]
+
+
+def has_outdated_version(store: Store, request: ClientRequest) -> bool:
+    """Return whether a request has a compare-and-swap on a version that its key no longer has."""
+    rows = zip(request.shards, request.keys, request.operands or (), strict=False)
+    return any(
+        request.op_at(at) in _SWAPS and version != store.version(shard, key)
+        for at, (shard, key, version) in enumerate(rows)
+    )
 
 
 def blocker_of_keys(primary: Primary, request: ClientRequest) -> Blocker | None:

@@ -7,6 +7,8 @@ Invariants:
 
 - A place counts as a lock for the PREPARE steps that arrive, and for the LOCK steps behind it, so nothing starves.
 - Requests that take no lock go before all LOCK steps, because they are done at once and delay nobody.
+- A compare-and-swap that has waited has usually missed a write. Its client keeps the place for its next write, so that
+  a loop of read and compare-and-swap does not starve beside transactions that lock the key.
 - A waiting write is executed or refused before a later request of its client uses one of its keys.
 
 Only a LOCK step waits while its transaction holds other locks, and a transaction takes those in shard order, so there
@@ -29,7 +31,7 @@ from zkv.core.node.serving.replies import BUSY_MS, PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Claim, Key
-from zkv.core.node.transactions.blockers import Blocker, keys_used
+from zkv.core.node.transactions.blockers import Blocker, has_outdated_version, keys_used
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import wait_limit_ms
 
@@ -37,6 +39,8 @@ MARGIN_MS: Final = 50.0
 """A wait ends this long before the request's deadline, so that the client learns that it was not executed."""
 PLACE_MS: Final = 150.0
 """How long a place is kept for a retry, plus a round trip. It exceeds the longest backoff of any client."""
+NEXT_SWAP_MS: Final = 20.0
+"""How long a place is kept after a compare-and-swap that has waited in vain, plus two round trips."""
 MAX_WAITERS: Final = 1024
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 
@@ -70,6 +74,7 @@ class Place:
     claims: Sequence[tuple[int, Claim]] = ()
     size: int = 0
     waiter: Waiter | None = None
+    is_for_next_write: bool = False
 
 
 class LockQueue:
@@ -131,6 +136,8 @@ class LockQueue:
         name = _name_of(request, reply)
         if name in self.places:
             self._release(self.places[name])  # this request repeats the one that waits there
+        if request.writes and request.client in self._by_client:
+            self._use_kept_places(request)
         while True:
             place, blocker = self.places.get(name), find_blocker(request)
             if blocker is not None and not blocker.is_blocking():
@@ -152,9 +159,26 @@ class LockQueue:
         elif place.takes_locks:
             place.until_ms = -inf  # the step needs its place while it is executed, so the next tick removes it
             self.state.timer.request()
-        else:
+        elif not self.keep_for_next_write(place, request):
             self._remove(place)
         return False
+
+    def keep_for_next_write(self, place: Place, request: ClientRequest) -> bool:
+        """Keep the place of a request that is about to fail for its version, and return whether it was kept."""
+        state = self.state
+        if not (place.claims and has_outdated_version(state.storage.store, request)):
+            return False
+        place.is_for_next_write, place.until_ms = True, state.now_ms + NEXT_SWAP_MS + 2 * state.settings.round_trip_ms
+        state.timer.advance(place.until_ms)
+        return True
+
+    def _use_kept_places(self, request: ClientRequest) -> None:
+        """Give up the places that were kept for this write of their client."""
+        if kept := [place for place in self._by_client[request.client] if place.is_for_next_write]:
+            keys = set(keys_used(request))
+            for place in kept:
+                if any(not keys.isdisjoint(claim.writes) for _, claim in place.claims):
+                    self._remove(place)
 
     def release_earlier_writes(self, client: int, keys: Collection[Key] | None, before: float = inf) -> bool:
         """End the wait of a client's writes to `keys`, or to any key (SAFETY 44). Return whether there were any."""
