@@ -22,7 +22,6 @@ from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import StillLocked, TransactionAttempt
 from zkv.client.transactions.footprint import Footprint, Share
 from zkv.core import operations
-from zkv.core.shardmap import shards_of
 from zkv.errors import TimedOut
 from zkv.values.codes import short
 
@@ -94,14 +93,13 @@ class Contender:
         """Take the turn that a footprint needs. Return whether another caller has probably made its reads stale."""
         if not footprint.ops:
             return False
-        keys = [*footprint.reads, *(step_op.key for step_op in footprint.ops)]
-        shards = set(shards_of([*keys, *(span.low for span in footprint.ranges)], self.shards))
+        keys, shards = [*footprint.reads, *(step_op.key for step_op in footprint.ops)], footprint.shares(self.shards)
         spans_shards = len(shards) > 1
         if not (spans_shards or footprint.requests):
             return False  # a single step without reads cannot conflict, and those of many callers share a request
         writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
-        needs_room = spans_shards and not any(map(self._shared.is_silent, shards))
+        needs_room = spans_shards and not (self._shared.queues and any(map(self._shared.is_silent, shards)))
         reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * needs_room]
         if self.ticket.try_take(reads, writes):
             return False
@@ -120,7 +118,7 @@ class Contender:
         """Lock the shares of a footprint that have hot keys, or all. Raises `Conflict`."""
         if not (everything or (self._shared.hot_keys and self.ticket.has_turn and footprint.writes)):
             return
-        shares = footprint.by_shard(self.shards, footprint.ops)
+        shares = footprint.shares(self.shards)
         shares = shares if everything else self._hot_shares(shares)
         if shares and not self._waits:
             raise self.timed_out()
@@ -185,7 +183,7 @@ class Contender:
         """Learn from a failed attempt. If it had its turn before it read anything, another process has caused that."""
         self._remember_function(footprint)
         if attempt.contended and self._reads_in_turn and footprint.writes:
-            self._remember_hot_keys(footprint.by_shard(self.shards, footprint.ops), attempt)
+            self._remember_hot_keys(footprint.shares(self.shards), attempt)
 
     def _remember_function(self, footprint: Footprint) -> None:
         functions = self._shared.updating_functions

@@ -100,9 +100,9 @@ class Coordinator:
                     must_run = footprint.requests > 0
                     if footprint.ops and not attempt.has_locks:
                         attempt.check_process()
-                        if not must_run:
-                            continue  # the next attempt knows its keys from the start
-                        if (yield from contender.take_turn_for(footprint)):
+                        if not must_run:  # it has read nothing, so it may as well begin now
+                            yield from contender.begin_attempt(footprint, attempt, locks_everything=False)
+                        elif (yield from contender.take_turn_for(footprint)):
                             self.conflicts += 1
                             continue
                 return result, (yield from self._commit(footprint, footprint.ops, attempt, shards))
@@ -154,7 +154,8 @@ class Coordinator:
             raise Conflict
         yield from attempt.drop_lost_locks(self._new_id)
         if ops or (footprint.requests > 1 and (footprint.ranges or 0 in footprint.reads.values())):
-            shares, writes = footprint.by_shard(shards, ops), bool(ops) and footprint.writes
+            shares = footprint.shares(shards) if ops else footprint.by_shard(shards, ())
+            writes = bool(ops) and footprint.writes
             home, needs_versions = self.contender.home_of(shares), footprint.needs_versions
             began_ms = self._clock()
             try:

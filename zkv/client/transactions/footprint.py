@@ -52,6 +52,7 @@ class Footprint:
         self.needs_versions = False
         """Whether the caller gets the versions of the writes, which a participant assigns only when it finishes."""
         self._keys = self._bytes = 0
+        self._shares: dict[int, Share] | None = None
 
     @classmethod
     def updating(cls, keys: Iterable[StoredKey]) -> Footprint:
@@ -108,6 +109,12 @@ class Footprint:
     def writes(self) -> bool:
         """Whether any operation may change an entry."""
         return any(step_op.op in operations.WRITES for step_op in self.ops)
+
+    def shares(self, shards: int) -> dict[int, Share]:
+        """Return `by_shard` for all operations. It is computed once, so the footprint must be complete."""
+        if self._shares is None:
+            self._shares = self.by_shard(shards, self.ops)
+        return self._shares
 
     def by_shard(self, shards: int, ops: Sequence[Op]) -> dict[int, Share]:
         """Return the share of each shard in the reads and in `ops`, in ascending order of the shards."""
