@@ -16,7 +16,8 @@ The callers are tasks or threads that share a client with default settings, sepa
 connection each to the gateway. In a turn, all callers start together on new keys, start calls for --seconds, and
 complete their last call. The rate counts the commits until half of the callers have finished, and the latencies count
 all calls, including failed ones. With the most callers, the default turn is little more than a burst; a longer one
-shows the steady state. After each turn, the stored totals are checked. A rate is the median of the rounds, but a setup
+shows the steady state. Processes get four times as long, so that each makes several calls.
+After each turn, the stored totals are checked. A rate is the median of the rounds, but a setup
 whose turns have taken twice their planned total gets no further round. Requests are counted by the nodes.
 
 The part `overload` gives 512 callers a timeout in which only some of them can commit, in turn with 32 callers that have
@@ -28,7 +29,7 @@ be at least half of one caller's. With 32 threads on a queue, no call may take o
 rate must be at least 0.7 of that with 128. Under overload, it must be 0.7 of the normal rate, and no outcome may be
 unknown. WATCH and redis-py's lock retry in the client, so they are not judged where Redis misses a target too.
 
-The whole run takes about ten minutes. A partial run replaces only the results of its workloads and modes.
+The whole run takes about fifteen minutes. A partial run replaces only the results of its workloads and modes.
 
 \b
     python experiments/speed/contention.py
@@ -56,6 +57,8 @@ MODES: Final = ("tasks", "threads", "processes", "gateway")
 WORKLOADS: Final = tuple(redis_workloads.WORKLOADS)
 CALLERS: Final = (1, 8, 32, 128, 512)
 MOST_PROCESSES: Final = 32
+PROCESS_TURNS: Final = 4
+"""How many times as long the turns of processes are. Each must first learn by itself that a key is contended."""
 OVERLOADED_WORKLOADS: Final = ("batch", "order", "transfers")
 NORMAL_CALLERS: Final = 32
 OVERLOAD_CALLERS: Final = 512
@@ -70,8 +73,9 @@ def in_turn(bed: Testbed, workload: str, setups: Iterable[Setup], seconds: float
     outcomes: dict[Setup, list[Outcome]] = {setup: [] for setup in setups}
     for number in range(rounds):
         for setup, found in list(outcomes.items())[:: -1 if number % 2 else 1]:
-            if sum(outcome.seconds for outcome in found) < 2 * rounds * seconds:
-                found.append(bed.measure(workload, setup, seconds))
+            turn_s = seconds * (PROCESS_TURNS if setup.callers_are == "processes" else 1)
+            if sum(outcome.seconds for outcome in found) < 2 * rounds * turn_s:
+                found.append(bed.measure(workload, setup, turn_s))
     return {setup: summary(found) for setup, found in outcomes.items()}
 
 
