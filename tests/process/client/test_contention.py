@@ -227,6 +227,19 @@ def test_waiter_that_times_out_has_done_nothing_and_other_keys_do_not_wait(clust
         assert not len(kv._shared_state().queues)
 
 
+@pytest.mark.parametrize("others", [[], ["a", "b", "c"]], ids=["one-shard", "several-shards"])
+def test_batch_does_not_wait_for_a_key_whose_version_it_expects(cluster, others):
+    with cluster.client(timeout_s=WAIT_S / 2, namespace=f"expects{len(others)}") as kv:
+        blocker = kv._shared_state().queues.new_ticket()
+        blocker.try_take((), [_stored(kv, "total")])
+        with kv.pipeline(atomic=True) as pipeline:
+            pipeline.expect("total", 0)
+            for key in ("total", *others):
+                pipeline.put(key, 1)
+        blocker.release()
+        assert kv.get("total") == 1
+
+
 def test_function_goes_on_after_it_has_stopped_waiting_for_its_first_read(cluster):
     async def add(tx, wait_s):
         try:

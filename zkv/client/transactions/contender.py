@@ -45,6 +45,8 @@ class Contender:
         """The number of shards of the cluster, which the coordinator sets before the first attempt."""
         self.function: Hashable = None
         """Identifies the code of the transaction's function, if it has one."""
+        self.expected_keys: Collection[StoredKey] = ()
+        """The keys whose versions the caller has fixed. A wait for one of them could only make it fail later."""
         self._first_read: Sequence[StoredKey] | None = None
         self._reads_in_turn = False
 
@@ -95,9 +97,11 @@ class Contender:
             return False
         keys, shards = [*footprint.reads, *(step_op.key for step_op in footprint.ops)], footprint.shares(self.shards)
         spans_shards = len(shards) > 1
-        if not (spans_shards or footprint.requests):
-            return False  # a single step without reads cannot conflict, and those of many callers share a request
+        if not spans_shards and (self.expected_keys or not footprint.requests):
+            return False  # a single step that is not run again needs no turn, and those of many callers share a request
         writes = [step_op.key for step_op in footprint.ops if step_op.op in operations.WRITES]
+        if self.expected_keys:
+            keys, writes = ([key for key in named if key not in self.expected_keys] for named in (keys, writes))
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
         needs_room = spans_shards and not (self._shared.queues and any(map(self._shared.is_silent, shards)))
         reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * needs_room]

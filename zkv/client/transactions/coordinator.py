@@ -195,6 +195,7 @@ def execute_atomically(
     """Execute the operations of `plans` as one transaction of `client`. `Coordinator` explains `waits`."""
     coordinator = Coordinator(client, limit_ms, waits=waits)
     expectations = [plan for plan in plans if type(plan) is Expectation]
+    coordinator.contender.expected_keys = {stored_key(client.namespace, plan.key) for plan in expectations}
 
     def body(footprint: Footprint, _: TransactionAttempt) -> Generator[Step, Any, None]:
         footprint.needs_versions = True
