@@ -98,7 +98,7 @@ class Watches:
         self._timeout_ms = inf
         """No request times out before this, except those in `_round`."""
         self.work = 0
-        """Counts the work on all kinds of waits. Whoever examines one adds to it."""
+        """Counts the work on all kinds of waits. Each component that examines one adds to it."""
         self.found: dict[Hashable, Found] = {}
         """The results of searches, which equal watches share. They are valid only until the next write or commit."""
 
