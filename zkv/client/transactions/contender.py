@@ -52,11 +52,11 @@ class Contender:
 
     def timed_out(self, cause: str = "other callers kept its keys busy", remedy: str = "make it shorter") -> TimedOut:
         """Return the error of a transaction that has certainly not committed in time."""
-        failure = "the transaction did not commit"
+        failure = "the transaction did not commit within"
         if self.updated_key is not None:
-            failure = f"could not update {short(user_key(self.updated_key))}"
+            failure = f"could not update {short(user_key(self.updated_key))} within"
             remedy = "spread the updates over more keys"
-        text = f"{failure} within {self._limit_ms / 1000:g} s ({cause}): raise timeout_s, or {remedy}"
+        text = f"{failure} {self._limit_ms / 1000:g} s ({cause}): raise timeout_s, or {remedy}"
         return TimedOut(text, outcome_unknown=False)
 
     # --- in the process -----------------------------------------------------------------------------------------------
