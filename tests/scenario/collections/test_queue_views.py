@@ -5,8 +5,9 @@ import random
 import pytest
 
 from tests.scenario import harness
-from tests.scenario.collection_calls import C, call
+from tests.scenario.collection_calls import C, call, send
 from tests.scenario.transaction_calls import cluster
+from zkv.client.collections.stored_items import QUEUE_START
 from zkv.core import operations
 from zkv.core.epochs import ORIGIN_MS
 from zkv.core.node.collections import collection, queues
@@ -232,3 +233,23 @@ def test_rule_53_claims_do_not_recur_in_a_later_generation_whatever_the_clock_sh
         claims += take(bench)
         assert call(bench, "queue.done", claims, False) == [False] * number + [True]
     assert len(set(claims)) == 3
+
+
+# --- pages of a key that is not a queue -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("creation", [("set.add", [b"a"]), ("stream.add", [(b"", 1)], None, 0)])
+def test_page_of_a_set_or_stream_is_refused_only_as_the_export_of_0_2_requests_it(creation):
+    bench = cluster()
+    call(bench, *creation)
+    assert send(bench, "queue.page", b"").status == "REFUSED"
+    for after in (QUEUE_START, b"D"):
+        assert send(bench, "queue.page", after).status == "WRONG_TYPE"
+
+
+def test_both_starting_positions_give_the_same_page_of_a_queue():
+    bench = cluster()
+    put(bench, 1, 2, delay_ms=1000)
+    page = call(bench, "queue.page", QUEUE_START)
+    assert len(page[0]) == 2
+    assert page == call(bench, "queue.page", b"")

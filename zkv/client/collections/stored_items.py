@@ -30,6 +30,8 @@ left). Of a stream, see `zkv.client.streams.copies`."""
 _Page = tuple[list[Item], Any]
 """Items, and the cursor of the next page or None. The first page has the cursor None too."""
 
+QUEUE_START: Final = b"\0"
+"""A position before every job. The empty one would make nodes take the reader for an export of zkv 0.2."""
 _ADDING_VERBS: Final = {HASH: "hash.update", SORTED_SET: "sorted.update", QUEUE: "queue.put"}
 
 
@@ -113,7 +115,7 @@ class ItemPages:
             places, remaining = self._call(verb, cursor or b"", END, None, stop, False)
             items = [(place[NUMBER_BYTES:], unpack_elements(place[:NUMBER_BYTES])[0]) for place in places]
             return items, places[-1][skipped:] + b"\0" if remaining else None
-        jobs, cursor = self._call("queue.page", cursor or b"")
+        jobs, cursor = self._call("queue.page", cursor or QUEUE_START)
         return list(map(tuple, jobs)), cursor
 
     def _call(self, *call: Any) -> Any:

@@ -52,9 +52,13 @@ class CollectionHandler(PrimaryHandler):
             super().serve(request, reply)
 
     def _exports_new_kind_as_queue(self, request: ClientRequest) -> bool:
-        """Return whether a request reads a set or stream as zkv 0.2 does, whose export omits it after WRONG_TYPE."""
+        """Return whether a request reads a set or stream as zkv 0.2 does, whose export omits it after WRONG_TYPE.
+
+        That release takes every unknown kind for a queue, and starts at the empty position. Current clients start at
+        another one, because they need WRONG_TYPE to notice that a queue has been replaced.
+        """
         op = request.values[0][0] if request.values else None
-        if op is None or op.op != operations.COLLECTION or op.value[0] != "queue.page":
+        if op is None or op.op != operations.COLLECTION or tuple(op.value) != ("queue.page", b""):
             return False
         shard = request.shards[0]
         is_primary = self.state.map.shards[shard].primary == self.state.boot
