@@ -402,6 +402,20 @@ def test_backfill_slows_under_client_load_when_acks_are_late(late: bool) -> None
     assert sent < 180_000 if late else sent > 180_000
 
 
+@pytest.mark.usefixtures("usual_chunks")
+def test_busy_primary_sends_a_long_history_in_small_chunks_at_the_minimum_rate() -> None:
+    """Ten calls a second keep a node busy. The history has 300 kB, and 1/32 of the rate limit is 30 kB a second."""
+    bench = Bench(s="PB", t="BP", others="L", fill_bytes_per_s=960_000)
+    for _ in range(300):
+        bench.put("P", S, "x" * 1000)
+    bench.change(s="PB+L")
+    for _ in range(105):
+        bench.get("P", S)
+        bench.advance(100)
+    assert bench.filled == {"s": {"L"}}
+    assert bench.node("P").state.counters["chunks sent"] >= 300_000 * backfill.BUSY_CHUNK_DIVISOR / backfill.CHUNK_BYTES
+
+
 def test_value_larger_than_chunk_is_backfilled() -> None:
     bench = Bench(s="PB", t="BP", others="L")
     bench.put("P", S, "x" * 300_000)

@@ -222,6 +222,10 @@ class Backfills:
     def _is_busy(self) -> bool:
         return self.state.now_ms < self.state.stats.busy_until_ms
 
+    @property
+    def _chunk_divisor(self) -> int:
+        return BUSY_CHUNK_DIVISOR if self._is_busy else 1
+
     def _adapt_rate(self, delay_ms: float) -> None:
         """Adjust the rate used under load, given that a chunk was acknowledged with a queueing delay of `delay_ms`."""
         if delay_ms > DELAY_MS:
@@ -302,7 +306,7 @@ class Backfills:
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next batch of sessions, or None. The watermark and records of each row are read together."""
         rows = []
-        examined, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
+        examined, part = 0, self._chunk_divisor
         for row, cost in backfill.session_rows:
             rows.append(row)
             examined += cost
@@ -353,7 +357,7 @@ class Backfills:
             rows += [(shard, event) for shard, event in some if event.version <= upto[shard]]
             examined += cost
             size += sum(size_of(event.key) + size_of(event.value) + ENTRY_BYTES for _, event in some)
-            if examined >= CHUNK_ENTRIES or size >= CHUNK_BYTES:
+            if examined * self._chunk_divisor >= CHUNK_ENTRIES or size * self._chunk_divisor >= CHUNK_BYTES:
                 if rows:
                     yield _history_part(head, rows)
                 rows, examined, size = [], 0, 0
@@ -383,7 +387,7 @@ class Backfills:
         """Return as many of the shard's remaining keys as fit into a chunk. The list is empty only at the end."""
         keys: list[Any] = []
         gone: list[Any] = []
-        size, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
+        size, part = 0, self._chunk_divisor
         for key in islice(backfill.keys, EXAMINED_KEYS):
             backfill.remaining_keys -= 1
             entry = table.get(key)
