@@ -32,7 +32,7 @@ from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 SEEDS = (*range(1, 18), 19, 46, 91, 98, 110)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
-DUMP_SEEDS = (4, 9, 11, 16, 19)
+DUMP_SEEDS = (4, 9, 11, 15, 16, 19)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
 DISK_SEEDS = (1, 2, 3, 4, 6)
 """Seeds that cover `DISK_COUNTERS`."""

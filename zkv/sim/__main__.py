@@ -140,6 +140,7 @@ DUMP_COUNTERS: Final = (
     "dumps killed",
     "node crashes during a dump or load",
     "dump snapshots restarted",
+    "dumps required on slow links",
     "loads",
     "loads killed",
     "loads repeated",

@@ -7,7 +7,7 @@ the liveness phase, all faults are healed and every key must become readable wit
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from zkv.checkers.linearizability import COUNTER, EXPIRING, LOG, OK
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
+from zkv.core.node.replication.backfill import MIN_RATE_DIVISOR
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
@@ -43,7 +44,7 @@ MAX_SETTLING_CHANGES: Final = 20
 """How many map changes for rebalancing are accepted once every shard has all its replicas."""
 HEAL_MS: Final = 60_000.0
 """Time limit after the last fault for every shard to regain all its replicas. Suspicions have to expire first.
-The time that the data needs at the run's bandwidth is added (`SimRun._transfer_ms`).
+The time that the data needs at the run's bandwidth is added (`SimRun._wait_for_replicas`).
 """
 RECOVERY_MS: Final = 6000.0
 """Time limit after the last fault for the cluster to serve again."""
@@ -577,14 +578,13 @@ class SimRun:
     def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
         """Check that surviving shards regain their replicas and accept writes, and that the map stabilises."""
         sim = self.sim
-        if not self._wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms()):
+        if not self._wait_for_replicas():
             raise Violation("no-convergence", f"shards do not regain their replicas: {self._describe_cluster()}")
         check_tombstones_dropped(sim, self._wait)  # before the writes below replace them
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards, needed = sim.map.shards, sim.settings.min_in_sync
         self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])
-        # A manager whose map has no member that is up waits for heartbeats before it changes anything.
-        if not self._wait(lambda: not self._lagging_nodes(), NO_MEMBERS_WAIT_MS + RECOVERY_MS):
+        if not self._wait_for_manager(lambda: not self._lagging_nodes()):
             raise Violation(
                 "no-convergence", f"{self._lagging_nodes()} do not follow the manager's map: {self._describe_cluster()}"
             )
@@ -595,18 +595,47 @@ class SimRun:
                 "no-convergence", f"the map does not stabilise: {sim.changes - changes} changes in {self.stable_ms} ms"
             )
 
-    def _transfer_ms(self) -> float:
-        """Return how long the backfills need for the watch history, at the rate limit or the network's bandwidth.
+    def _wait_for_manager(self, is_over: Callable[[], bool]) -> bool:
+        """Wait `RECOVERY_MS` for something that the manager must bring about. Return whether `is_over()` became true.
+
+        A restarted manager whose members are all dead first listens for newer maps. Only such a manager gets longer.
+        """
+        sim = self.sim
+
+        def is_listening() -> bool:
+            return sim.manager.core.recovery.listens_for_any_member(sim.manager.core.roster.members)
+
+        if not self._wait(lambda: is_over() or is_listening(), RECOVERY_MS):
+            return False
+        sim.counters["waits for a manager without members"] += not is_over()
+        return self._wait(is_over, NO_MEMBERS_WAIT_MS + RECOVERY_MS)
+
+    def _wait_for_replicas(self) -> bool:
+        """Wait until every shard has all its replicas, and return whether that happened in time.
+
+        Followers and watchers keep calling after the last fault. A primary that they keep busy promises only a fraction
+        of the rate limit, so its backfills get the time that they need at that rate.
+        """
+        sim = self.sim
+        rate = sim.settings.fill_bytes_per_s
+        if self._wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
+            return True
+        busy = [node for node in sim.nodes.values() if node.core.state.stats.busy_until_ms > node.now_ms() - POLL_MS]
+        sim.counters["waits for backfills of busy nodes"] += 1
+        return self._wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
+
+    def _transfer_ms(self, primaries: Collection[NodeProcess], bytes_per_s: float) -> float:
+        """Return how long `primaries` need to backfill the watch history, at this rate or the network's bandwidth.
 
         The history has a log's whole value for each append, so it can reach megabytes. Other data is negligible.
         """
         sim = self.sim
-        bytes_per_ms = sim.settings.fill_bytes_per_s / 1000
+        bytes_per_ms = bytes_per_s / 1000
         if isinstance(sim.network, ThrottledNetwork):
             bytes_per_ms = min(bytes_per_ms, sim.network.bytes_per_ms)
         total_bytes = 0
         for shard, entry in enumerate(sim.map.shards):
-            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive:
+            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive and primary in primaries:
                 exported = primary.core.state.storage.history.export([shard])
                 copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
                 total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)

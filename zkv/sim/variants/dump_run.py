@@ -8,7 +8,8 @@ paused too, and an interrupted load may be repeated. The run checks the followin
 - An interrupted dump is recognised as incomplete.
 - A finished load has put all entries of its dump and nothing else, as ordinary writes in the history. These entries
   expire when the dumped ones would have, or later by at most the duration of the put.
-- After all faults are healed, a dump and a load succeed, and the loaded entries equal the dumped ones.
+- After all faults are healed, a dump and a load succeed at the run's latency, however high it is, and the loaded
+  entries equal the dumped ones.
 """
 
 from __future__ import annotations
@@ -46,8 +47,11 @@ ATTEMPTS: Final = 5
 """After the last fault, a dump and a load must each succeed within this many attempts."""
 ATTEMPT_MS: Final = 8000.0
 """Time limit of each attempt."""
-HEALTHY_LATENCY_MS: Final = 0.05, 2.0
-"""The network for those attempts. In some runs, a round trip would otherwise outlast the shortened timeout of scans."""
+ATTEMPT_ROUND_TRIPS: Final = 50
+"""The time limit instead, where round trips are so long that this is more."""
+SCAN_ROUND_TRIPS: Final = 4
+"""For those attempts, nodes keep an idle scan for at least this many round trips, as the real timeout does."""
+SLOW_ROUND_TRIP_MS: Final = 40.0
 
 
 @contextmanager
@@ -211,11 +215,12 @@ class DumpRun(SimRun):
     def _check_restore(self) -> None:
         """Dump the healed cluster, load the dump, and check that every entry is present."""
         sim = self.sim
-        sim.network.latency_ms = HEALTHY_LATENCY_MS
+        vars(scan)["IDLE_MS"] = max(scan.IDLE_MS, SCAN_ROUND_TRIPS * self._round_trip_ms)
         if not any(self._succeeds(self._dump()) for _ in range(ATTEMPTS)):
             raise Violation(
                 "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
             )
+        sim.counters["dumps required on slow links"] += self._round_trip_ms >= SLOW_ROUND_TRIP_MS
         assert self._last_dump is not None
         dump = with_key_prefix(self._last_dump, f"{LOADED}0:")
         if not any(self._succeeds(self._load(dump)) for _ in range(ATTEMPTS)):
@@ -236,11 +241,17 @@ class DumpRun(SimRun):
                     "wrong-load", f"{read.key} should be {value!r} after a load, but is {read.value!r} ({read.outcome})"
                 )
 
+    @property
+    def _round_trip_ms(self) -> float:
+        """The longest round trip on the healed network."""
+        return 2 * self.sim.network.latency_ms[1]
+
     def _succeeds(self, command: SimulatedCommand) -> bool:
-        """Run the simulation for up to `ATTEMPT_MS`, and return whether the command succeeded."""
+        """Run the simulation for the time of one attempt, and return whether the command succeeded."""
         sim = self.sim
         name = "dumps" if isinstance(command, SimulatedDump) else "loads"
-        before, until_ms = sim.counters[name], sim.clock.now_ms + ATTEMPT_MS
+        before = sim.counters[name]
+        until_ms = sim.clock.now_ms + max(ATTEMPT_MS, ATTEMPT_ROUND_TRIPS * self._round_trip_ms)
         while command.alive and sim.clock.now_ms < until_ms:
             sim.run(sim.clock.now_ms + 100.0)
         command.kill()

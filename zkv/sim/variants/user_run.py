@@ -16,7 +16,6 @@ from typing import Any, Final
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import DENIED, Call
-from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, ClientRoute, UserRoute
 from zkv.core.protocol.messages import Admin, AdminReply, encode, read
@@ -24,7 +23,7 @@ from zkv.core.shardmap import UP
 from zkv.core.users import UNNAMED
 from zkv.sim.checks.access import AccessChecker, Right
 from zkv.sim.processes import ClientProcess, ManagerProcess, SimulatedProcess
-from zkv.sim.run import RECOVERY_MS, SimRun
+from zkv.sim.run import SimRun
 from zkv.sim.variants.disk_run import DiskCluster, DiskRun
 from zkv.sim.variants.standby_run import StandbyCluster, StandbyRun
 from zkv.sim.variants.user_cluster import UserCluster
@@ -199,8 +198,7 @@ class UserRun(SimRun):
         """Also check that the last command is confirmed, and that every node has the table and serves clients."""
         super()._check_healing(client, keys)
         sim = self.sim
-        # If all members of its map are dead, a restarted manager listens for newer maps before it decides the table.
-        if sim.access.is_active and not self._wait(lambda: not self._awaited(), NO_MEMBERS_WAIT_MS + RECOVERY_MS):
+        if sim.access.is_active and not self._wait_for_manager(lambda: not self._awaited()):
             raise Violation("no-convergence", f"the table of users does not reach {self._awaited()}")
         sim.access.check_table(sim.manager.pid, sim.manager.core.users.table)
         sim.counters["runs that kept their users"] += sim.access.is_active

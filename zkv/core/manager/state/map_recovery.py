@@ -90,7 +90,7 @@ class MapRecovery:
             awake_ms - ms < NEWER_MAP_SILENCE_MS for ms in self._ahead_ms.values()
         ):
             return False
-        if not self._heard and not missing and awake_ms < NO_MEMBERS_WAIT_MS:
+        if self.listens_for_any_member(members):
             return False
         if missing:
             given_up = (DOWN, DEAD) if self._cluster_survived(members) else (DOWN,)
@@ -104,6 +104,10 @@ class MapRecovery:
         self.heard_all = not missing
         self.is_done = True
         return True
+
+    def listens_for_any_member(self, members: Mapping[int, Member]) -> bool:
+        """Return whether the manager is in the wait of `NO_MEMBERS_WAIT_MS`."""
+        return self.expects_restarts and not self._heard and not self._missing(members)
 
     def _cluster_survived(self, members: Mapping[int, Member]) -> bool:
         """Return whether most members outlived the previous manager, or at least one if the stored map is known to be
