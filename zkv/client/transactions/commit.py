@@ -94,6 +94,8 @@ class TransactionAttempt:
         """Whether `lock` has begun and not succeeded."""
         self.contended: list[int] = []
         """The shards in which it has waited for a lock or has had a conflict."""
+        self.rejected_in: int | None = None
+        """The shard in which a PREPARE has failed because of what a key holds."""
 
     @property
     def has_locks(self) -> bool:
@@ -114,7 +116,7 @@ class TransactionAttempt:
         """
         self._is_locking = True
         for shard, share in shares.items():
-            keys_only = share._replace(ops=[steps.Op(_lock_op(step_op.op), step_op.key) for step_op in share.ops])
+            keys_only = _keys_only(share)
             if self._home is None:
                 self._home, self._home_share = shard, keys_only
             while not (yield from self._try_lock(shard, keys_only, until_ms)):
@@ -146,9 +148,14 @@ class TransactionAttempt:
             if not self._is_locking:
                 yield from self.renew()
                 return
+        yield from self.restart(new_id)
+
+    def restart(self, new_id: Callable[[], bytes]) -> Generator[Step, Any, None]:
+        """Abort, and continue as a new attempt without locks. This one must certainly not have committed."""
         yield from self.abort()
         self.transaction, self._home, self._version = new_id(), None, 0
-        self._is_locking, self.contended = False, []
+        self._is_locking = self._home_finishes = self._may_have_committed = False
+        self._holding, self.contended = {}, []
 
     def _lock_home(self) -> Generator[Step, Any, None]:
         assert self._home is not None
@@ -204,6 +211,27 @@ class TransactionAttempt:
         replies = zip(shards, (yield from self._send(operations.FINISH, shards, None, CLEANUP_S)), strict=True)
         return {shard: reply.value for shard, reply in replies if isinstance(reply, OpResult) and not reply.status}
 
+    def repeat_rejected(self, shares: Mapping[int, Share], shard: int) -> Generator[Step, Any, None]:
+        """Prepare the share of `shard` while the reads in all other shards are valid and locked (SAFETY 43).
+
+        Raises the error of that share, or `Conflict`. In any case, the caller must abort. The last step goes to the
+        home, where it requires the record, and so proves that no lock was lost in between.
+        """
+        home = self._home = shard if self._home is None else self._home
+        self._home_share = _keys_only(shares.get(home, _NO_SHARE))
+        yield from self._lock_home()
+        reading = {at: share._replace(ops=[]) for at, share in shares.items() if at != shard and share.has_reads}
+        at_home = reading.pop(home, _NO_SHARE)
+        if reading:
+            yield from self._send_checked(operations.PREPARE, reading)
+        self.rejected_in = None
+        try:
+            yield from self._send_checked(operations.PREPARE, {shard: shares[shard]})
+        except ZkvError:
+            if self.rejected_in not in (None, home):
+                yield from self._send_checked(operations.PREPARE, {home: at_home})
+            raise
+
     def abort(self) -> Generator[Step, Any, None]:
         """Release what this attempt holds, unless it may have committed (SAFETY 48)."""
         if not self.has_locks:
@@ -251,11 +279,13 @@ class TransactionAttempt:
                 if shard not in held and not (op == operations.LOCK and _is_still_locked(reply)):
                     self._holding.pop(shard, None)
         self._raise_conflict(op, shares, replies)
-        for share, reply in zip(shares.values(), replies, strict=True):
+        for (shard, share), reply in zip(shares.items(), replies, strict=True):
             if isinstance(reply, ZkvError):
                 reply.outcome_unknown &= decides
                 raise reply
             if reply.status:
+                if op == operations.PREPARE and reply.status != wire.NO_ROOM:
+                    self.rejected_in = shard
                 raise self._rejection(share, reply)
         return replies  # type: ignore[return-value]
 
@@ -330,6 +360,11 @@ class TransactionAttempt:
 def _is_still_locked(reply: OpResult) -> bool:
     """Return whether a step has reached the limit of its wait (`steps.wait_limit_ms`)."""
     return reply.status == wire.UNMET and reply.value is None
+
+
+def _keys_only(share: Share) -> Share:
+    """Return a share that needs the same locks, without its values."""
+    return share._replace(ops=[steps.Op(_lock_op(step_op.op), step_op.key) for step_op in share.ops])
 
 
 def _lock_op(op: int) -> int:

@@ -3,12 +3,16 @@
 An attempt is optimistic: it takes no lock until it commits, unless its keys are contended (`contender`). After
 `OPTIMISTIC_ATTEMPTS` failed commits, each attempt first locks all that the previous one has used, so that a large
 transaction does not starve among small ones.
+
+Invariant: an error that depends on a run reaches the caller only if the reads of that run are valid, whether the
+function raises it or a node reports it at the commit.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
@@ -23,7 +27,16 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.key_names import name_of
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ClosedError, ConditionFailed, TimedOut, Unavailable
+from zkv.errors import (
+    AccessDenied,
+    ClosedError,
+    ConditionFailed,
+    OutOfMemory,
+    TimedOut,
+    Unavailable,
+    Unsupported,
+    ZkvError,
+)
 
 OPTIMISTIC_ATTEMPTS: Final = 2
 FIRST_BACKOFF_MS: Final = 1.0
@@ -61,6 +74,8 @@ class Coordinator:
         """The runs and commits that another write has made useless."""
         self.contender = Contender(self._shared, limit_ms, waits=waits)
         self._declared = Footprint()
+        self._rejected_in: int | None = None
+        """The shard that has rejected an operation of this transaction, perhaps only because of a stale read."""
 
     def declare(self, keys: Iterable[StoredKey]) -> None:
         """Expect the body to read and write these stored keys, so that even its first run waits for its turn."""
@@ -105,7 +120,7 @@ class Coordinator:
                         elif (yield from contender.take_turn_for(footprint)):
                             self.conflicts += 1
                             continue
-                return result, (yield from self._commit(footprint, footprint.ops, attempt, shards))
+                return result, (yield from self._commit_run(footprint, attempt, shards))
             except Conflict:
                 contender.after_conflict(footprint, attempt)
                 yield from self._abort(attempt)
@@ -138,13 +153,53 @@ class Coordinator:
         """Run `body`. If it raises, make sure that it has not merely seen a state that never existed."""
         try:
             result = yield from body(footprint, attempt)
-        except (Conflict, ClosedError, TimedOut, Unavailable):
+        except (Conflict, ClosedError):
             raise
-        except Exception:
-            yield from self._commit(footprint, (), attempt, shards)
+        except Exception as error:
+            yield from self._validate_for(error, footprint, attempt, shards)
             raise
         self.contender.after_run(footprint)
         return result
+
+    def _validate_for(
+        self, error: Exception, footprint: Footprint, attempt: TransactionAttempt, shards: int
+    ) -> Generator[Step, Any, None]:
+        """Raise `Conflict` if the run that has led to `error` has stale reads. An outage may prevent this check."""
+        outages = (TimedOut, Unavailable) if isinstance(error, TimedOut | Unavailable) else ()
+        if not outages or self._clock() < self.contender.deadline_ms:
+            with suppress(*outages):  # the first one says more
+                yield from self._commit(footprint, (), attempt, shards)
+
+    def _commit_run(
+        self, footprint: Footprint, attempt: TransactionAttempt, shards: int
+    ) -> Generator[Step, Any, dict[int, OpResult]]:
+        """Commit the operations of a run. If the nodes refuse them, make sure that no stale read is the cause.
+
+        A primary validates only the reads in its own shard before it rejects an operation. If there are others, the
+        operation is repeated while they are locked. After a conflict, the next attempt begins with that, because it may
+        already hold locks on busy keys, which a rejected commit would give up.
+        """
+        if is_rejection_in_doubt(footprint, self._rejected_in, shards):
+            if footprint.is_stale:
+                raise Conflict
+            yield from attempt.drop_lost_locks(self._new_id)
+        else:
+            try:
+                return (yield from self._commit(footprint, footprint.ops, attempt, shards))
+            except (AccessDenied, OutOfMemory, Unsupported) as error:  # these depend on the run, but on no key
+                if footprint.ops and not error.outcome_unknown:
+                    yield from attempt.restart(self._new_id)
+                    yield from self._validate_for(error, footprint, attempt, shards)
+                raise
+            except ZkvError:
+                self._rejected_in = attempt.rejected_in
+                if not is_rejection_in_doubt(footprint, self._rejected_in, shards):
+                    raise
+            yield from attempt.restart(self._new_id)
+        assert self._rejected_in is not None
+        yield from attempt.repeat_rejected(footprint.shares(shards), self._rejected_in)
+        self._rejected_in = None
+        raise Conflict  # the operation would succeed now
 
     def _commit(
         self, footprint: Footprint, ops: Sequence[Op], attempt: TransactionAttempt, shards: int
@@ -177,6 +232,13 @@ class Coordinator:
             return list(call.columns()[0])
 
         return Many(operations.EXISTS, list(footprint.reads), finish, timeout_s=self.left_s(), stored=True)
+
+
+def is_rejection_in_doubt(footprint: Footprint, shard: int | None, shards: int) -> bool:
+    """Return whether a footprint has operations in a shard that has rejected one, and reads in another shard."""
+    if shard is None or shard not in (shares := footprint.shares(shards)) or not shares[shard].ops:
+        return False
+    return any(share.has_reads for at, share in shares.items() if at != shard)
 
 
 class Expectation(One[None]):

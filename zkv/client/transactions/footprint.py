@@ -32,6 +32,11 @@ class Share(NamedTuple):
         return any(step_op.op in operations.WRITES for step_op in self.ops)
 
     @property
+    def has_reads(self) -> bool:
+        """Whether it has a key or a range to validate."""
+        return bool(self.reads or self.ranges)
+
+    @property
     def keys(self) -> set[StoredKey]:
         """The keys that it reads or writes, without ranges."""
         return {read.key for read in self.reads} | {step_op.key for step_op in self.ops}
@@ -70,11 +75,11 @@ class Footprint:
 
     def add_range(self, range_read: RangeRead, requests: int) -> None:
         """Record a range that was read in so many requests. Raises TooLarge."""
+        self.requests += requests  # first, because the other reads must also be valid for a TooLarge to stand
         if len(self.ranges) >= TRANSACTION_RANGES:
             raise TooLarge(f"a transaction may read at most {TRANSACTION_RANGES} ranges: split it into several")
         self._grow(range_read.length, len(range_read.low) + len(range_read.high))
         self.ranges.append(range_read)
-        self.requests += requests
 
     def add_op(self, step_op: Op) -> int:
         """Append an operation and return its index. Raises TooLarge."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.client.contention.key_queues import Ticket
+from zkv.client.transactions import coordinator
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
 from zkv.core.node.eviction.evictor import Evictor
@@ -160,7 +161,13 @@ def rule_43_missing_keys_read_again(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_exceptions_not_validated(patch: Patch) -> None:
     """An exception of the function is raised without validating its reads."""
-    patch.edit(Coordinator, "_run_body", "yield from self._commit(footprint, (), attempt, shards)", "pass")
+    patch.set(Coordinator, "_validate_for", lambda *_: iter(()))
+
+
+@transaction_mutation
+def rule_43_rejections_not_validated(patch: Patch) -> None:
+    """The error with which one shard rejects an operation is raised without validating the reads in the others."""
+    patch.set(coordinator, "is_rejection_in_doubt", lambda *_: False)
 
 
 @transaction_mutation

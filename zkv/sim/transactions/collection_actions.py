@@ -72,7 +72,7 @@ class CollectionActions:
         self._adding_share = rng.choice((0.15, 0.3, 0.4))
         self.all: list[Action] = [
             *(self._sequence, self._sequence, self._sequence, self._wait, self._pipeline, self._atomic_pipeline),
-            *(self._short, self._long, self._blind, self._revisit),
+            *(self._short, self._long, self._blind, self._revisit, self._follow_layout),
         ]
 
     # --- Calls --------------------------------------------------------------------------------------------------------
@@ -306,6 +306,27 @@ class CollectionActions:
                 yield from self._call(tx, self._draw(other, BLIND[other.kind]))
 
         return self._transact(client, function, "transactions that used a key again")
+
+    def _follow_layout(self, client: ClientProcess) -> Procedure[None]:
+        """Add to a collection that another key announces, while plain calls withdraw and replace it (SAFETY 43).
+
+        The run that has read the announcement is stale, so the WrongType of its commit must not reach the caller.
+        """
+        rng, layout = self._rng, next(name for name in self.names if name.kind == VALUE)
+        name = rng.choice([name for name in self.names if name.kind != VALUE])
+        is_announced = rng.random() < 0.6  # otherwise, it is the absence of the key that announces it
+        announce, withdraw = ("put", "delete") if is_announced else ("delete", "put")
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            yield from self._call(tx, exists := self._on_key(layout, "exists"))
+            if exists.result == is_announced:
+                yield from self._call(tx, self._draw(name, BLIND[name.kind]))
+                changes = [self._on_key(layout, withdraw)] if rng.random() < 0.7 else []
+                yield from self._beside(client, tx, *changes, self._on_key(name, "put"))
+
+        yield from self._plain(client, [self._on_key(layout, announce)])
+        yield from self._transact(client, function, "transactions that followed a layout")
+        yield from self._plain(client, [self._on_key(name, "delete")])
 
     # --- Checks -------------------------------------------------------------------------------------------------------
 

@@ -8,8 +8,7 @@ nothing must agree with the model at one moment of its call, and so must an erro
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from msgpack import ExtType
@@ -194,8 +193,7 @@ class ModelCheck:
             if _uses_expired(call, before, now_ms):
                 return f"{call} used {before} at {now_ms}"
             expected = evaluate(entries, call, CallContext(now_ms))
-            is_blind = call.result is None or call.method == "done"  # so only a commit would have raised its error
-            is_unsent = seen.is_discarded and is_blind and expected in (WrongType, LockLost)
+            is_unsent = seen.is_discarded and _is_blind(call) and expected in (WrongType, LockLost)
             if expected != call.result and not is_unsent:
                 return f"{call} should give {expected!r} on {before} at {now_ms}"
         is_plain = bool(seen.cluster_times)
@@ -204,7 +202,7 @@ class ModelCheck:
         return ""
 
     def _check_error(self, seen: Observation) -> None:
-        if not any(seen.error in errors for errors in map(partial(_uncaught, seen.calls), self._states_during(seen))):
+        if not any(seen.error in _uncaught(seen.calls, state) for state in self._states_during(seen)):
             raise Violation("unexpected-error", f"no moment explains {seen.error}: {seen}")
         self.results += 1
 
@@ -220,12 +218,22 @@ def _executed_series(request: Observation, keys: Iterable[Key], effect: WriteSet
     return seen
 
 
-def _uncaught(calls: Iterable[ModelCall], state: dict[Key, ModelEntry]) -> Iterator[Any]:
-    """Yield the errors that calls raise on `state`, and that their function has not caught."""
-    entries = state.copy()
+def _is_blind(call: ModelCall) -> bool:
+    """Return whether a call may only have been buffered, so that only a commit would have raised its error."""
+    return call.result is None or call.method == "done"
+
+
+def _uncaught(calls: Iterable[ModelCall], state: dict[Key, ModelEntry]) -> list[Any]:
+    """Return the errors that calls raise on `state` and their function has not caught, or none if a result differs."""
+    entries, errors = state.copy(), []
     for call in calls:
-        if (expected := evaluate(entries, call, CallContext(0))) in ERRORS and expected is not call.result:
-            yield expected
+        if (expected := evaluate(entries, call, CallContext(0))) == call.result:
+            continue
+        if expected in ERRORS and (call.result is NO_RESULT or _is_blind(call)):
+            errors.append(expected)
+        elif call.result is not NO_RESULT:
+            return []
+    return errors
 
 
 def _uses_expired(call: ModelCall, entry: ModelEntry, now_ms: int) -> bool:

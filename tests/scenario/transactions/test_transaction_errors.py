@@ -1,0 +1,139 @@
+"""The errors of a commit reach the caller only if a serial order has them, and none is lost (SAFETY 43)."""
+
+import pytest
+
+from tests.scenario.harness import S2, T2, S, T
+from tests.scenario.transaction_calls import Runner, Steps, cluster, leftovers, live_nodes, primary
+from zkv.core.node.transactions.resolver import ABANDONED_MS
+from zkv.core.node.wal.buffer import DiskStatus
+from zkv.core.operations import ABORT, ATOMIC, COMMIT, GET, LOCK, PREPARE
+from zkv.errors import ShardUnavailable, TimedOut, WrongType
+
+either_home = pytest.mark.parametrize(
+    ("flag", "data"), [(("s", S2), ("t", T2)), (("t", T2), ("s", S2))], ids=["participant rejects", "home rejects"]
+)
+
+
+class Layout:
+    """One shard has a flag, which exists exactly while a key in the other shard holds no deque."""
+
+    def __init__(self, flag, data):
+        self.bench = cluster()
+        self.runner = Runner(self.bench)
+        (self._flag_at, self.flag), (self._data_at, self.data) = (
+            (primary(self.bench, shard), key) for shard, key in (flag, data)
+        )
+        self.runs = 0
+
+    def put_value(self):
+        return self.bench.put(self._data_at, self.data, "value", timeout_ms=10).status == "OK"
+
+    def migrate(self):
+        return self.bench.put(self._flag_at, self.flag, "set", timeout_ms=10).status == "OK" and self.put_value()
+
+    def migrate_back(self):
+        self.bench.delete(self._data_at, self.data)
+        self.bench.delete(self._flag_at, self.flag)
+
+    def add(self, tx):
+        self.runs += 1
+        if tx.get(self.flag):
+            return "skipped"
+        tx.deque(self.data).append(1)
+        return "added"
+
+    def check_nothing_is_left(self):
+        self.bench.advance(500)
+        assert not leftovers(live_nodes(self.bench))
+
+
+def outcome_of(runner, function):
+    try:
+        return runner.transact(function)
+    except WrongType:
+        return "wrong type"
+
+
+@either_home
+def test_rule_43_rejection_of_a_stale_run_is_not_raised(flag, data):
+    layout = Layout(flag, data)
+    layout.runner.after = lambda op: op == GET and layout.runs == 1 and layout.migrate()
+    assert outcome_of(layout.runner, layout.add) == "skipped"
+    layout.check_nothing_is_left()
+
+
+@either_home
+def test_rejection_of_a_valid_run_is_raised_without_running_it_again(flag, data):
+    layout = Layout(flag, data)
+    layout.put_value()
+    assert (outcome_of(layout.runner, layout.add), layout.runs) == ("wrong type", 1)
+    assert COMMIT not in layout.runner.sent
+    layout.check_nothing_is_left()
+
+
+def test_rule_43_rejection_is_not_raised_if_a_missing_key_existed_only_at_that_moment():
+    layout = Layout(("t", T2), ("s", S2))
+    changes = {GET: layout.migrate, PREPARE: layout.migrate_back}
+    layout.runner.after = lambda op: changes.pop(op, lambda: None)()
+    assert outcome_of(layout.runner, layout.add) == "added"
+
+
+@either_home
+@pytest.mark.parametrize("call", range(2, 8))
+def test_rule_43_rejection_is_not_raised_after_the_locks_were_lost(flag, data, call):
+    """The client stalls before one of its calls, while the flag is set. No moment justifies a later rejection."""
+    layout = Layout(flag, data)
+    layout.put_value()
+
+    def stall(op):
+        if len(layout.runner.sent) == call and op != ABORT:
+            layout.bench.advance(2 * ABANDONED_MS)
+            stalls.append(layout.migrate())
+
+    layout.runner.before, stalls = stall, []
+    assert outcome_of(layout.runner, layout.add) == ("skipped" if stalls else "wrong type")
+
+
+@either_home
+def test_rejection_is_raised_although_another_client_keeps_changing_a_read_key(flag, data):
+    layout = Layout(flag, data)
+    layout.put_value()
+    busy, at = (S, "P") if flag[0] == "s" else (T, "Q")
+    layout.runner.after = lambda op: op in (GET, ABORT) and layout.bench.put(at, busy, "other", timeout_ms=10)
+    assert outcome_of(layout.runner, lambda tx: (tx.get(busy), tx.deque(layout.data).append(1))) == "wrong type"
+    assert LOCK in layout.runner.sent
+
+
+def test_rejection_needs_no_further_step_if_its_shard_has_all_reads():
+    runner = Runner(cluster())
+    assert outcome_of(runner, lambda tx: (tx.get(S2), tx.deque(S).append(1))) == "wrong type"
+    assert outcome_of(runner, lambda tx: (tx.get(S2), tx.deque(S).append(1), tx.put(T, "new"))) == "wrong type"
+    assert runner.sent == [GET, ATOMIC, GET, PREPARE]
+
+
+def test_rule_43_lack_of_room_for_a_stale_run_is_not_raised():
+    bench = cluster()
+    runner = Runner(bench)
+
+    def repair(tx):
+        if tx.get(S) != tx.get(T):
+            bench.node("P").state.wal.disk = DiskStatus(is_full=True, refuses_writes=True)
+            tx.put(S2, "repaired")
+
+    runner.after = lambda _: len(runner.sent) == 1 and Steps(bench).run()
+    assert runner.transact(repair) is None
+
+
+@pytest.mark.parametrize("error", [TimedOut, ShardUnavailable])
+def test_rule_43_error_of_an_outage_is_not_raised_for_a_state_that_never_existed(error):
+    bench = cluster()
+    runner = Runner(bench)
+    runner.after = lambda _: len(runner.sent) == 1 and Steps(bench).run()
+
+    def check(tx):
+        if tx.get(S) != tx.get(T):
+            raise error("the function's own")
+
+    runner.transact(check)
+    with pytest.raises(error, match="own"):
+        runner.transact(lambda tx: (tx.put(S, "other"), check(tx)))
