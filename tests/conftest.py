@@ -24,6 +24,7 @@ pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.signal_s
 EXTENDED = (
     "tests/compat/test_collections_with_release.py",
     "tests/compat/test_manager_state.py",
+    "tests/compat/test_manual_of_release.py",
     "tests/compat/test_queue_command_with_release.py",
     "tests/compat/test_recipes_with_release.py",
     "tests/compat/test_refused_start.py",
@@ -31,6 +32,7 @@ EXTENDED = (
     "tests/compat/test_stored_data.py::test_run_directory",
     "tests/compat/test_stored_users.py",
     "tests/compat/test_transactions_with_release.py",
+    "tests/compat/test_upgrade.py",
     "tests/compat/test_users_with_release.py",
     "tests/docs/test_documentation.py",
     "tests/docs/test_examples.py",
@@ -72,6 +74,8 @@ QUICK = ("tests/process/gateway/test_lists.py",)
 """Files that stay in `make test`, although `EXTENDED` lists their folder."""
 FIRST = (
     "tests/docs/test_documentation.py",
+    "tests/compat/test_manual_of_release.py",
+    "tests/compat/test_upgrade.py",
     "tests/process/client/interruptions/",
     "tests/process/launcher/",
     "tests/process/bench/",

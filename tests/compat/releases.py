@@ -16,6 +16,7 @@ TEMPORARY = tempfile.gettempdir()
 RELEASES = ("6c4b3b7", "af4916d", "e55a988b", "9dc49daa")
 UPGRADABLE = {"af4916d": "0.1.0", "e55a988b": "0.2.0", "9dc49daa": "0.3.0"}
 """The releases that speak today's protocol, with the version that each reports."""
+LAST = RELEASES[-1]
 
 
 def is_available(commit):
@@ -26,9 +27,13 @@ def is_available(commit):
     return found.returncode == 0
 
 
-def extract(commit, directory):
-    """Write the release's `zkv` package into the directory, and return the directory for use as PYTHONPATH."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", commit, "zkv"], capture_output=True, check=True).stdout
+def git(*arguments):
+    return subprocess.run(["git", "-C", ROOT, *arguments], capture_output=True, check=True).stdout
+
+
+def extract(commit, directory, paths=("zkv",)):
+    """Write the release's `zkv` package, or the given paths, into the directory, and return the directory."""
+    archive = git("archive", commit, *paths)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(directory, filter="data")
     return Path(directory)

@@ -80,7 +80,11 @@ class Block(NamedTuple):
 
 def blocks_of(page: str) -> list[Block]:
     """The blocks of a page, in order."""
-    text = (ROOT / page).read_text(encoding="utf-8")
+    return blocks_in((ROOT / page).read_text(encoding="utf-8"))
+
+
+def blocks_in(text: str) -> list[Block]:
+    """The blocks in the text of a page, in order."""
     return [
         Block(text.count("\n", 0, found.start("text")) + 1, found["kind"], found["text"], found["why"])
         for found in _FENCED.finditer(text)

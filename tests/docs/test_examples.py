@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -11,7 +10,8 @@ from typing import Final
 
 import pytest
 
-from tests.process.support import STEADY, WAIT_S, environment
+from tests.docs.runner import run_example, run_pytest
+from tests.process.support import WAIT_S, environment
 
 pytestmark = pytest.mark.process
 
@@ -38,40 +38,13 @@ SAYS: Final = {
 }
 """Lines that each must print in every run."""
 OF_PYTEST: Final = "test_with_fixtures"
-SITECUSTOMIZE: Final = f"""
-import sys
-from functools import partialmethod
-
-if sys.orig_argv[-1].endswith(".py"):
-    from zkv import LocalCluster
-
-    LocalCluster.__init__ = partialmethod(LocalCluster.__init__, shards=16, **{STEADY})
-"""
-"""Changes the defaults of an example's cluster. Few shards are quick to place and to copy after a crash."""
-
-
-def run(*arguments: str | Path) -> str:
-    done = subprocess.run(
-        [sys.executable, "-W", "error", *arguments],
-        env=environment(),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=4 * WAIT_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stderr == ""
-    return done.stdout
 
 
 @pytest.mark.parametrize("name", SAYS)
-def test_example_prints_expected_results(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+def test_example_prints_expected_results(name: str, tmp_path: Path) -> None:
     if name == "shared_arrays":
         pytest.importorskip("numpy")
-    lines = run(EXAMPLES / f"{name}.py").splitlines()
+    lines = run_example(EXAMPLES / f"{name}.py", tmp_path).splitlines()
     assert not [line for line in SAYS[name] if line not in lines]
 
 
@@ -90,7 +63,7 @@ def test_array_example_without_numpy_says_what_to_install(tmp_path: Path) -> Non
 
 
 def test_pytest_example_passes() -> None:
-    output = run("-m", "pytest", "-q", "-p", "no:cacheprovider", EXAMPLES / f"{OF_PYTEST}.py")
+    output = run_pytest(EXAMPLES / f"{OF_PYTEST}.py")
     assert re.search(r"^4 passed in ", output, re.MULTILINE)
 
 

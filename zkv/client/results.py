@@ -70,6 +70,7 @@ class CollectionInfo(NamedTuple):
     """The value that scans, ranges and watches show for a key that holds a collection.
 
     >>> kv.deque("recent").extend("abc")
+    3
     >>> [entry.value for entry in kv.scan("recent")]
     [CollectionInfo(kind='deque', length=3)]
     """
