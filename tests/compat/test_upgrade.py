@@ -1,5 +1,6 @@
 """A running cluster of a release is upgraded process by process, under load from clients of both releases."""
 
+import itertools
 import json
 import shutil
 import subprocess
@@ -16,10 +17,20 @@ from zkv.core import features
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.slow,
     pytest.mark.skipif(
         not all(map(releases.is_available, releases.UPGRADABLE)), reason="needs git history and click 8.4"
     ),
+]
+
+LAYOUTS = {
+    "two copies": ["--rep=2"],
+    "three copies, synced": ["--rep=3", "--durability=disk"],
+    "one copy in memory": ["--rep=1", "--durability=none"],
+}
+IN_EVERY_CI_RUN = (releases.LAST, "two copies")
+CASES = [
+    pytest.param(*case, marks=() if case == IN_EVERY_CI_RUN else pytest.mark.slow)
+    for case in itertools.product(releases.UPGRADABLE, LAYOUTS)
 ]
 
 
@@ -52,13 +63,9 @@ def assert_nothing_lost(manager, reports, with_transactions):
                 assert kv.queue(prefix).counts()["ready"] == len(numbers)
 
 
-@pytest.mark.parametrize(
-    "flags",
-    [["--rep=2"], ["--rep=3", "--durability=disk"], ["--rep=1", "--durability=none"]],
-    ids=["two copies", "three copies, synced", "one copy in memory"],
-)
-@pytest.mark.parametrize(("release", "version"), releases.UPGRADABLE.items())
-def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, tmp_path_factory, release, version, flags):
+@pytest.mark.parametrize(("release", "layout"), CASES)
+def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, tmp_path_factory, release, layout):
+    version, flags = releases.UPGRADABLE[release], LAYOUTS[layout]
     # Not in tmp_path, where the check for leftovers would take the package `state` for a manager's directory.
     old, installed = (releases.extract(release, tmp_path_factory.mktemp(name)) for name in ("old", "installed"))
     extra_load = [] if version == "0.1.0" else ["transactions"]
