@@ -69,6 +69,7 @@ CASES = {
         "shard_of": {"keys": [T]},
         "admits_all": {".primary.covered_until_ms": 0.0},
         "_lock_queue": {".admission.lock_queue.places": {0: None}, ".admission.lock_queue._by_shard": {0: {}}},
+        "_order": {".admission.order.by_client": {CLIENT: {}}},
         "is_behind": {".state.storage.store.expiry.count": 1, ".expiration.is_behind": True},
         "not is_served": {"ack": wire.ACK_PRIMARY},
     },

@@ -10,6 +10,7 @@ from tests.support.conditions import redefine, source_of
 from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import IDLE_AFTER_MS
 from zkv.core.node.node import Node
+from zkv.core.node.serving.fair_queue import QueuedFrame
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import PUBLISH
 from zkv.core.settings import ClusterSettings
@@ -104,7 +105,7 @@ def requested_tick_runs():
 def queued_request_is_executed():
     bench = idle()
     node, (source, frame) = bench.node("P"), held_get(bench)
-    node.work_queue.push(source, wire.decode_header(frame), frame)
+    node.work_queue.push(QueuedFrame(source, wire.decode_header(frame), frame))
     step(bench, [rest(bench)])
     return not node.work_queue
 

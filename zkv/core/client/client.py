@@ -268,6 +268,8 @@ class ClientCore:
             self.finished.append(call)
         else:
             self.unanswered.fail(call, make_failure)
+            if self._fragments.is_sending:
+                self.sender.withdraw_large_writes(call)
 
     def _expire_calls(self) -> None:
         self._deadline_ms = float("inf")

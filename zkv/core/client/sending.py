@@ -12,11 +12,12 @@ drops late requests, so that nothing is executed after the client has given up.
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from functools import partial
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.calls import Batch, BatchAttempt, BatchKind
+from zkv.core.client.calls import Batch, BatchAttempt, BatchKind, Call
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.liveness import HELLO_MS, Liveness
@@ -401,6 +402,21 @@ class Sender:
         self.liveness.pull_map()
         self.liveness.ping(boot, link)  # a reply may wait for a commit, but a HELLO is answered at once
 
+    def withdraw_large_writes(self, call: Call) -> None:
+        """Stop sending the fragments of a failed call's writes, which its caller's next request would overtake.
+
+        The operations of other calls in the same requests are sent again (SAFETY 24).
+        """
+        batches = {batch for batch in call.batches if batch.number}
+        for boot, link in self.state.links.items() if batches else ():
+            attempts = {number: sent for number, sent in (link.late | link.in_flight).items() if sent.batch in batches}
+            for frame in self._fragments.withdraw(boot, partial(_is_request_among, attempts)) if attempts else ():
+                attempt = attempts[number := wire.first_number(frame)]
+                link.late.pop(number, None)
+                if link.in_flight.pop(number, None) is not None:
+                    self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), True))
+                self.state.tick_due = True
+
     def drop_link(self, boot: int, pause_ms: float = 0.0) -> None:
         """Drop the link to a node that is gone, and retry its operations elsewhere under the same identity."""
         link = self.state.links.pop(boot, None)
@@ -438,3 +454,7 @@ class Sender:
             if link.small_ops:
                 self.router.reroute_small_ops(link)
         self._retries = [(now_ms, *rest) for _, *rest in self._retries]  # type: ignore[misc]
+
+
+def _is_request_among(numbers: Container[int], frame: bytes) -> bool:
+    return frame[wire.KIND_OFFSET] == wire.REQUEST and wire.first_number(frame) in numbers

@@ -74,6 +74,7 @@ class FastPath:
         self.admission = admission
         self.memory = admission.memory
         self._lock_queue = admission.lock_queue
+        self._order = admission.order
         self.collections = dispatcher.collections
         self.steps = dispatcher.steps
         self.guard = dispatcher.guard
@@ -148,6 +149,7 @@ class FastPath:
                 shards, state.map.version, op in WRITES, ttls is not None, op in NEVER_WAITING
             )
             or (self._lock_queue.places and self._lock_queue.concerns(client, shards[0]))
+            or (self._order.by_client and self._order.holds_any(client))
             or (storage.store.expiry.count and self.expiration.is_behind)
         ):
             return False

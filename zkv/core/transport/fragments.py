@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from zkv.core.limits import QUEUE_BYTES, REPLY_QUEUE_BYTES, SHORT_BYTES, UNREAD_BYTES, UNREAD_TOTAL_BYTES
@@ -197,6 +198,20 @@ class Fragments:
             if to in self._outboxes:
                 self._send_from_outbox(to, to_send, now_ms)
         return to_send
+
+    def withdraw(self, to: Address, is_withdrawn: Callable[[bytes], bool]) -> list[bytes]:
+        """Stop sending the chosen frames to `to`, unless they have been sent entirely. Return those frames."""
+        if (outbox := self._outboxes.get(to)) is None:
+            return []
+        withdrawn = [frame for frame in outbox.frames if is_withdrawn(frame)]
+        if withdrawn:
+            outbox.frames = deque(frame for frame in outbox.frames if not is_withdrawn(frame))
+            outbox.bytes -= sum(map(len, withdrawn))
+        for transfer in list(outbox.transfers.values()):
+            if transfer.has_unsent_fragments() and is_withdrawn(transfer.frame):
+                outbox.remove(transfer)
+                withdrawn.append(transfer.frame)
+        return withdrawn
 
     def _admit_whole(self, to: Address, frame: bytes, now_ms: float) -> bool:
         """Return whether a frame can be sent whole. If so, and it is a large one for a route, count it as unread."""

@@ -6,6 +6,7 @@
 - `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
 - `replies`: replies and client errors agree with the leases, and with what was applied and committed.
 - `connection_order`: no frame overtakes another by taking a direct connection, or by leaving one.
+- `request_order`: no request overtakes a write of its client that a node holds.
 - `access`: confirmed changes of users take effect and last.
 - `tombstones`: no replica keeps a tombstone for good.
 - `room`: how long a write may wait at a full node.

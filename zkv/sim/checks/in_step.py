@@ -22,10 +22,11 @@ from zkv.core.node.map_installer import MapInstaller
 from zkv.core.node.node import Node
 from zkv.core.node.serving.watch_history import History
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.messages import Ack, ReadGrant, Request, SuffixesPart, WritesPart, read, read_parts
 from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.lease_safety import ROUNDING_MS
+from zkv.sim.checks.request_order import ExecutionOrder
 from zkv.sim.checks.step_work import MeteredNode
 
 
@@ -70,8 +71,11 @@ class RandomFastPath(FastPath):
             return False
         self.state.counters[FAST_PATH_COUNTERS[frame[wire.KIND_OFFSET]]] += 1
         if frame[wire.KIND_OFFSET] == wire.REQUEST:
-            self.node.record_request(source, wire.decode_header(frame), frame)
-            if counter := FAST_CALL_COUNTERS.get(read(Request, frame).op):
+            header, request = wire.decode_header(frame), read(Request, frame)
+            self.node.record_request(source, header, frame)
+            client = self.guard.client_id(source, header.sender) if isinstance(source, ClientRoute) else header.sender
+            self.node.execution_order.record_fast(client, request.keys[0], self.node.arrivals)
+            if counter := FAST_CALL_COUNTERS.get(request.op):
                 self.state.counters[counter] += 1
         return True
 
@@ -145,6 +149,7 @@ class CheckedNode(MeteredNode):
         super()._create_roles()
         self.recording_history = RecordingHistory(self.state.settings.history_bytes, lambda: self.state.cluster_ms)
         self.state.storage.history = self.recording_history
+        self.execution_order = ExecutionOrder(self.name, self.admission)
         assert isinstance(self.fast_path, RandomFastPath) and isinstance(self.installer, CheckedInstaller)
         self.fast_path.node = self.installer.node = self
 

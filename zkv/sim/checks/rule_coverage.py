@@ -34,7 +34,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     21: ("chunks received",),
     22: ("backfills reported", "faults during a backfill"),
     23: ("backfills reported", "retries found"),
-    24: ("retries found", "overtaken operations", "direct requests repeated"),
+    24: ("retries found", "overtaken operations", "direct requests repeated", "requests behind an earlier write"),
     25: ("calls failed", "duplicate requests"),
     26: ("late requests",),
     27: ("writes acknowledged early",),

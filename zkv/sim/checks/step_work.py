@@ -24,9 +24,9 @@ from typing import Any, Final
 from zkv.checkers.violations import Violation
 from zkv.core.node.events import Event
 from zkv.core.node.node import Node
+from zkv.core.node.serving.fair_queue import QueuedFrame
 from zkv.core.node.storage.ordered_index import OrderedIndex
 from zkv.core.node.storage.store import Store
-from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 
 STEP_UNITS: Final = 100_000
@@ -223,6 +223,6 @@ class MeteredNode(Node):
             if METER.counts_lines:
                 sys.settrace(former_trace)
 
-    def _execute(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        METER.allowed += UNITS_PER_BYTE * len(frame)
-        super()._execute(source, header, frame)
+    def _execute(self, arrival: QueuedFrame) -> None:
+        METER.allowed += UNITS_PER_BYTE * len(arrival.frame)
+        super()._execute(arrival)

@@ -53,6 +53,7 @@ from zkv.core.node.serving import scan
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.order import RequestOrder
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.scan import ShardScan
 from zkv.core.node.serving.sessions import Session, Sessions
@@ -803,6 +804,24 @@ def rule_11_fast_path_ignores_lease(patch: Patch) -> None:
     """The fast path serves a get after the primary's lease has expired."""
     unless_get = "not (op == GET and shards[0] in self.primary.active) and not self.admission.admits_all("
     patch.edit(FastPath, "_try_request", "not self.admission.admits_all(", unless_get)
+
+
+@mutation
+def rule_24_held_write_overtaken(patch: Patch) -> None:
+    """A request does not wait for the earlier writes of its client that the node holds."""
+    patch.set(RequestOrder, "writes_to_wait_for", lambda *_: [])
+
+
+@mutation
+def rule_24_fast_path_overtakes_held_write(patch: Patch) -> None:
+    """The fast path serves a client of which the node holds a write."""
+    patch.set(RequestOrder, "holds_any", lambda *_: False)
+
+
+@mutation
+def rule_24_fragments_of_abandoned_write_sent(patch: Patch) -> None:
+    """A client keeps sending the fragments of a write whose caller has given up, while short requests pass them."""
+    patch.set(Sender, "withdraw_large_writes", lambda *_: None)
 
 
 @mutation

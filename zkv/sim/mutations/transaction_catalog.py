@@ -13,6 +13,7 @@ from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
+from zkv.core.node.serving.order import RequestOrder
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Locks
 from zkv.core.node.storage.store import Store
@@ -232,13 +233,14 @@ def rule_44_records_evicted(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_waiting_write_overtaken(patch: Patch) -> None:
     """A write keeps waiting for a lock while a later request of its client is executed."""
-    patch.set(LockQueue, "release_earlier_writes", lambda *_: False)
+    patch.set(RequestOrder, "end_earlier_waits", lambda *_: False)
 
 
 @transaction_mutation
 def rule_44_fast_path_overtakes_waiting_write(patch: Patch) -> None:
     """The fast path serves a client whose earlier write waits for a lock in another shard."""
     patch.set(LockQueue, "concerns", lambda *_: False)
+    patch.set(RequestOrder, "holds_any", lambda *_: False)
 
 
 @transaction_mutation

@@ -10,7 +10,8 @@
 - `sessions`: the stored results of each client's writes, which make retries idempotent.
 - `replies`: a reply and what it waits for. `replication.primary` sends it after the commit.
 - `fair_queue`: the requests and batches that did not fit into a step.
-- `deferred`: the requests that wait briefly for a takeover, a lease recall or a scan slot.
+- `deferred`: the requests that wait briefly for an earlier write, a takeover, a lease recall or a scan slot.
+- `order`: keeps a request from overtaking a write of its client, in whichever queue that waits.
 - `scan`: pages through one shard with a hash cursor.
 - `watch`: serves watches as long polls.
 - `watch_history`: the recent writes from which watch events are taken.

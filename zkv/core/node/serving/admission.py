@@ -7,7 +7,7 @@ The request's handler executes the chosen operations, and `Primary` sends the re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core import operations
@@ -15,11 +15,13 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.deferred import DeferredRequests
+from zkv.core.node.serving.order import RequestOrder
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.sessions import BatchRecord, Session
 from zkv.core.node.serving.validation import limit_details
 from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.suffixes import Name
 from zkv.core.node.transactions.lock_queue import FindBlocker, LockQueue, QueueFull
 from zkv.core.protocol import wire
 
@@ -35,16 +37,41 @@ class Admission:
     """The decisions that the handlers of one node share. Each `waits_` method returns whether it took the request."""
 
     def __init__(
-        self, primary: Primary, memory: MemoryLimit, deferred: DeferredRequests, lock_queue: LockQueue
+        self,
+        primary: Primary,
+        memory: MemoryLimit,
+        order: RequestOrder,
+        deferred: DeferredRequests,
+        lock_queue: LockQueue,
     ) -> None:
         self.state = primary.state
         self.primary = primary
         self.memory = memory
+        self.order = order
         self.deferred = deferred
         self.lock_queue = lock_queue
         self.deduplicator = Deduplicator(self.state, primary, memory)
 
     # --- waiting ------------------------------------------------------------------------------------------------------
+
+    def waits_for_earlier_writes(self, request: ClientRequest, reply: PendingReply) -> bool:
+        """Defer a request, or else refuse it, if it would overtake a write of its client (SAFETY 24)."""
+        if not (earlier := self.order.writes_to_wait_for(request)):
+            return False
+
+        def waits(_: Sequence[int]) -> bool:
+            while earlier and not self.order.holds(earlier[-1]):
+                earlier.pop()
+            return bool(earlier)
+
+        self.state.counters["requests behind an earlier write"] += 1
+        if not (request.may_wait and self.deferred.defer(request.shards, request.arrival, waits)):
+            self.refuse_attempt(request, reply, wire.BUSY)
+        return True
+
+    def waits_for_disk(self, request: ClientRequest, names: Iterable[Name]) -> bool:
+        """Queue a request if values of these keys are on disk. One that has waited for a lock waits no further."""
+        return request.may_wait_for_lock and self.state.storage.overflow.wait(names, request.arrival)
 
     def waits_for_takeover(self, request: ClientRequest) -> bool:
         """Defer a request if one of its shards is being taken over."""
@@ -102,6 +129,7 @@ class Admission:
 
         `throttles_scans` means that the request counts as activity for which the scans of other clients are spaced out.
         """
+        reply.is_decided = True
         if reply.writes and self.state.wal.disk.refuses_writes and self.is_served(request):
             self._refuse_undurable(request, reply)
         else:
@@ -234,6 +262,6 @@ class Admission:
 
     def refuse(self, reply: PendingReply, status: int) -> None:
         """Refuse all operations of a request with one status."""
-        count = len(reply.shards)
+        count, reply.is_decided = len(reply.shards), True
         reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
         self.state.outbox.send_reply(reply)

@@ -1,7 +1,8 @@
 """Hold requests that cannot be executed yet, for a short time and up to a memory limit.
 
-A request is deferred in three cases:
+A request is deferred in four cases:
 
+- An earlier write of its client to one of its keys is held (see `order`).
 - Its shard is being taken over. That takes two round trips; a refusal and a retry would cost the client as much and the
   node more.
 - It is a write with early acknowledgement, and a backup still holds a read lease.
@@ -23,8 +24,8 @@ SCAN_MS: Final = 8.0
 BUSY_MS: Final = 1000.0
 """How long a node counts as busy after a request. It is long enough that slowed-down clients still count as active."""
 MAX_WAIT_MS: Final = 100.0
-"""Maximum wait for a takeover, after which the request is refused, or for a lease recall, after which the write is
-acknowledged only on commit.
+"""Maximum wait for a takeover or an earlier write, after which the request is refused, or for a lease recall, after
+which the write is acknowledged only on commit.
 """
 MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
 
@@ -46,7 +47,8 @@ class DeferredRequests:
         self.state = state
         self.primary = primary
         self._execute = execute
-        self._waiting: deque[DeferredRequest] = deque()
+        self.waiting: deque[DeferredRequest] = deque()
+        """The requests other than scans, oldest first. Read-only for other classes."""
         self._scans: deque[DeferredRequest] = deque()
         self._bytes = 0
         self._scan_ms = float("-inf")
@@ -63,24 +65,27 @@ class DeferredRequests:
         Requests other than the scan are executed only while the step has time left.
         """
         due_ms = float("inf")
-        if self._waiting:
-            waiting, self._waiting = self._waiting, deque()
-            for request in waiting:
-                waits = self.state.now_ms < request.until_ms and request.waits(request.shards)
-                if waits or not work_queue.has_time:
-                    self._waiting.append(request)
-                else:
-                    self._release(request)
-            if self._waiting:
-                due_ms = self._waiting[0].until_ms if work_queue.has_time else self.state.now_ms
+        self.serve(work_queue)
+        if self.waiting:
+            due_ms = self.waiting[0].until_ms if work_queue.has_time else self.state.now_ms
         if self._scans:
             if self.state.now_ms >= self._scan_ms:
                 self._release(self._scans.popleft())
             if self._scans:
                 due_ms = min(due_ms, self._scan_ms)
-        if self._waiting or self._scans:
+        if self.waiting or self._scans:
             self.state.timer.request()  # any frame may end their wait
         return due_ms
+
+    def serve(self, work_queue: FairQueue) -> None:
+        """Execute the requests other than scans whose wait is over, while the step has time left."""
+        waiting, self.waiting = self.waiting, deque()
+        for request in waiting:
+            waits = self.state.now_ms < request.until_ms and request.waits(request.shards)
+            if waits or not work_queue.has_time:
+                self.waiting.append(request)
+            else:
+                self._release(request)
 
     def _release(self, request: DeferredRequest) -> None:
         self._bytes -= len(request.arrival.frame)
@@ -94,7 +99,7 @@ class DeferredRequests:
         if not waits(shards):
             return False
         request = DeferredRequest(self.state.now_ms + MAX_WAIT_MS, waits, shards, arrival)
-        return self._enqueue(self._waiting, request, "requests deferred")
+        return self._enqueue(self.waiting, request, "requests deferred")
 
     def throttle_scan(self, shards: Sequence[int], arrival: QueuedFrame) -> bool:
         """Defer a scan to the next scan slot if other clients are active. Return whether it was deferred."""

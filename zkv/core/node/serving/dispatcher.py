@@ -1,7 +1,8 @@
 """Pass each client request that does not take the fast path to the handler of its kind.
 
-The dispatcher does what is the same for all kinds: it parses the frame, and refuses a request that is forbidden, late
-or beyond the node's capacity (SAFETY 25, 26, 56). It also creates the components that only the handlers use.
+The dispatcher does what is the same for all kinds: it parses the frame, refuses a request that is forbidden, late or
+beyond the node's capacity (SAFETY 25, 26, 56), and keeps it from overtaking a write of its client (SAFETY 24). It also
+creates the components that only the handlers use.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from zkv.core.node.serving.handlers.scans import ScanHandler
 from zkv.core.node.serving.handlers.steps import StepHandler
 from zkv.core.node.serving.handlers.waits import PollHandler, WaitHandler
 from zkv.core.node.serving.handlers.watches import WatchHandler
+from zkv.core.node.serving.order import RequestOrder
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.serving.scan import Scans
@@ -39,7 +41,6 @@ from zkv.core.node.serving.validation import kind_of
 from zkv.core.node.serving.watch import Watches
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.memory_limit import MemoryLimit
-from zkv.core.node.transactions.blockers import names_its_keys
 from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.node.waits.subscriptions import Subscriptions
@@ -66,8 +67,9 @@ class Dispatcher:
         self._watches = watches
         self.guard = Guard(state)
         deferred = DeferredRequests(state, primary, self._handle_deferred)
-        lock_queue = LockQueue(state, primary, self._handle_after_lock)
-        admission = self.admission = Admission(primary, memory, deferred, lock_queue)
+        self.order = RequestOrder(self._read_queued)
+        lock_queue = LockQueue(primary, self.order, self._handle_after_lock)
+        admission = self.admission = Admission(primary, memory, self.order, deferred, lock_queue)
         self.scans = Scans(state, memory.evictor.protected.ephemeral_table)
         self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
         self.collections = CollectionExecutor(self.steps)
@@ -95,32 +97,56 @@ class Dispatcher:
 
         If `busy_ms` is not 0, refuse the request as BUSY and tell the client to retry after that time.
         """
-        state, (source, header, frame) = self.state, arrival
-        message = messages.read(messages.Request, frame)
+        is_held = False
+        try:
+            request, reply = self._parse(arrival, may_wait=may_wait, may_wait_for_lock=may_wait_for_lock)
+            try:
+                if isinstance(arrival.source, ClientRoute):
+                    self.guard.check_connection(arrival.source)
+                handler = self.handlers[kind_of(request)]
+                request = self.guard.confine(arrival.source, handler.validate(request))
+            except Denied as denied:
+                self._deny(request, reply, denied)
+                return
+            self._serve(handler, request, reply, busy_ms)
+            if is_held := reply.writes and not reply.is_decided:
+                self.order.hold(arrival, request)
+        finally:
+            if self.order.by_client and not is_held:
+                self.order.remove(arrival)
+
+    def _parse(
+        self, arrival: QueuedFrame, *, may_wait: bool, may_wait_for_lock: bool
+    ) -> tuple[ClientRequest, PendingReply]:
+        message, header = messages.read(messages.Request, arrival.frame), arrival.header
         number, attempt, batch, watermark, deadline_ms, op, indices, shards, keys, values, ack, operands, ttls = message
         expiries = None if ttls is None else self._expiries(ttls)
         identity = arrival, header.sender, header.map_version, attempt, batch, watermark
         fields = *identity, op, ack, indices, shards, frozenset(shards), keys, values, operands, expiries
         request = ClientRequest(*fields, expiries is not None, may_wait, may_wait_for_lock)
-        reply = PendingReply(source, number, attempt, shards, deadline_ms, writes=request.writes)
+        return request, PendingReply(arrival.source, number, attempt, shards, deadline_ms, writes=request.writes)
+
+    def _read_queued(self, arrival: QueuedFrame) -> ClientRequest | None:
+        """Return the request in a frame that waits for its step, or None if it will be refused as invalid."""
         try:
-            if isinstance(source, ClientRoute):
-                self.guard.check_connection(source)
-            handler = self.handlers[kind_of(request)]
-            request = self.guard.confine(source, handler.validate(request))
-        except Denied as denied:
-            self._deny(request, reply, denied)
-            return
-        if may_wait and handler.ends_idle_mode(request):
+            request, _ = self._parse(arrival, may_wait=False, may_wait_for_lock=False)
+            if not request.writes:
+                return request
+            request = self.handlers[kind_of(request)].validate(request)
+            return self.guard.confine(arrival.source, request)
+        except (Denied, *wire.UNPARSABLE):
+            return None
+
+    def _serve(self, handler: RequestHandler, request: ClientRequest, reply: PendingReply, busy_ms: int) -> None:
+        if request.may_wait and handler.ends_idle_mode(request):
             self._on_activity()
-        if len(request.distinct_shards) < len(shards):
+        if len(request.distinct_shards) < len(request.shards):
             reply.distinct_shards = request.distinct_shards
-        reply.timing = op, keys[0], state.now_ms, frame[:REQUEST_ID_BYTES]
+        reply.timing = request.op, request.keys[0], self.state.now_ms, request.arrival.frame[:REQUEST_ID_BYTES]
         if self._is_refused(request, reply, busy_ms):
             return
-        if self.admission.lock_queue.places and may_wait_for_lock and not names_its_keys(request):
-            self.admission.lock_queue.release_earlier_writes(request.client, None)
-        handler.serve(request, reply)
+        if request.client not in self.order.by_client or not self.admission.waits_for_earlier_writes(request, reply):
+            handler.serve(request, reply)
 
     def _deny(self, request: ClientRequest, reply: PendingReply, denied: Denied) -> None:
         """Refuse a request that lacks a right. A copy of it may have been executed before the right was revoked."""

@@ -7,7 +7,8 @@ are cheap and are never queued.
 There are three *lanes*: batches from peers, small requests and large requests. Busy lanes get equal time, so a small
 request does not wait for earlier large ones, and a batch does not wait for client requests (start-time fair queueing:
 Goyal et al., SIGCOMM 1996). Within a lane, senders are served round-robin, and each sender's frames stay in order. The
-sender of a request is identified by its connection, not by the client id that it claims.
+sender of a request is identified by its connection, not by the client id that it claims. `order` keeps a request in one
+lane from overtaking a write to its keys in another.
 """
 
 from __future__ import annotations
@@ -31,11 +32,13 @@ FRAME_BYTES: Final = 400
 
 
 class QueuedFrame(NamedTuple):
-    """A queued frame."""
+    """A frame that has arrived, and may have to be queued."""
 
     source: Address
     header: wire.Header
     frame: bytes
+    number: int = 0
+    """Its position in the order in which requests and batches have arrived at this node."""
 
 
 class _Lane:
@@ -94,8 +97,9 @@ class FairQueue:
         """Whether this step may start more work."""
         return self._clock() < self._ends_ms and not (self.is_throttled or self.is_paused)
 
-    def push(self, source: Address, header: wire.Header, frame: bytes) -> bool:
+    def push(self, arrival: QueuedFrame) -> bool:
         """Queue a frame. Return False if there is no room for it."""
+        source, header, frame, _ = arrival
         is_batch = header.kind == wire.BATCH
         sender, size = header.sender if is_batch else source, len(frame) + FRAME_BYTES
         lane = self._batches if is_batch else self._small if len(frame) <= wire.SMALL_BYTES else self._large
@@ -115,7 +119,7 @@ class FairQueue:
         queue = lane.queues.get(sender)
         if queue is None:
             queue = lane.queues[sender] = deque()
-        queue.append(QueuedFrame(source, header, frame))
+        queue.append(arrival)
         return True
 
     def estimate_wait_ms(self, source: Address) -> int:

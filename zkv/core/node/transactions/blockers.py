@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from zkv.core import operations
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.request import ClientRequest
-from zkv.core.node.serving.validation import kind_of
 from zkv.core.node.storage.locks import Claim, Key
 from zkv.core.node.storage.store import Store
 
@@ -37,21 +36,6 @@ class Blocker(NamedTuple):
 def wait_ms_of(request: ClientRequest, free_keys: Collection[Key]) -> float:
     """Return how long a blocked request may wait. A retry has only the operations that were blocked before."""
     return BRIEF_WAIT_MS if free_keys or request.attempt == 1 else MAX_WAIT_MS
-
-
-def names_its_keys(request: ClientRequest) -> bool:
-    """Return whether a valid request uses no key besides those that `keys_used` returns."""
-    kind = kind_of(request)
-    if kind == "step" and request.op in operations.TAKES_VALUE:
-        return not any(step.ranges for step in request.values or ())
-    return kind in ("key", "collection", "step")
-
-
-def keys_used(request: ClientRequest) -> Collection[Key]:
-    """Return the keys that a valid request names. For a step, they include that of its record or intent."""
-    if request.op not in (operations.ATOMIC, operations.LOCK, operations.PREPARE):
-        return request.keys
-    return [*request.keys, *(named.key for step in request.values or () for named in (*step.reads, *step.ops))]
 
 
 def has_outdated_version(store: Store, request: ClientRequest) -> bool:

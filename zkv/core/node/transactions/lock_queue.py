@@ -9,7 +9,6 @@ Invariants:
 - Requests that take no lock go before all LOCK steps, because they are done at once and delay nobody.
 - A compare-and-swap that has waited has usually missed a write. Its client keeps the place for its next write, so that
   a loop of read and compare-and-swap does not starve beside transactions that lock the key.
-- A waiting write is executed or refused before a later request of its client uses one of its keys.
 
 Only a LOCK step waits while its transaction holds other locks, and a transaction takes those in shard order, so there
 is no deadlock.
@@ -17,8 +16,9 @@ is no deadlock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from math import inf
 from operator import attrgetter
@@ -27,11 +27,11 @@ from typing import Final, NamedTuple
 from zkv.core import operations
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.fair_queue import FairQueue, QueuedFrame
+from zkv.core.node.serving.order import RequestOrder, named_keys
 from zkv.core.node.serving.replies import BUSY_MS, PendingReply
 from zkv.core.node.serving.request import ClientRequest
-from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Claim, Key
-from zkv.core.node.transactions.blockers import Blocker, has_outdated_version, keys_used
+from zkv.core.node.transactions.blockers import Blocker, has_outdated_version
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import wait_limit_ms
 
@@ -57,7 +57,6 @@ class Waiter(NamedTuple):
 
     blocker: Blocker
     writes: bool
-    keys: frozenset[Key]
     arrival: QueuedFrame
 
 
@@ -80,9 +79,10 @@ class Place:
 class LockQueue:
     """The waiting requests of one node. `execute` gets each when its wait is over, with a retry delay to refuse it."""
 
-    def __init__(self, state: NodeState, primary: Primary, execute: Callable[[QueuedFrame, int], None]) -> None:
-        self.state = state
+    def __init__(self, primary: Primary, order: RequestOrder, execute: Callable[[QueuedFrame, int], None]) -> None:
+        self.state = primary.state
         self.primary = primary
+        self._order = order
         self._execute = execute
         self.places: dict[Hashable, Place] = {}
         """The places by name, in order. Read-only for other classes."""
@@ -147,8 +147,8 @@ class LockQueue:
                 return True
             if request.client not in self._by_client:
                 break
-            used = keys_used(request) if blocker is None else blocker.free_keys
-            if not self.release_earlier_writes(request.client, used, inf if place is None else place.number):
+            used = named_keys(request) if blocker is None else blocker.free_keys
+            if not self._order.end_earlier_waits(request, used):
                 break
         if request.op == operations.ABORT:
             self._end_lock_steps(request.keys)
@@ -175,24 +175,10 @@ class LockQueue:
     def _use_kept_places(self, request: ClientRequest) -> None:
         """Give up the places that were kept for this write of their client."""
         if kept := [place for place in self._by_client[request.client] if place.is_for_next_write]:
-            keys = set(keys_used(request))
+            keys = set(named_keys(request))
             for place in kept:
                 if any(not keys.isdisjoint(claim.writes) for _, claim in place.claims):
                     self._remove(place)
-
-    def release_earlier_writes(self, client: int, keys: Collection[Key] | None, before: float = inf) -> bool:
-        """End the wait of a client's writes to `keys`, or to any key (SAFETY 44). Return whether there were any."""
-        writes = [
-            (place, place.waiter.keys)
-            for place in self._by_client.get(client, ())
-            if place.number < before and place.waiter is not None and place.waiter.writes and not place.takes_locks
-        ]
-        used = None if keys is None or not writes else set(keys)
-        while writes and used is not None and used.isdisjoint(writes[-1][1]):
-            writes.pop()
-        for place, _ in writes:  # those before the last one go too, because that one must not overtake them either
-            self._release(place)
-        return bool(writes)
 
     def _add(self, name: Hashable, request: ClientRequest, reply: PendingReply, blocker: Blocker) -> None:
         state, place, size = self.state, self.places.get(name), len(request.arrival.frame)
@@ -202,7 +188,9 @@ class LockQueue:
             place = self.places[name] = Place(name, next(self._numbers), request.client, request.op == operations.LOCK)
             self._by_client.setdefault(place.client, {})[place] = None
         self._bytes += size - place.size
-        place.size, place.waiter = size, Waiter(blocker, request.writes, frozenset(keys_used(request)), request.arrival)
+        place.size, place.waiter = size, Waiter(blocker, request.writes, request.arrival)
+        if request.writes:
+            self._order.hold(request.arrival, request).end_wait = partial(self._release, place)
         self._set_claims(place, blocker.claims)
         if limit_ms := wait_limit_ms(request.op, request.operands):
             place.until_ms = state.now_ms + min(blocker.wait_ms, limit_ms)
@@ -282,6 +270,8 @@ class LockQueue:
         if waiter is None:
             return
         place.until_ms = -inf
+        if waiter.writes:
+            self._order.hold(waiter.arrival).end_wait = None
         self._execute(waiter.arrival, BUSY_MS if waiter.blocker.is_strict and waiter.blocker.is_blocking() else 0)
         if place.until_ms == -inf:
             self._remove(place)

@@ -73,7 +73,7 @@ class CollectionHandler(PrimaryHandler):
             for op in (call.ops if isinstance(call, DraftCall) else call)
             if op.op in operations.NEEDS_VALUE
         )
-        return self.state.storage.overflow.wait(names, request.arrival)
+        return self.admission.waits_for_disk(request, names)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks on the collections."""

@@ -66,7 +66,7 @@ class KeyHandler(PrimaryHandler):
         if not storage.store.spilled_bytes or (isinstance(op, int) and op not in needed):
             return False
         names = enumerate(zip(request.shards, request.keys, strict=True))
-        return storage.overflow.wait((name for at, name in names if request.op_at(at) in needed), request.arrival)
+        return self.admission.waits_for_disk(request, (name for at, name in names if request.op_at(at) in needed))
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks on the request's keys."""

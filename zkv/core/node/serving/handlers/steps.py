@@ -11,10 +11,11 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.serving import validation
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
+from zkv.core.node.serving.order import named_keys
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.storage.locks import Claim
-from zkv.core.node.transactions.blockers import MAX_WAIT_MS, Blocker, keys_used, wait_ms_of
+from zkv.core.node.transactions.blockers import MAX_WAIT_MS, Blocker, wait_ms_of
 from zkv.core.node.transactions.step_executor import StepExecutor
 from zkv.core.protocol.steps import read_step
 from zkv.core.protocol.wire import Malformed
@@ -62,7 +63,7 @@ class StepHandler(PrimaryHandler):
             return False
         steps = zip(request.shards, request.values or (), strict=True)
         names = ((shard, op.key) for shard, step in steps for op in step.ops if op.op in operations.NEEDS_VALUE)
-        return storage.overflow.wait(names, request.arrival)
+        return self.admission.waits_for_disk(request, names)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks that an ATOMIC or a LOCK needs. The wait ends as soon as one of its steps can go on."""
@@ -72,7 +73,7 @@ class StepHandler(PrimaryHandler):
         blocked = [step for step in steps if self._is_blocked(request.op, *step)]
         if not blocked:
             return None
-        free_keys = keys_used(request) if len(blocked) < len(steps) else ()
+        free_keys = named_keys(request) if len(blocked) < len(steps) else ()
         return Blocker(
             lambda: all(self._is_blocked(request.op, *step) for step in blocked),
             [(shard, claim) for shard, _, claim in blocked],
