@@ -50,6 +50,8 @@ USERS: Final = "users"
 """Nodes keep the table of users, and enforce it."""
 INTEGER_INCR: Final = "integer-incr"
 """Nodes execute the operation INCR_INTEGER and the verb `hash.incr_integer`."""
+RESOLVE_RELAYS: Final = "resolve-relays"
+"""The manager and the members pass on a RESOLVE for another node, and RESOLVE has the verb KEEP."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -66,6 +68,7 @@ SUPPORTED: Final = frozenset(
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,
+        RESOLVE_RELAYS,
         SHARED_WAITS,
         STREAMS,
         TRANSACTIONS,

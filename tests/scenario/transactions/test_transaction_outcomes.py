@@ -323,6 +323,7 @@ def test_rule_47_deposed_home_does_not_report_a_record_as_missing():
     bench.advance(1000)
     steps = Steps(bench).run(2)
     bench.drop("B", "Q")
+    bench.drop("B", "C")  # or C would relay the outcome, and with it the new map
     steps.commit()
     bench.advance(RESOLVED_MS)
     assert "Q -> P RESOLVE" in bench.trace, "Q still takes P for the home's primary"

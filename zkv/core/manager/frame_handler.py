@@ -42,6 +42,7 @@ from zkv.core.protocol.messages import (
     Leader,
     Load,
     Renew,
+    Resolve,
     Status,
     Users,
     Welcome,
@@ -171,6 +172,8 @@ class FrameHandler:
             case wire.USERS:
                 if boot in roster.members:
                     state.users.merge(roster.members[boot], UserTable.unpacked(read(Users, frame).table))
+            case wire.RESOLVE:
+                self._relay(state, header, read(Resolve, frame))
             case wire.REST:
                 pass  # the node has clients; `record_activity` above ends idle mode
             case wire.ADMIN:
@@ -178,6 +181,14 @@ class FrameHandler:
             case _:
                 name = wire.KIND_NAMES.get(header.kind, str(header.kind))
                 raise Malformed(f"a manager does not accept {name} messages")
+
+    def _relay(self, state: ClusterState, header: Header, message: Resolve) -> None:
+        """Pass a member's RESOLVE on to a primary that the member may be unable to reach (SAFETY 47)."""
+        shard_map = state.map
+        is_valid = message.shard < len(shard_map.shards) and shard_map.descends_from(header.map_version)
+        if is_valid and header.sender in shard_map.members:
+            primary = shard_map.shards[message.shard].primary
+            self._outbox.reply(self._features.route_to(primary), primary, message)
 
     def _on_join(self, state: ClusterState, route: bytes, header: Header, request: Join) -> None:
         """Admit a node, or record its progress if it is still replaying its WAL."""

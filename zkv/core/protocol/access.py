@@ -15,7 +15,7 @@ from typing import Final
 from zkv import __version__
 from zkv.core.limits import BAD_FRAMES_PER_S
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import Refused, packed
 from zkv.core.shardmap import ShardMap
 from zkv.core.transport.token_bucket import TokenBuckets
@@ -50,7 +50,9 @@ def check_client(header: wire.Header, kinds: Container[int], members: Container[
 
 
 def is_from_peer(source: Address, header: wire.Header, shard_map: ShardMap) -> bool:
-    """Return whether a frame of one of the `PEER_KINDS` comes from a member of `shard_map`."""
+    """Return whether a frame of one of the `PEER_KINDS` comes from a member of `shard_map`, or is relayed for one."""
+    if header.kind == wire.RESOLVE and source == MANAGER:
+        return header.cluster == shard_map.cluster and bool(shard_map.version)
     is_member = header.cluster == shard_map.cluster and header.sender in shard_map.members
     return is_member and (header.kind in PEER_REQUESTS or source == header.sender)
 

@@ -969,12 +969,29 @@ class Offer(NamedTuple):
     digests: U64s
 
 
+# The verbs of RESOLVE
+QUERY: Final = 0
+"""To the home: what is the outcome?"""
+APPLY: Final = 1
+"""To a participant: the transaction is committed."""
+DISCARD: Final = 2
+"""To a participant: the transaction has no record."""
+FINISHED: Final = 3
+"""To the home: the participant has no intent."""
+KEEP: Final = 4
+"""To the home: a step of the transaction waits for room, so its client has not left it."""
+
+
 @_body(wire.RESOLVE)
 class Resolve(NamedTuple):
-    """A question or a fact about a transaction that its client has left, between its home and a participant."""
+    """A question or a fact about a transaction, between its home and a participant."""
 
-    verb: Annotated[int, number_up_to(3)]
-    """One of the verbs of `zkv.core.node.transactions.resolver`."""
+    verb: Annotated[int, number_up_to(KEEP)]
     transaction: _TransactionId
     home: Number
     participant: Number
+
+    @property
+    def shard(self) -> int:
+        """The shard for whose primary the message is meant."""
+        return self.participant if self.verb in (APPLY, DISCARD) else self.home

@@ -18,6 +18,7 @@ from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Locks
 from zkv.core.node.storage.store import Store
 from zkv.core.node.transactions.lock_queue import LockQueue
+from zkv.core.node.transactions.resolve_routes import ResolveRoutes
 from zkv.core.node.transactions.resolver import Resolver
 from zkv.core.node.transactions.staging import Staging
 from zkv.core.node.transactions.step_executor import StepExecutor
@@ -384,6 +385,18 @@ def rule_47_uncommitted_abort_answered(patch: Patch) -> None:
         "COMMITTED) and self._is_committed(shard, key)",
         "COMMITTED) and (not own or self._is_committed(shard, key))",
     )
+
+
+@transaction_mutation
+def rule_47_outcomes_not_relayed(patch: Patch) -> None:
+    """A node sends the outcome of a transaction only directly, even to a node that it cannot reach."""
+    patch.set(ResolveRoutes, "next_relays", lambda _: [])
+
+
+@transaction_mutation
+def rule_47_aborted_while_waiting_for_room(patch: Patch) -> None:
+    """A home takes a transaction for abandoned while its client repeats a step at a full node."""
+    patch.set(Resolver, "keep_alive", lambda *_: None)
 
 
 @transaction_mutation

@@ -6,6 +6,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import combinations
 from typing import Any, Final
 
 from zkv.checkers.violations import Violation
@@ -15,14 +16,12 @@ from zkv.core.client.client import RESULT_LOST
 from zkv.core.keys import split_internal
 from zkv.core.node.serving import sessions
 from zkv.core.node.storage.entries import ABSENT, expires_ms_of
-from zkv.core.node.transactions.resolver import ABANDONED_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED
-from zkv.errors import OutOfMemory, TimedOut, ZkvError
+from zkv.errors import OutOfMemory, ZkvError
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.in_step import CheckedNode
-from zkv.sim.checks.room import room_ms
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.collection_actions import CollectionActions
@@ -220,15 +219,16 @@ class TransactionWorkload:
 
         def last_transaction() -> Procedure[None]:
             function = partial(self.actions.touch_everything, shards=shards)
-            error = yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)
-            if isinstance(error, TimedOut) and self._may_be_aborted_while_waiting():
-                error = yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)
-            errors.append(error)
+            errors.append((yield from self.actions.transact(client, function, FINAL_TIMEOUT_S)))
 
         if len(shards) == sim.settings.shards:
+            cut = self._cut_unrelated_primaries()
             self._run(client, last_transaction())
             if not wait(lambda: bool(errors), 2 * SETTLE_MS) or not _is_within_limits(errors[0]):
                 raise Violation("unavailable", f"a transaction fails after all faults were healed: {errors}")
+            if cut and not wait(lambda: not any(self._leftovers()), SETTLE_MS):
+                raise Violation("unavailable", f"keys stay locked while {cut[0]} are partitioned (SAFETY 47)")
+            sim.network.heal(cut)
             if self._following_clients:
                 self.streams.check_healed(client, wait)
             self.crowds.check_healed(client, wait)
@@ -246,13 +246,17 @@ class TransactionWorkload:
             sim.counters.update(client_process.core.counts)
             client_process.kill()
 
-    def _may_be_aborted_while_waiting(self) -> bool:
-        """Return whether a transaction can wait for room at its nodes for so long that they take it for abandoned.
-
-        Its next attempt finds the room, but over such slow links it does not fit into the cluster's longest timeout.
-        """
-        settings = self.sim.settings
-        return min(settings.nodes, settings.shards) * room_ms(self.sim) > ABANDONED_MS
+    def _cut_unrelated_primaries(self) -> list[tuple[str, str]]:
+        """Partition two primaries that share no shard, if there are any, and return the links. No failover follows."""
+        sim, groups = self.sim, [{*shard.replicas, *shard.learners} for shard in self.sim.map.shards]
+        for pair in combinations(sorted({shard.primary for shard in sim.map.shards}), 2):
+            if not any(group.issuperset(pair) for group in groups):
+                first, second = (sim.by_boot[boot].pid for boot in pair)
+                sim.counters["transactions across a partition"] += 1
+                for link in (links := [(first, second), (second, first)]):
+                    sim.network.partition(link, hold=False)
+                return links
+        return []
 
     def _writable_shards(self) -> set[int]:
         """Return the shards that are not lost, and have the replicas that a write needs."""

@@ -64,6 +64,10 @@ class FeatureNegotiation:
         """Record the announcement of a member."""
         self._releases[boot], self._routes[boot] = release, route
 
+    def route_to(self, boot: int) -> bytes:
+        """Return the route to a member, which is empty if it has not announced itself to this manager."""
+        return self._routes.get(boot, b"")
+
     def routes_to(self, members: Mapping[int, Member]) -> dict[int, bytes]:
         """Return, by boot id, the routes to the living members that have announced themselves to this manager."""
         return {boot: route for boot, route in self._routes.items() if boot in members and members[boot].state != DEAD}

@@ -9,7 +9,8 @@ When a record or intent has not changed for `ABANDONED_MS`, or a committed recor
 - The home tells the participants of a committed record to finish, and deletes it when all have confirmed that.
 - A participant asks the home for the outcome. It gets no answer while the record is open and younger than that.
 
-A participant also asks as soon as a client has sent ABORT for its prepared intent.
+A participant also asks as soon as a client has sent ABORT for its prepared intent. A step that is told to wait for room
+counts as a change of the record, since its client is still at work.
 
 Every message is idempotent and is repeated until its purpose is achieved. A node that cannot answer with a committed
 state yet therefore just stays silent.
@@ -26,8 +27,11 @@ from zkv.core.keys import internal_key, split_internal
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.storage.entries import version_of
 from zkv.core.node.storage.locks import OpenTransaction
+from zkv.core.node.transactions.resolve_routes import ResolveRoutes
 from zkv.core.node.transactions.step_executor import RESOLVER, StepExecutor
-from zkv.core.protocol.messages import Resolve
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import APPLY, DISCARD, FINISHED, KEEP, QUERY, Resolve
 from zkv.core.protocol.steps import COMMITTED
 from zkv.core.protocol.wire import Malformed
 
@@ -43,16 +47,6 @@ SWEEP_MS: Final = 100.0
 KEPT_RECORDS: Final = 8
 """A shard with more open transactions deletes such a record at once, because each lock check visits all of them."""
 
-# The verbs of RESOLVE
-QUERY: Final = 0
-"""To the home: what is the outcome?"""
-APPLY: Final = 1
-"""To a participant: the transaction is committed."""
-DISCARD: Final = 2
-"""To a participant: the transaction has no record."""
-FINISHED: Final = 3
-"""To the home: the participant has no intent."""
-
 
 class Resolver:
     """Finishes and resolves the transactions in the shards of which this node is the primary."""
@@ -64,6 +58,8 @@ class Resolver:
         self.steps = steps
         self._manager_link = manager_link
         self._on_activity = on_activity
+        self._routes = ResolveRoutes(self.state, manager_link, self.on_message)
+        steps.on_wait_for_room = self.keep_alive
         self._retry_ms = -inf
         self._sweep_ms = inf
         self._rotate_ms = -inf
@@ -145,21 +141,24 @@ class Resolver:
         interval_ms = min(max(RETRY_MS, overdue_ms / 10), RETRY_MAX_MS)
         is_due = now_ms >= self._retry_ms
         self._retry_ms = now_ms + interval_ms if is_due else min(self._retry_ms, now_ms + interval_ms)
-        for _, shard, key, own in abandoned:
+        relays = self._routes.next_relays() if is_due else None
+        for abandoned_ms, shard, key, own in abandoned:
             is_aborted = own.aborted_ms < inf
             # An earlier action may have deleted it, if this node is the primary of several of its shards.
             is_present = self.state.storage.store.locks.find(shard, key) is own
             if is_present and (is_due or (is_aborted and not own.has_asked)):
                 own.has_asked = is_aborted
-                self._resolve(shard, key, own)
+                self._resolve(shard, key, own, relays if now_ms >= abandoned_ms + RETRY_MS else None)
         return min(due_ms, self._retry_ms)
 
-    def _resolve(self, shard: int, key: bytes, open_transaction: OpenTransaction) -> None:
+    def _resolve(
+        self, shard: int, key: bytes, open_transaction: OpenTransaction, relays: list[int] | None = None
+    ) -> None:
         if not self._may_act(shard):
             return
         transaction, home = split_internal(key)[1], open_transaction.intent.home
         if home != shard:
-            self._send(home, Resolve(QUERY, transaction, home, shard))
+            self._routes.send(Resolve(QUERY, transaction, home, shard), relays)
         elif open_transaction.intent.state != COMMITTED:
             self.state.counters["transactions aborted by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
@@ -167,14 +166,30 @@ class Resolver:
             self.steps.finish(RESOLVER, shard, key)
         elif self._is_committed(shard, key):
             for participant in sorted(set(open_transaction.intent.participants) - open_transaction.finished):
-                self._send(participant, Resolve(APPLY, transaction, home, participant))
+                self._routes.send(Resolve(APPLY, transaction, home, participant), relays)
 
-    def on_message(self, message: Resolve) -> None:
-        """Handle a RESOLVE from the primary of another shard, which may be this node."""
-        verb, transaction, home, participant = message
-        if max(home, participant) >= self.state.settings.shards or home == participant:
+    def on_frame(self, message: Resolve, header: wire.Header, *, is_from_manager: bool) -> None:
+        """Handle or relay a RESOLVE from another process."""
+        if max(message.home, message.participant) >= self.state.settings.shards or message.home == message.participant:
             raise Malformed("invalid RESOLVE: it must name two different shards")
-        shard = home if verb in (QUERY, FINISHED) else participant
+        if is_from_manager or not self._routes.relay(message, header):
+            self.on_message(message, [MANAGER if is_from_manager else header.sender])
+
+    def keep_alive(self, shard: int, key: bytes, home: int) -> None:
+        """Keep a transaction from being taken for abandoned, because its step in `shard` has been told to wait."""
+        if home != shard and self._routes.is_enabled:
+            self._routes.send(Resolve(KEEP, split_internal(key)[1], home, shard))
+        elif home == shard and (own := self.state.storage.store.locks.find(shard, key)):
+            self._renew(own)
+
+    def _renew(self, record: OpenTransaction) -> None:
+        if record.intent.state != COMMITTED:
+            self.state.counters["records renewed for steps that wait"] += 1
+            record.seen_ms = self.state.now_ms
+
+    def on_message(self, message: Resolve, way_back: list[int] | None = None) -> None:
+        """Handle a RESOLVE from the primary of another shard, which may be this node."""
+        (verb, transaction, home, participant), shard = message, message.shard
         self._on_activity()
         if not self._may_act(shard):
             return
@@ -184,7 +199,10 @@ class Resolver:
             own = None  # a faulty client has used one id with two homes
         if verb == QUERY:
             if (own is None or own.intent.state == COMMITTED) and self._is_committed(shard, key):
-                self._send(participant, message._replace(verb=DISCARD if own is None else APPLY))
+                self._routes.send(message._replace(verb=DISCARD if own is None else APPLY), way_back)
+        elif verb == KEEP:
+            if own is not None:
+                self._renew(own)
         elif verb == FINISHED:
             if own is not None and own.intent.state == COMMITTED:
                 own.finished.add(participant)
@@ -196,7 +214,7 @@ class Resolver:
             self.state.counters["intents applied by nodes"] += 1
             self.steps.finish(RESOLVER, shard, key)
         elif verb == APPLY and self._is_committed(shard, key):
-            self._send(home, message._replace(verb=FINISHED))
+            self._routes.send(message._replace(verb=FINISHED), way_back)
 
     def _delete_if_finished(self, shard: int, key: bytes, record: OpenTransaction) -> None:
         """Delete a record now or in the next sweep, if all its participants have finished."""
@@ -220,13 +238,6 @@ class Resolver:
         """Return whether the present entry of an internal key is committed. A tombstone stays until it is."""
         version = version_of(self.state.storage.store.entry(shard, key))
         return self.primary.group_of_committed(shard, version) is not None
-
-    def _send(self, shard: int, message: Resolve) -> None:
-        primary = self.state.map.shards[shard].primary
-        if primary == self.state.boot:
-            self.on_message(message)
-        elif primary in self.state.map.living:
-            self.state.outbox.send(primary, message)
 
     def report(self) -> dict[str, float]:
         """Return the number of unfinished records and intents in this node's own shards, and the oldest one's age."""

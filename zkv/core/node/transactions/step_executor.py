@@ -26,7 +26,7 @@ from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.entries import version_of
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
-from zkv.core.node.storage.memory_limit import MemoryLimit
+from zkv.core.node.storage.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.node.transactions import room
 from zkv.core.node.transactions.blockers import Blocker, any_prepared, writers_under
 from zkv.core.node.transactions.dump_barrier import DumpBarrier
@@ -78,6 +78,8 @@ class StepExecutor:
         self.item_waits = ItemWaits(primary)
         self.before_lock: Callable[[int, Claim], None] = lambda shard, claim: None
         """Is told of the locks that a transaction is about to take in a shard, and may still write to their keys."""
+        self.on_wait_for_room: Callable[[int, bytes, int], None] = lambda shard, key, home: None
+        """Is told of each step that must be repeated until this node has room for it."""
         self.unreported: dict[tuple[int, bytes], int] = {}
         """(shard, internal key) -> home, of the records that were just committed and the intents that were just
         finished. The `Resolver` reports each when the backups have it, and removes it here.
@@ -103,6 +105,9 @@ class StepExecutor:
                 self.state.stats.conflicts += failure.status == wire.CONFLICT
                 values[at], reply.busy_cause = failure.result, failure.busy_cause or reply.busy_cause
                 reply.set_status(at, failure.status)
+                if failure.status == wire.BUSY and failure.busy_cause == WAITS_FOR_ROOM:
+                    home = request.values[at].home if request.values and request.op == operations.PREPARE else shard
+                    self.on_wait_for_room(shard, request.keys[at], home)
         waits: dict[Group, int] = {}
         for shard in reply.result_shards():
             self.primary.depend_on_shard(waits, shard)

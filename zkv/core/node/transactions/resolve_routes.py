@@ -1,0 +1,63 @@
+"""Deliver the RESOLVE messages of a node, also to a primary that it cannot reach (SAFETY 47).
+
+Two nodes that share no shard can stay partitioned for any time, because no failover separates them. A message that is
+repeated therefore also goes to two *relays*, the manager and another member, which pass it on. An answer returns by the
+way on which its question came. Every RESOLVE states a committed fact or asks for one, so its way does not matter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zkv.core import features
+from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.state import NodeState
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Resolve
+
+
+class ResolveRoutes:
+    """Sends the RESOLVE messages of one node. `receive` gets those for its own shards."""
+
+    def __init__(self, state: NodeState, manager_link: ManagerLink, receive: Callable[[Resolve], None]) -> None:
+        self.state = state
+        self._manager_link = manager_link
+        self._receive = receive
+        self._rounds = 0
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether all processes relay, and know the verb KEEP."""
+        return features.RESOLVE_RELAYS in self._manager_link.features
+
+    def next_relays(self) -> list[int]:
+        """Return the relays for a round of repeated messages. The other members take turns."""
+        if not self.is_enabled:
+            return []
+        self._rounds += 1
+        others = sorted(self.state.map.living - {self.state.boot})
+        return [MANAGER, others[self._rounds % len(others)]] if others else [MANAGER]
+
+    def send(self, message: Resolve, relays: list[int] | None = None) -> None:
+        """Send a message to the primary of its shard, both directly and through `relays`."""
+        state = self.state
+        primary, living = state.map.shards[message.shard].primary, state.map.living
+        if primary == state.boot:
+            self._receive(message)
+        elif primary in living:
+            for address in dict.fromkeys((primary, *(relays or ()))):
+                if address == MANAGER or address in living:
+                    state.outbox.send(address, message)
+
+    def relay(self, message: Resolve, header: wire.Header) -> bool:
+        """Pass on a member's message if its sender knows that another node is the primary. Return whether it was.
+
+        The next node has the same map, and is then the primary, or has another map. Either way it does not relay.
+        """
+        shard_map = self.state.map
+        if header.map_version != shard_map.version or shard_map.shards[message.shard].primary == self.state.boot:
+            return False
+        self.state.counters["outcomes relayed by nodes"] += 1
+        self.send(message)
+        return True
