@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from zkv.core.node.node import Node
+from zkv.core.node.serving.fair_queue import QueuedFrame
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
 from zkv.sim.network import Network, Pid, VirtualClock
 from zkv.sim.processes import NodeProcess, SimulatedProcess
 
@@ -30,11 +30,11 @@ class TimedNode(Node):
     cpu_ms = 0.0
     slowness = 1.0
 
-    def _execute(self, source: Address, header: wire.Header, frame: bytes) -> None:
+    def _execute(self, arrival: QueuedFrame) -> None:
         repeated = self.state.counters["batches out of order"]
-        super()._execute(source, header, frame)
+        super()._execute(arrival)
         if self.state.counters["batches out of order"] == repeated:  # otherwise the batch was skipped
-            self.cpu_ms += self.slowness * BYTE_MS[header.kind] * len(frame)
+            self.cpu_ms += self.slowness * BYTE_MS[arrival.header.kind] * len(arrival.frame)
         self.cpu_ms += FRAME_MS
 
 

@@ -127,14 +127,14 @@ class Dispatcher:
         return request, PendingReply(arrival.source, number, attempt, shards, deadline_ms, writes=request.writes)
 
     def _read_queued(self, arrival: QueuedFrame) -> ClientRequest | None:
-        """Return the request in a frame that waits for its step, or None if it will be refused as invalid."""
+        """Return the request in a frame that waits for its step, or None if it will be refused."""
         try:
             request, _ = self._parse(arrival, may_wait=False, may_wait_for_lock=False)
             if not request.writes:
                 return request
             request = self.handlers[kind_of(request)].validate(request)
             return self.guard.confine(arrival.source, request)
-        except (Denied, *wire.UNPARSABLE):
+        except wire.UNPARSABLE:  # includes `Denied`
             return None
 
     def _serve(self, handler: RequestHandler, request: ClientRequest, reply: PendingReply, busy_ms: int) -> None:
