@@ -6,8 +6,8 @@ All commands and `Client()` use the first of these that applies:
 2. The cluster that `zkv-launch` runs in the run directory, which is ZKV_RUN_DIR or else ~/.zkv/default.
 3. The manager at the default endpoint, tcp://127.0.0.1:5550.
 
-The secret comes from ZKV_SECRET_FILE, or else from ZKV_SECRET. Otherwise it comes from the URL in ZKV_MANAGER or from
-the run directory, provided that these refer to the same cluster.
+The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Otherwise it comes from the URL in
+ZKV_MANAGER or from the run directory, provided that these refer to the same cluster.
 
 `zkv-client` starts a new process for each operation, so this module avoids slow imports, including pathlib.
 """
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -99,7 +100,7 @@ def find_secret(manager: str) -> SecretSource:
         raise SettingError(f"{SECRET_ENV} must be a path, not the secret itself: put that into {SECRET_TEXT_ENV}")
     if named := os.environ.get(SECRET_ENV):
         return os.path.abspath(os.path.expanduser(named))
-    if os.environ.get(SECRET_TEXT_ENV):
+    if os.environ.get(SECRET_TEXT_ENV) and not _is_path(os.environ[SECRET_TEXT_ENV]):
         from zkv.runtime.transport.secret import EnvironmentSecret
 
         return EnvironmentSecret()
@@ -115,6 +116,15 @@ def find_secret(manager: str) -> SecretSource:
         if cluster["secret"] and is_launched(manager):
             return str(cluster["secret"])
     return ""
+
+
+def _is_path(value: str) -> bool:
+    """Return whether the value of ZKV_SECRET is a path or a short name, rather than a secret, even a damaged one.
+
+    Such a value is ignored. It belongs to an application written for zkv 0.2, which did not read this variable.
+    """
+    is_name = re.fullmatch(r"[\w-]{1,31}(?:[./][\w-]{1,31})*", value) is not None
+    return not holds_secret(value) and (is_name or value.startswith(("/", "~", ".")) or os.path.exists(value))
 
 
 def is_launched(manager: str) -> bool:

@@ -141,6 +141,16 @@ def test_file_takes_precedence_over_text_and_text_over_the_address(monkeypatch):
     assert find_secret(MANAGER) == "/from/variable"
 
 
+@pytest.mark.parametrize("path", ["{}/a secret", "a secret", "/missing/" + "f" * 64, "~/key", "../key", "keys/zkv.key"])
+def test_path_in_the_variable_for_text_is_ignored(path, monkeypatch, tmp_path):
+    write_secrets(str(tmp_path / "a secret"), SECRETS, replace=False)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ZKV_SECRET", path.format(tmp_path))
+    assert find_secret(MANAGER) == ""
+    monkeypatch.setenv("ZKV_MANAGER", f"{MANAGER}?secret=/from/address")
+    assert find_secret(MANAGER) == "/from/address"
+
+
 def test_objects_do_not_show_the_secret():
     text = SecretText(LINE)
     keyring = Keyring(text, CLIENT)
