@@ -18,7 +18,7 @@ from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import Header, header_of, is_header
 from zkv.dump.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
-from zkv.dump.selection import EVERYTHING, NO_NAMESPACE, Selection, has_coordination_name
+from zkv.dump.selection import EVERYTHING, NO_NAMESPACE, Selection, is_coordination_entry
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
@@ -211,7 +211,7 @@ class Batches:
         collections = self._collections if has_headers(entries.values) else None
         rows = zip(entries.keys, targets, entries.values, wire.unpack_u64(entries.expiries), strict=True)
         for key, target, value, expires_ms in rows:
-            is_coordination = has_coordination_name(key) or (expires_ms and key in ephemeral)
+            is_coordination = is_coordination_entry(key, value) or (expires_ms and key in ephemeral)
             if target is None:
                 self.left_out += 1
             elif target in selection.in_use or (is_coordination and (is_header(value) or not selection.with_locks)):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.client.namespaces import stored_key
 from zkv.client.recipes import caching
@@ -21,17 +21,29 @@ NO_NAMESPACE: Final = ""
 """Stands for the keys outside namespaces where a namespace is expected."""
 _COORDINATION_NAME: Final = re.compile(
     rf"(?:{MARKER}[^:]*:)?"
-    rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{caching.PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z|torchrun:)",
+    rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{caching.PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z"
+    r"|torchrun:.*:store:torch\.rendezvous\.)",
     re.DOTALL,
 )
+_RENDEZVOUS_NAME: Final = re.compile(rf"(?:{MARKER}[^:]*:)?torchrun:")
+_RENDEZVOUS_STATE_CLASS: Final = b"_RendezvousState"
+"""The class that torch pickles. The name of the key alone could also be one that an application has chosen."""
 
 
-def has_coordination_name(key: object) -> bool:
+def is_coordination_entry(key: object, value: Any) -> bool:
     """Return whether a key is a lock or its stamp, a claim to compute a cached value, or part of a drill or rendezvous.
 
-    Ephemeral keys have no particular names (`zkv.dump.ephemeral`).
+    `value` is the stored value. Ephemeral keys have no particular names (`zkv.dump.ephemeral`).
     """
-    return type(key) is str and _COORDINATION_NAME.match(key) is not None
+    if type(key) is not str:
+        return False
+    if _COORDINATION_NAME.match(key):
+        return True
+    return key.endswith(":state") and _is_rendezvous_state(key, value)
+
+
+def _is_rendezvous_state(key: str, value: Any) -> bool:
+    return bool(_RENDEZVOUS_NAME.match(key)) and type(value) is bytes and _RENDEZVOUS_STATE_CLASS in value
 
 
 class Selection(NamedTuple):

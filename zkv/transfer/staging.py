@@ -23,7 +23,7 @@ from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
 from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
 from zkv.dump.rebuilding import Copy, ItemLimits
-from zkv.dump.selection import has_coordination_name
+from zkv.dump.selection import is_coordination_entry
 from zkv.errors import TooLarge, UsageError
 from zkv.transfer.records import BadInput, CollectionPart, Record, starts_key
 
@@ -184,7 +184,7 @@ class ImportStaging:
         """Yield the values in batches for writing. A TTL starts when its batch is made."""
         batch, size = LoadBatch([], [], []), 0
         for record, _, _ in self._select("NOT kind"):
-            if has_coordination_name(record.key):
+            if is_coordination_entry(record.key, record.value):
                 yield LoadBatch([_stored_key(record)], [record.value], [self._expiry(record)], if_absent=True)
                 continue
             batch.keys.append(_stored_key(record))

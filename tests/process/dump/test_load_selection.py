@@ -130,9 +130,33 @@ def test_load_leaves_locks_and_ephemeral_keys_to_their_holders(cluster, file, na
             lock.renew()
 
 
+RENDEZVOUS = {
+    "torchrun:job:state": b"ctorch.distributed.elastic.rendezvous.dynamic_rendezvous\n_RendezvousState\n)\x81.",
+    "torchrun:job:store:torch.rendezvous.job.0/MASTER_ADDR": b"localhost",
+}
+
+
+@pytest.mark.parametrize("namespace", [None, "team"])
+def test_load_and_import_skip_a_rendezvous_but_no_other_key_with_its_prefix(cluster, file, tmp_path, namespace):
+    own = {"torchrun:last": 7, "torchrun:a:state": "done", "torchrun:b:state": b"done", "torchrun:a:store:path": b"/"}
+    exported = str(tmp_path / "keys.jsonl")
+    with cluster.client(namespace=namespace, timeout_s=WAIT_S) as kv:
+        kv.mput(own | RENDEZVOUS)
+        kv.hash("torchrun:runs").put("a", 1)
+        admin(cluster, "dump", file)
+        succeed("client", "export", exported, "--manager", cluster.manager)
+        for command in (("admin", "load", file, "--yes"), ("client", "import", exported)):
+            kv.flush("torchrun:")
+            kv.put("torchrun:last", "newer")
+            succeed(*command, "--manager", cluster.manager)
+            assert kv.mget([*own, *RENDEZVOUS]) == [*own.values(), None, None]
+            assert kv.hash("torchrun:runs").copy() == {"a": 1}
+        kv.flush("torchrun:")
+
+
 def test_dump_of_an_earlier_release_overwrites_no_live_key(cluster, file):
     names = ["worker", "zkv:lock:a", "zkv:held:a", "zkv:cached:f:1:claim", "torchrun:job:state", "zkv:cached:f:1"]
-    write_dump(file, dict.fromkeys(names, "old"), expires_ms=time.time_ns() // 10**6 + 10**6)
+    write_dump(file, dict.fromkeys(names, "old") | RENDEZVOUS, expires_ms=time.time_ns() // 10**6 + 10**6)
     with connect(cluster) as kv, kv.ephemeral("worker", "new", ttl_s=1000):
         admin(cluster, "load", file)
         assert kv.mget(names) == ["new", None, None, None, None, "old"]

@@ -28,7 +28,7 @@ from zkv.dump.atomic_file import SUFFIX, AtomicFile
 from zkv.dump.dumping import dump
 from zkv.dump.format import Entries, Reader
 from zkv.dump.loading import ClusterTime, load, verify
-from zkv.dump.selection import has_coordination_name
+from zkv.dump.selection import is_coordination_entry
 from zkv.errors import OutOfMemory, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.values import TYPED
@@ -176,7 +176,8 @@ class Dumper(Worker):
     # --- Loading ------------------------------------------------------------------------------------------------------
 
     def _load(self, other: Client, file: Path, held: DumpEntries, *, by_command: bool) -> None:
-        held = {key: entry for key, entry in held.items() if not has_coordination_name(key)}  # a load omits locks
+        # A load omits locks.
+        held = {key: entry for key, entry in held.items() if not is_coordination_entry(key, entry[1])}
         began_ms = self.recorder.now_ms()
         for prefix in ALL_PREFIXES:
             other.flush(prefix)

@@ -145,7 +145,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.loading import ClusterTime, write_batches
     from zkv.dump.scratch import temporary_database
-    from zkv.dump.selection import has_coordination_name
+    from zkv.dump.selection import is_coordination_entry
     from zkv.dump.tally import WriteTally
     from zkv.transfer.records import ReadOptions
     from zkv.transfer.staging import ImportStaging
@@ -182,7 +182,8 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         locks = 0
         with counter("{:,} entries checked") as show:
             for number, record in enumerate(records, 1):
-                if has_coordination_name((adjusted := adjust(record)).key) and not options["with_locks"]:
+                adjusted = adjust(record)
+                if is_coordination_entry(adjusted.key, adjusted.value) and not options["with_locks"]:
                     locks += 1
                 elif not is_url:
                     staging.add(adjusted)
