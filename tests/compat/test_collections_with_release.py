@@ -277,6 +277,16 @@ def test_existing_operations_work_on_old_nodes_and_return_no_counts(old_kv):
     assert scores.remove_by_rank(1) == len(LONG) - 1
 
 
+def test_old_nodes_count_the_stops_of_a_job(old_kv):
+    jobs, attempts = old_kv.queue("stopped", tries=2), []
+    jobs.put(1)
+    while len(attempts) < 20 and (job := jobs.take(0)):
+        attempts.append(job.tries)
+        with pytest.raises(SystemExit), job:
+            sys.exit()
+    assert (attempts, jobs.counts()["dead"]) == ([1, 1, 1, 1, 1, 1, 2], 1)
+
+
 @pytest.mark.parametrize("kv", [0], indirect=True)
 def test_copy_into_old_nodes_is_complete_or_changes_nothing(kv, old_kv, tmp_path):
     dump, export = str(tmp_path / "dump"), str(tmp_path / "export")

@@ -17,6 +17,7 @@ from zkv.sim.transactions.functions import GaveUp
 from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
 from zkv.sim.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
 from zkv.sim.transactions.random_calls import DEQUE, HASH, QUEUE, SET, SORTED_SET
+from zkv.sim.transactions.stopped_jobs import stop_every_worker
 from zkv.sim.transactions.workload import TransactionWorkload
 
 KEY, OTHER = ("east", 0), ("east", 1)
@@ -183,6 +184,11 @@ def test_job_is_dead_after_its_last_used_attempt(script):
     counts = script.plain(QUEUE, "counts")
     script.check()
     assert counts == [0, 0, 0, 1]
+
+
+def test_job_whose_workers_are_always_stopped_becomes_a_dead_letter(script):
+    script.run(stop_every_worker(script.workload.actions))
+    assert script.sim.counters["stopped jobs that became dead letters"] == 1
 
 
 def test_delayed_job_keeps_its_priority_and_an_extension_keeps_it_hidden(script):

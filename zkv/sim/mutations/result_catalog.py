@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from types import ModuleType
 
+from zkv.client.recipes.queues import stop_counts
 from zkv.client.transactions.footprint import Footprint
 from zkv.core import operations
 from zkv.core.node.collections import deques, hashes, queues, sorted_sets
@@ -107,6 +108,12 @@ def unseen_staged_members_ignore_direction(patch: Patch) -> None:
 def unseen_unused_attempt_counted(patch: Patch) -> None:
     """A job that is released unused has still used an attempt."""
     _edit_verb(patch, queues, "queue.release", "job.tries - is_unused", "job.tries")
+
+
+@transaction_mutation
+def rule_53_every_stop_is_free(patch: Patch) -> None:
+    """A stop never uses an attempt, so a job that always exceeds a time limit is delivered for ever."""
+    patch.set(stop_counts, "is_free_stop", lambda number: True)
 
 
 @transaction_mutation

@@ -8,6 +8,7 @@
 - `model_check`: the check of every result against the model.
 - `followers`: producers and followers of streams, and the check of every delivery.
 - `crowds`: more callers of one client on one key than any window has room for, and the check that they take turns.
+- `stopped_jobs`: workers that are always stopped, and the check that their job becomes a dead letter.
 - `committers`: what the production coordinator needs of a simulated client.
 - `interpreter`: runs the production client's procedures on a simulated client.
 - `interruptions`: raises exceptions at any point of those procedures.

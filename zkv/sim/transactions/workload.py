@@ -31,6 +31,7 @@ from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.stopped_jobs import stop_every_worker
 from zkv.sim.transactions.timeline import Timeline
 
 SETTLE_MS: Final = 8000.0
@@ -236,6 +237,7 @@ class TransactionWorkload:
             wait(lambda: not self._running, SETTLE_MS)
             for procedure in self.collections.exercise(client):
                 self._run(client, procedure)
+            self._run(client, stop_every_worker(self.actions))
             wait(lambda: not self._running and not any(self._leftovers()), SETTLE_MS)
         if not wait(lambda: not any(self._garbage()), SETTLE_MS):
             raise Violation("no-convergence", f"members are left over or missing: {', '.join(self._garbage())}")

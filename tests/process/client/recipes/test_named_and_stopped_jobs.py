@@ -11,6 +11,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import AsyncClient, JobStatus, LocalCluster, LockLost, UsageError
+from zkv.client.recipes.queues import stop_counts
 from zkv.runtime.client import deferred_stops
 
 pytestmark = pytest.mark.process
@@ -167,6 +168,69 @@ def test_cancelled_worker_uses_no_attempt_but_a_time_limit_in_the_block_does(sha
     kv.queue("jobs").put(1, id="a")
     asyncio.run(main())
     assert kv.queue("jobs").get("a").state == "dead"
+
+
+def stop(job, end="exit 0"):
+    with pytest.raises((KeyboardInterrupt, SystemExit, OSError, BaseExceptionGroup)), job:
+        STOPS[end]()
+    return job.tries
+
+
+@pytest.mark.parametrize("end", STOPS)
+def test_sixth_stop_of_a_job_is_a_failure_until_it_is_revived(shared, kv, end):
+    jobs = kv.queue("jobs", tries=1)
+    jobs.put(1)
+    for _ in range(2):
+        for _ in range(6):
+            with shared.client(timeout_s=WAIT_S) as worker:
+                assert stop(worker.queue("jobs", tries=1).take(0), end) == 1
+        assert jobs.revive(*jobs.dead()) == 1
+
+
+def test_job_that_always_exceeds_a_time_limit_lets_the_next_one_run(shared, kv):
+    runs = []
+
+    async def handle(job):
+        async with job:
+            runs.append((job.value, job.tries))
+            if job.value == "hangs":
+                await asyncio.Future()
+
+    async def main():
+        async with AsyncClient(shared.manager, timeout_s=WAIT_S) as client:
+            while len(runs) < 20 and (job := await client.queue("jobs", tries=3).take(0)):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0 if job.value == "hangs" else None):
+                        await handle(job)
+
+    kv.queue("jobs").put_many(["hangs", "fine"])
+    asyncio.run(main())
+    assert runs == [*[("hangs", 1)] * 6, ("hangs", 2), ("hangs", 3), ("fine", 1)]
+    assert [job.value for job in kv.queue("jobs").dead()] == ["hangs"]
+
+
+def test_job_does_not_inherit_the_stops_of_a_completed_job_with_its_id(kv):
+    jobs = kv.queue("jobs", tries=1)
+    jobs.put(1, id="nightly")
+    for _ in range(2):
+        assert [stop(jobs.take(0)) for _ in range(5)] == [1] * 5
+        with jobs.take(0) as job:
+            kv.transact(lambda tx, job: (tx.queue("jobs").done(job), tx.queue("jobs").put(1, id="nightly")), job)
+    assert kv.keys() == [jobs.key]
+
+
+def test_counts_of_stops_are_bounded_and_expire(kv, monkeypatch):
+    monkeypatch.setattr(stop_counts, "MAX_COUNTED_JOBS", 3)
+    jobs, sizes = kv.queue("jobs"), []
+    for number in range(7):
+        jobs.put(number)
+        stop(jobs.take(0))
+        jobs.done(jobs.take(0))
+        sizes.append(len(kv.hash("zkv:queue:jobs:stops")))
+    assert sizes == [1, 2, 3, 1, 2, 3, 1]
+    assert 34 * 86_400 < kv.ttl("zkv:queue:jobs:stops") <= 35 * 86_400
+    jobs.clear()
+    assert kv.count() == 0
 
 
 def test_batch_can_be_given_back_unused(kv):

@@ -13,6 +13,7 @@ work_queue      `WorkQueue` and `AsyncWorkQueue`
 operations      the operations that they share
 job             `Job` and its `with` block
 stops           tells a worker that is stopped from a job that fails
+stop_counts     limits the stops of a job that use no attempt
 waiting         `wait_for_any`
 fanout          `put_to_all`
 transactional   the queues of a transaction

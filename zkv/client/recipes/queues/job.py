@@ -10,6 +10,7 @@ from zkv.client.plans import Awaiting, Blocking, Pause, Protected, Step
 from zkv.client.recipes.background import RETRY_S, repeat
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.forks import this_process
+from zkv.client.recipes.queues.layout import is_chosen_id
 from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.recipes.queues.old_format import OldJob
 from zkv.client.recipes.queues.stops import is_stop
@@ -54,8 +55,9 @@ class Job:
 
     Inside a `with` or `async with` block, the job is extended automatically and stays hidden from other workers. At the
     end of the block it is completed, or released if the block raised an exception. That uses no attempt if the worker
-    is being stopped: by Ctrl-C, a cancellation, a handler of SIGTERM, or `sys.exit(0)`. Entering or leaving the block
-    raises LockLost if this worker was paused for so long that the job was cancelled or taken by another worker.
+    is being stopped: by Ctrl-C, a cancellation, a handler of SIGTERM, or `sys.exit(0)`. After five such stops of one
+    job, a further one counts as a failure. Entering or leaving the block raises LockLost if this worker was paused for
+    so long that the job was cancelled or taken by another worker.
 
     If the process forks inside the block, only the parent completes the job.
 
@@ -121,15 +123,19 @@ class Job:
             raise
         return self
 
-    def _exit_steps(self, *, failed: bool, is_unused: bool) -> Generator[Step, Any, None]:
+    def _exit_steps(self, *, failed: bool, is_stopped: bool) -> Generator[Step, Any, None]:
         if self._block.process != this_process():
             return
         self._stop_extending()
         if failed:
-            delay_ms = 0 if is_unused else self._queue._backoff_after(self.tries)
             with suppress(ZkvError):  # the job is delivered again when it times out
-                yield from self._queue._release_steps([self], delay_ms, is_unused=is_unused)
+                yield from self._queue._abandon_steps(self, is_stopped=is_stopped)
             return
+        yield from self._complete_steps()
+        if type(self._claim) is int and is_chosen_id(self.id):
+            yield from self._queue._stops.forget([self.id])
+
+    def _complete_steps(self) -> Generator[Step, Any, None]:
         may_be_done = self._may_be_committed
         while self._is_held:
             try:
@@ -155,7 +161,7 @@ class Job:
     @tracked_exit
     def __exit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_unused=is_stop(error))))
+        self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_stopped=is_stop(error))))
 
     async def __aenter__(self) -> Self:
         if self._is_overdue(Awaiting, "with") and not await self._queue.extend(self):
@@ -164,7 +170,7 @@ class Job:
 
     async def __aexit__(self, kind: object, error: BaseException | None = None, *_: object) -> None:
         self._block.has_ended = True
-        await self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_unused=is_stop(error))))
+        await self._queue._client._run(Protected(self._exit_steps(failed=kind is not None, is_stopped=is_stop(error))))
 
 
 def checked_jobs(jobs: Sequence[Job], name: str, namespace: str | None) -> list[Job]:

@@ -57,6 +57,11 @@ def checked_id(job_id: str) -> bytes:
     raise UsageError(f"the id of a job must be a str of 1 to {ID_BYTES} bytes in UTF-8, not {short(job_id)}")
 
 
+def is_chosen_id(job_id: str) -> bool:
+    """Return whether an id lacks the form of a generated one, so that a later job may have it too."""
+    return re.fullmatch(f"[0-9a-f]{{{2 * RANDOM_ID_BYTES}}}", job_id) is None
+
+
 def named_row(codec: Encoding, job_id: str, value: Any, delay_s: Duration, priority: int) -> JobRow:
     """Return the row of a job whose id the caller has chosen. Raise UsageError if an argument is invalid."""
     return new_rows(codec, [value], delay_s, priority)[0]._replace(id=checked_id(job_id))
@@ -87,6 +92,7 @@ class QueueKeys:
         check_keys((name,))
         prefix = f"{KEY_PREFIX}{name.replace('%', '%25').replace(':', '%3A')}:"
         self.old_jobs, self.old_values = f"{prefix}job:", f"{prefix}value:"
+        self.stop_counts = f"{prefix}stops"
         self._group = xxh3_64_intdigest(name.encode()) % SHARD_GROUPS
         candidates = (f"{prefix}{number}" for number in count())
         self.collection = next(key for key in candidates if (xxh3_64_intdigest(key.encode()) - self._group) % 2)

@@ -17,6 +17,7 @@ from zkv.client.recipes.queues.job import Job, JobStatus, checked_jobs, status_o
 from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows
 from zkv.client.recipes.queues.migration import Migration
 from zkv.client.recipes.queues.old_format import Change, OldJob, OldJobs
+from zkv.client.recipes.queues.stop_counts import StopCounts
 from zkv.client.recipes.raw_ops import checked_ms
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.core.durations import Duration
@@ -46,6 +47,7 @@ class QueueOperations:
         self._hide_ms, self._backoff_ms = checked_ms("hide_s", hide_s, 0.01), checked_ms("backoff_s", backoff_s)
         self._old = OldJobs(client, self._keys)
         self._migration = Migration(self._old)
+        self._stops = StopCounts(client, self._keys.stop_counts)
         self._has_connected = False
 
     @property
@@ -198,7 +200,9 @@ class QueueOperations:
         def revived(job: OldJob, _: int) -> OldJob:
             return job._replace(due_ms=0, tries=0, is_last_attempt=False, holder=0)
 
-        return len((yield from self._change_steps(jobs, "revive", (), revived)))
+        changed = yield from self._change_steps(jobs, "revive", (), revived)
+        yield from self._stops.forget([job.id for job in changed])
+        return len(changed)
 
     @operation
     def counts(self) -> Generator[Step, Any, dict[str, int]]:
@@ -219,7 +223,9 @@ class QueueOperations:
         migration = self._migration
         yield from migration.start_if_due()
         count = 0 if migration.is_settled else (yield from self._old.clear())
-        return count + ((yield from self._call("clear")) or 0)
+        count += (yield from self._call("clear")) or 0
+        yield from self._stops.clear()
+        return count
 
     @operation
     def _count_ready_without_scan(self) -> Generator[Step, Any, int]:
@@ -361,6 +367,11 @@ class QueueOperations:
         for job in held:
             job._due_s = max(due_s, job._due_s) if at_least else due_s
         return len(held)
+
+    def _abandon_steps(self, job: Job, *, is_stopped: bool) -> Generator[Step, Any, None]:
+        """Release a job whose block has raised an exception. Unless that was a free stop, the attempt has failed."""
+        is_unused = is_stopped and job._is_held and (yield from self._stops.add(job.id))
+        yield from self._release_steps([job], 0 if is_unused else self._backoff_after(job.tries), is_unused=is_unused)
 
     def _release_steps(
         self, jobs: Sequence[Job], delay_ms: int, *, is_unused: bool = False

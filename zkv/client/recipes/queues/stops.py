@@ -13,7 +13,7 @@ from typing import Final
 from zkv.runtime.client.deferred_stops import STOP_SIGNALS
 
 STOP_STATUSES: Final = None, 0, *(128 + number for number in STOP_SIGNALS)
-"""Any other exit status is a failure, so that a job that calls `sys.exit(1)` is not delivered for ever."""
+"""Any other exit status is a failure of the job."""
 
 
 def is_stop(error: BaseException | None) -> bool:
