@@ -1,10 +1,12 @@
 """An iteration yields each item that stays once, whatever the loop or another client does, and however long it is."""
 
 import asyncio
+from itertools import islice
 
 import pytest
 
 from zkv import AsyncClient
+from zkv.client.collections import calls
 from zkv.client.collections.base import CollectionOperations
 from zkv.core.protocol.collections import PAGE_BYTES
 
@@ -18,6 +20,12 @@ def kv(cluster):
     with cluster.client(namespace="loops", timeout_s=30) as client:
         yield client
         client.flush("")
+
+
+@pytest.fixture
+def other_kv(cluster, kv):
+    with cluster.client(namespace=kv.namespace, timeout_s=30) as client:
+        yield client
 
 
 def names(padding):
@@ -94,6 +102,91 @@ def test_loop_that_adds_names_and_raises_scores_visits_the_former_names_once(kv,
     assert visited == names(padding)
 
 
+LONG_PADDING = "." * 30_000
+"""With it, `COUNT` names fill three pages."""
+
+
+def filled(kv, kind):
+    open_it, write = NAMED[kind]
+    for name in names(LONG_PADDING):
+        write(open_it(kv), name)
+    return open_it, write
+
+
+@pytest.fixture
+def pages(monkeypatch):
+    """The results of the calls on collections that have returned several names."""
+    found, result_of = [], calls.result_of
+
+    def recorded(*arguments):
+        result = result_of(*arguments)
+        found.extend([result] * isinstance(result, list))
+        return result
+
+    monkeypatch.setattr(calls, "result_of", recorded)
+    return found
+
+
+@pytest.mark.parametrize("kind", NAMED)
+def test_loop_over_an_unchanged_collection_reads_only_the_pages_that_it_reaches(cluster, kv, kind, pages):
+    open_it, write = filled(kv, kind)
+
+    async def first_then_write():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace, timeout_s=30) as client:
+            first = await anext(aiter(open_it(client)))
+            await write(open_it(client), first)
+            return first
+
+    for count, expected in ((1, 1), (COUNT // 2, 2), (COUNT, 3)):
+        pages.clear()
+        assert (numbers(islice(open_it(kv), count)), len(pages)) == ([*range(count)], expected)
+    pages.clear()
+    write(open_it(kv), next(iter(open_it(kv))))
+    assert asyncio.run(first_then_write()) in names(LONG_PADDING)[:2]
+    assert len(pages) == 2
+
+
+@pytest.mark.parametrize("kind", NAMED)
+def test_asynchronous_loop_does_not_visit_what_its_client_adds(cluster, kv, kind):
+    open_it, write = filled(kv, kind)
+
+    async def visit():
+        async with AsyncClient(cluster.manager, namespace=kv.namespace, timeout_s=30) as client:
+            return [name async for name in open_it(client) if await write(open_it(client), f"{name}+")]
+
+    assert asyncio.run(visit()) == names(LONG_PADDING)
+
+
+@pytest.mark.parametrize("kind", NAMED)
+def test_loop_in_a_transaction_does_not_visit_what_it_adds(kv, kind):
+    open_it, write = filled(kv, kind)
+
+    def visit(tx):
+        for name in open_it(tx):
+            write(open_it(tx), "099z")
+            yield name
+
+    assert kv.transact(lambda tx: list(visit(tx))) == names(LONG_PADDING)
+
+
+@pytest.mark.parametrize("kind", NAMED)
+def test_loop_ends_although_another_client_keeps_adding_names(kv, other_kv, kind):
+    (open_it, write), visited = filled(kv, kind), []
+    for number, name in enumerate(islice(open_it(kv), 3 * COUNT), COUNT):
+        visited.append(name)
+        write(open_it(other_kv), f"{number}{LONG_PADDING}")
+    assert numbers(visited) == [*range(len(visited))]
+    assert COUNT <= len(visited) < 2 * COUNT
+
+
+def test_member_that_another_client_moves_across_the_position_of_a_loop_is_visited_once(kv, other_kv):
+    open_it, _ = filled(kv, "sorted set")
+    loop, (first, *others, last) = iter(open_it(kv)), names(LONG_PADDING)
+    assert next(loop) == first
+    open_it(other_kv).update({first: 5000, last: 0})
+    assert sorted(loop) == [*others, last]
+
+
 def before_each_call(monkeypatch, collection, change):
     """Run `change`, as another client might, before each request of `collection`."""
 
@@ -104,8 +197,8 @@ def before_each_call(monkeypatch, collection, change):
     monkeypatch.setattr(collection, "_call", call)
 
 
-def test_sorted_set_whose_scores_change_between_pages_yields_each_member_once(kv, monkeypatch):
-    members, other, scores = names("." * 30_000), kv.sorted_set("c"), kv.sorted_set("c")
+def test_sorted_set_whose_scores_change_between_pages_yields_each_member_once(kv, other_kv, monkeypatch):
+    members, other, scores = names("." * 30_000), other_kv.sorted_set("c"), kv.sorted_set("c")
     other.update(zip(members, range(COUNT), strict=True))
 
     def reverse_and_add():
@@ -113,7 +206,10 @@ def test_sorted_set_whose_scores_change_between_pages_yields_each_member_once(kv
         other.add(f"050 new {len(other)}")
 
     before_each_call(monkeypatch, scores, reverse_and_add)
-    assert sorted(member for member in scores if "new" not in member) == members
+    loop = iter(scores)
+    first = next(loop)
+    reverse_and_add()
+    assert sorted(member for member in (first, *loop) if "new" not in member) == members
     listed = [member for member, _ in scores.range_by_rank()]
     assert len(listed) == len(set(listed))
 

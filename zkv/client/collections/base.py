@@ -1,9 +1,9 @@
-"""What all collections share: their name and TTL, the way to their primary, and how they pop and iterate."""
+"""What all collections share: their name and TTL, the way to their primary, and how they pop."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from math import inf
 from typing import Any, ClassVar, Final, Protocol, TypeVar
@@ -12,6 +12,7 @@ from msgpack import ExtType
 
 from zkv.client.arguments import checked_key, checked_ttl_ms
 from zkv.client.collections.calls import Change, CollectionCalls, call_plan
+from zkv.client.collections.loops import after_reading, loops_affected_by
 from zkv.client.plans import Awaiting, Plan, Procedure, Step, bind_operations, operation
 from zkv.client.results import Key, StoredKey
 from zkv.core.durations import Duration, seconds
@@ -89,13 +90,19 @@ class CollectionOperations:
 
         `is_required` means that an atomic pipeline must fail if the call finds no item, or its condition does not hold.
         """
-        call = f"{self._PREFIX}.{verb}", *arguments
-        return self._owner._call_collection(self._key, call, is_blind=is_blind, ttl_ms=self._ttl_ms)
+        call = self._call_of(verb, *arguments)
+        steps = self._owner._call_collection(self._key, call, is_blind=is_blind, ttl_ms=self._ttl_ms)
+        loops = loops_affected_by(self._owner, self._key, call[0])
+        return after_reading(loops, steps) if loops else steps
+
+    def _call_of(self, verb: str, *arguments: Any) -> Sequence[Any]:
+        return f"{self._PREFIX}.{verb}", *arguments
 
     def _plan(self, verb: str, *arguments: Any, convert: Callable[[Any], Any] | None = None) -> Plan[Any]:
         """Return the plan of an operation that is one call. For a client, it is faster than a procedure."""
-        if isinstance(self._owner, CollectionCalls):
-            return call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), convert=convert, ttl_ms=self._ttl_ms)
+        call = f"{self._PREFIX}.{verb}", *arguments
+        if isinstance(self._owner, CollectionCalls) and not loops_affected_by(self._owner, self._key, call[0]):
+            return call_plan(self._key, call, convert=convert, ttl_ms=self._ttl_ms)
         steps = self._call(verb, *arguments)
         return steps if convert is None else _converted(steps, convert)
 
@@ -134,7 +141,7 @@ class CollectionOperations:
 
     def _call_to_put_back(self, verb: str, *arguments: Any) -> Procedure[Any]:
         """Make a call that undoes a pop, which a full node does not refuse. Transactions never need one."""
-        plan = call_plan(self._key, (f"{self._PREFIX}.{verb}", *arguments), ttl_ms=self._ttl_ms)
+        plan = call_plan(self._key, self._call_of(verb, *arguments), ttl_ms=self._ttl_ms)
         plan.operand = PUT_BACK
         return (yield plan)
 
@@ -155,14 +162,6 @@ class CollectionOperations:
             error.former = partial(decode, found)
             error.add_note("The item was removed. Call error.former() to try decoding it again.")
             raise
-
-    def _iterate(self, read: Callable[[], Procedure[Iterable[T]]]) -> Iterator[T]:
-        """Read all items before the first is yielded, so that the body of a loop cannot affect what it visits."""
-        yield from self._owner._run(read())
-
-    async def _iterate_async(self, read: Callable[[], Procedure[Iterable[T]]]) -> AsyncIterator[T]:
-        for item in await self._owner._run(read()):
-            yield item
 
 
 def checked_wait_s(timeout_s: Duration | None) -> float:

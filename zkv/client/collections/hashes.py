@@ -8,6 +8,7 @@ from typing import Any
 from zkv.client.arguments import checked_integer
 from zkv.client.collections.base import MISSING, CollectionOperations, bind, total_of
 from zkv.client.collections.elements import checked_number, packed_element, packed_elements, pairs_of, unpacked_element
+from zkv.client.collections.loops import Loop
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.keys import Element
 
@@ -139,8 +140,12 @@ class HashOperations(CollectionOperations):
         >>> kv.hash("user:1").copy()
         {'name': 'Ada'}
         """
-        fields, values = yield from self._read(with_values=True)
-        return dict(zip(fields, self._codec.decode_column(values, None), strict=True))
+        fields, values, has_more = yield from self._call("page", b"", True)
+        while has_more:
+            more_fields, more_values, has_more = yield from self._call("page", fields[-1], True)
+            fields += more_fields
+            values += more_values
+        return dict(zip(map(unpacked_element, fields), self._codec.decode_column(values, None), strict=True))
 
     @operation
     def page(self, after: Element | None = None) -> Generator[Step, Any, tuple[dict[Any, Any], Any]]:
@@ -152,17 +157,6 @@ class HashOperations(CollectionOperations):
         packed, values, has_more = yield from self._call("page", b"" if after is None else _field(after), True)
         fields = list(map(unpacked_element, packed))
         return dict(zip(fields, self._codec.decode_column(values, None), strict=True)), fields[-1] if has_more else None
-
-    def _read(self, *, with_values: bool) -> Procedure[tuple[list[Any], list[Any]]]:
-        fields, values, has_more = yield from self._call("page", b"", with_values)
-        while has_more:
-            more_fields, more_values, has_more = yield from self._call("page", fields[-1], with_values)
-            fields += more_fields
-            values += more_values
-        return list(map(unpacked_element, fields)), values
-
-    def _all_fields(self) -> Procedure[list[Any]]:
-        return (yield from self._read(with_values=False))[0]
 
     def _put_back(self, found: tuple[bytes, Any]) -> Procedure[Any]:
         return self._call_to_put_back("setdefault", *found)
@@ -196,7 +190,7 @@ class Hash(HashOperations, Blocking, MutableMapping[Any, Any]):  # type: ignore[
         return self.length()
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate(self._all_fields)
+        return Loop(self, False).iterator()
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Mapping):
@@ -219,7 +213,7 @@ class AsyncHash(HashOperations, Awaiting):
     """
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self._iterate_async(self._all_fields)
+        return Loop(self, False).async_iterator()
 
 
 bind(Hash, AsyncHash)

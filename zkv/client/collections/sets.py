@@ -9,6 +9,7 @@ from typing import Any, Self, TypeGuard
 
 from zkv.client.collections.base import ROUND_TRIP_ITEMS, CollectionOperations, bind
 from zkv.client.collections.elements import checked_count, packed_element, packed_elements, unpacked_element
+from zkv.client.collections.loops import Loop
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.keys import Element, pack_element
 from zkv.core.protocol.collections import BRIEF_ITEMS
@@ -185,7 +186,7 @@ class Set(SetOperations, Blocking, MutableSet[Any]):  # type: ignore[misc]  # it
         return self.length()
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate(self._members)
+        return Loop(self).iterator()
 
     # The methods of `MutableSet` would make a request for each member.
 
@@ -270,7 +271,7 @@ class AsyncSet(SetOperations, Awaiting):
     """
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self._iterate_async(self._members)
+        return Loop(self).async_iterator()
 
 
 bind(Set, AsyncSet)

@@ -8,6 +8,7 @@ from typing import Any
 
 from zkv.client.collections.base import CollectionOperations, bind, total_of
 from zkv.client.collections.elements import checked_count, checked_number, packed_element, pairs_of
+from zkv.client.collections.loops import ScoreLoop
 from zkv.client.collections.selections import Selection, by_member, by_rank, by_score
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.core.durations import Duration
@@ -363,7 +364,7 @@ class SortedSet(SortedSetOperations, Blocking):
         return self.length()
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate(self._members)
+        return ScoreLoop(self, self._members).iterator()
 
 
 class AsyncSortedSet(SortedSetOperations, Awaiting):
@@ -373,7 +374,7 @@ class AsyncSortedSet(SortedSetOperations, Awaiting):
     """
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self._iterate_async(self._members)
+        return ScoreLoop(self, self._members).async_iterator()
 
 
 bind(SortedSet, AsyncSortedSet)

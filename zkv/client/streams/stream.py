@@ -222,7 +222,7 @@ class Stream(StreamOperations, Blocking):
         return self.length()
 
     def __iter__(self) -> Iterator[StreamEntry]:
-        return self._iterate(self._read)
+        yield from self._owner._run(self._read())
 
 
 class AsyncStream(StreamOperations, Awaiting):
@@ -240,8 +240,9 @@ class AsyncStream(StreamOperations, Awaiting):
         """
         return self._follower(AsyncFollower, after, from_start=from_start)
 
-    def __aiter__(self) -> AsyncIterator[StreamEntry]:
-        return self._iterate_async(self._read)
+    async def __aiter__(self) -> AsyncIterator[StreamEntry]:
+        for entry in await self._owner._run(self._read()):
+            yield entry
 
 
 bind(Stream, AsyncStream)
