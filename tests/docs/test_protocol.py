@@ -148,7 +148,8 @@ def test_sent_bodies_have_documented_fields() -> None:
         )
         documented = fields[name]
         if documented.startswith("[") and "…" not in documented:
-            omitted = name == "BEACON"  # a cluster without users sends no digest of them
+            # A cluster without users sends no digest of them, and a client gets no echo.
+            omitted = name == "BEACON" or (name == "WELCOME" and type(body[-1]) is int)
             assert len(body) == len(documented.split(",")) - omitted, name
             seen.add(name)
         elif documented == "nil":

@@ -169,6 +169,7 @@ def test_restarted_manager_takes_cluster_time_as_of_the_heartbeat():
     settings, cluster_ms = ClusterSettings(), 1_800_000_000_000
     clock = ClusterClock(settings, is_new=False, now_ms=0.0)
     clock.observe(boot_of("A"), cluster_ms, 1000.0)
+    clock.record_bound(cluster_ms + 1, 1000.0)
     now_ms = 1000.0 + settings.suspect_ms
     assert clock.resolve(now_ms, 0, [boot_of("A")])
     assert clock.at(now_ms) == cluster_ms + settings.suspect_ms

@@ -235,6 +235,8 @@ class NodeProcess(SimulatedProcess):
         self._synced_appends = 0
         self.synced = 0
         """Number of WAL appends that have been synced."""
+        self.knows_time = False
+        """Whether the node knew cluster time at the last check."""
         self.core = sim.create_node_core(name, self.boot, self.endpoint)
         if self.drive is not None:
             whole = name not in sim.torn

@@ -6,7 +6,9 @@ and keep it as an offset from their own boot clocks.
 
 A restarted manager, which may run on another host or see another wall clock time, recovers cluster time from the
 members' heartbeats. It takes the largest value that it receives within `suspect_ms`: each value is behind by the
-heartbeat's transit time, so the largest is the most accurate.
+heartbeat's transit time, so the largest is the most accurate. To bound that transit time, members also report what
+their time was when a WELCOME of this manager arrived. The manager waits until this upper bound is close enough to the
+value (`zkv.core.clock_accuracy`), unless no living member knows the time any more.
 
 After the whole cluster has stopped, no member knows the time. The manager therefore stores an `Anchor`, which relates
 cluster time to its own clocks, and renews it whenever its wall clock is stepped. It resumes from the anchor only if no
@@ -20,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
+from zkv.core import clock_accuracy
 from zkv.core.settings import ClusterSettings
 
 TOLERANCE_MS: Final = 1000
@@ -70,7 +73,10 @@ class ClusterClock:
         self._offset_ms: float | None = None
         self._best_ms = float("-inf")
         """The offset that corresponds to the largest time received so far."""
+        self._highest_ms = float("inf")
+        """The lowest upper bound on the offset that a member has reported."""
         self._first_heard_ms: float | None = None
+        self._has_warned = False
         self._without_time: set[int] = set()
         """Members that have reported that they do not know cluster time."""
 
@@ -94,6 +100,14 @@ class ClusterClock:
             self._first_heard_ms = now_ms
         self._best_ms = max(self._best_ms, cluster_ms - now_ms)
 
+    def record_bound(self, cluster_ms: int, then_ms: float) -> None:
+        """Record that cluster time was at most `cluster_ms` when the boot clock showed `then_ms`."""
+        self._highest_ms = min(self._highest_ms, cluster_ms - then_ms)
+
+    def waive_bound(self) -> None:
+        """Rely on heartbeats alone, because a member runs a release before 0.4, which reports no upper bound."""
+        self._highest_ms = float("-inf")
+
     def resolve(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
         """Determine cluster time if possible. Call this in each step, after `observe`.
 
@@ -106,7 +120,8 @@ class ClusterClock:
             self._offset_ms = wall_ms - now_ms
             return None
         if self._first_heard_ms is not None:
-            if now_ms - self._first_heard_ms < self._settings.suspect_ms:
+            waited_ms = now_ms - self._first_heard_ms
+            if waited_ms < self._settings.suspect_ms or self._awaits_bound(waited_ms, living):
                 return None
             self._offset_ms = self._best_ms
             return "from the members"
@@ -119,6 +134,21 @@ class ClusterClock:
             return "from this host's boot clock, because no member knows it"
         self._offset_ms = max(self.anchor.by_wall_clock(wall_ms), self.anchor.cluster_ms) - now_ms
         return "from the wall clock, because no member knows it"
+
+    def _awaits_bound(self, waited_ms: float, living: Collection[int] | None) -> bool:
+        """Return whether the heartbeats may all have been slow, and a member may still show whether they were."""
+        if clock_accuracy.is_accurate(self._highest_ms - self._best_ms, waited_ms, self._settings.round_trip_ms):
+            return False
+        return living is None or not self._without_time.issuperset(living)
+
+    def take_warning(self, now_ms: float) -> str | None:
+        """Return a warning, once, if cluster time stays unknown because all exchanges with the members are slow."""
+        if self.is_known or self._has_warned or self._first_heard_ms is None or self._highest_ms == float("inf"):
+            return None
+        if now_ms - self._first_heard_ms < max(clock_accuracy.PATIENCE_MS, self._settings.suspect_ms):
+            return None
+        self._has_warned = True
+        return clock_accuracy.describe_slow_link("the members", self._highest_ms - self._best_ms)
 
     def renew_anchor(self, now_ms: float, wall_ms: int) -> Anchor | None:
         """Return a new anchor if the stored one no longer gives cluster time; the caller must make it durable."""

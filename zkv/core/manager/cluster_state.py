@@ -106,6 +106,8 @@ class ClusterState:
             source = self.clock.resolve(self.now_ms, wall_ms, living if self.recovery.is_done else None)
             if source is not None:
                 self.log.add("manager", f"recovered cluster time {source}")
+            elif warning := self.clock.take_warning(self.now_ms):
+                self.log.add("manager", warning)
 
     def evaluate_members(self, *, prune: bool) -> None:
         """Update `liveness` and the states of the members. With `prune`, also remove members that are not needed."""

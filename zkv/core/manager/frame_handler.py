@@ -45,7 +45,6 @@ from zkv.core.protocol.messages import (
     Resolve,
     Status,
     Users,
-    Welcome,
     read,
 )
 from zkv.core.protocol.wire import Header, Malformed
@@ -136,10 +135,7 @@ class FrameHandler:
             case wire.JOIN:
                 self._on_join(state, route, header, read(Join, frame))
             case wire.HELLO:
-                if boot in roster.members:
-                    self._record_announcement(state, route, header, frame)
-                if header.map_version or not state.map.version or outbox.allow_repeat((route, boot), state.now_ms):
-                    self._welcome(state, route, header, header.map_version)
+                self._on_hello(state, route, header, frame)
             case wire.LEADER_PULL:
                 outbox.reply(route, boot, Leader(leads=True))
             case wire.MAP_PULL:
@@ -204,17 +200,37 @@ class FrameHandler:
         state.disk_rejoin.claim(boot, request, roster.awake_ms)
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
-        self._welcome(state, route, header)
+        self._welcome(state, route, header, request.sent_ms)
 
-    def _record_announcement(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
-        """Record the release, disk, memory and users in a member's HELLO. zkv 0.1 sends only a number."""
+    def _on_hello(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
+        """Welcome a client or a node, which need not be a member."""
+        boot, announcement = header.sender, None
+        try:
+            if type(wire.decode_body(frame)) is list:  # a node of zkv 0.1 sends only a number
+                announcement = read(Announcement, frame)
+        except wire.UNPARSABLE:
+            if boot in state.roster.members:  # a client may send any body
+                raise
+        if boot in state.roster.members:
+            self._record_announcement(state, route, header, announcement)
+        if header.map_version or not state.map.version or self._outbox.allow_repeat((route, boot), state.now_ms):
+            self._welcome(state, route, header, announcement.sent_ms if announcement else None, header.map_version)
+
+    def _record_announcement(
+        self, state: ClusterState, route: bytes, header: Header, announcement: Announcement | None
+    ) -> None:
+        """Record the release, disk, memory, users and time in a member's HELLO."""
         member, is_recent = state.roster.members[header.sender], header.target == self._boot
-        if type(wire.decode_body(frame)) is not list:
+        if announcement is None or announcement.sent_ms is None:
+            state.clock.waive_bound()
+        elif (bound := announcement.time_bound) is not None and bound.manager_boot == self._boot:
+            state.clock.record_bound(bound.cluster_ms, bound.manager_ms)
+        if announcement is None:
             self._features.record(member.boot, route, Release.announced(None, None))
             state.memory.settings[member.boot] = None
             state.users.record(member.boot, None, is_recent=is_recent)
             return
-        version, supported, disk_trouble, enabled, memory, settings, users = read(Announcement, frame)
+        version, supported, disk_trouble, enabled, memory, settings, users, _, _ = announcement
         self._features.record(member.boot, route, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
         state.memory.record(member.boot, memory)
@@ -222,10 +238,12 @@ class FrameHandler:
         if state.users.record(member.boot, users, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)
 
-    def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:
+    def _welcome(
+        self, state: ClusterState, route: bytes, header: Header, sent_ms: float | None, known: int = 0
+    ) -> None:
         """Queue a WELCOME, and also the map unless the peer has that version or gets its maps from a relay."""
         target, roster = header.sender, state.roster
-        self._outbox.reply_deferred(route, target, Welcome)
+        self._outbox.welcome(route, target, sent_ms)
         if target in roster.members and is_large(len(roster.members), state.settings.shards):
             relay = roster.relay_of(target)
             self._outbox.reply(route, target, relay)

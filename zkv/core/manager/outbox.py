@@ -35,6 +35,8 @@ class Outbox:
         """By route, the encoded reply to a peer that uses another protocol version."""
         self._deferred: dict[tuple[bytes, type[Message]], int] = {}
         """By route and type of message, the target of a reply that is built at the end of the step."""
+        self._time_requests: dict[bytes, float | None] = {}
+        """For each route that has requested a WELCOME, the time to echo, if the request had one."""
         self._map_requests: dict[bytes, tuple[int, int]] = {}
         """By route, the target and the map version that it already has."""
         self._repeats = TokenBuckets(burst=3, every_ms=500.0)
@@ -56,6 +58,11 @@ class Outbox:
         """Queue a message of type `kind`, to be built by `flush`."""
         if route:
             self._deferred[route, kind] = target
+
+    def welcome(self, route: bytes, target: int, sent_ms: float | None) -> None:
+        """Queue the WELCOME that answers a request. Only such a WELCOME has the time (SAFETY 28)."""
+        self.reply_deferred(route, target, messages.Welcome)
+        self._time_requests[route] = sent_ms
 
     def send_map(self, route: bytes, target: int, known: int = 0) -> None:
         """Queue the map, or only the changes since version `known` if they are cached."""
@@ -100,7 +107,10 @@ class Outbox:
         refusals, replies, deferred = self._protocol_refusals, self._replies, self._deferred
         self._protocol_refusals, self._replies, self._deferred = {}, [], {}
         built = {kind: build(kind) for kind in dict.fromkeys(kind for _, kind in deferred)}
-        replies += [(route, target, built[kind]) for (route, kind), target in deferred.items()]
+        replies += [
+            (route, target, self._timed(built[kind], route, now_ms)) for (route, kind), target in deferred.items()
+        ]
+        self._time_requests.clear()
         sends = [Send(route, frame) for route, frame in refusals.items()]
         sends += [Send(route, self.encode(message, map, target)) for route, target, message in replies]
         sent_bytes = 0
@@ -112,6 +122,15 @@ class Outbox:
                 sends += [Send(route, frame) for frame in frames]
                 sent_bytes += sum(len(frame) for frame in frames)
         return sends
+
+    def _timed(self, message: Message, route: bytes, now_ms: float) -> Message:
+        """Return a deferred message as `route` gets it: a WELCOME echoes its request, or else has no time."""
+        if not isinstance(message, messages.Welcome):
+            return message
+        if route not in self._time_requests:
+            return message._replace(cluster_ms=0)
+        sent_ms = self._time_requests[route]
+        return message if sent_ms is None else message._replace(echo=messages.Echo(sent_ms, now_ms))
 
     def _map_frames(self, map: ShardMap, target: int, known: int) -> list[bytes]:
         """Return frames with the changes since version `known`, or else one with the whole map."""

@@ -6,14 +6,14 @@ clock synchronization", 1989). An offset within the bounds is left unchanged. Ot
 bound, no faster than two clocks may drift apart. As a result, setting a wall clock has no effect, a sudden error at the
 manager has little effect, and cluster time advances while the manager is down.
 
-The initial offset is the lower bound, because the first request may have waited a long time for the manager to start,
-and a clock that is slightly behind never expires a key early.
+The reply echoes the time of its request, so the bounds hold however late it is. The time stays unknown until one
+exchange was fast enough (`zkv.core.clock_accuracy`). The initial offset is its lower bound, because a clock that is
+slightly behind never expires a key early.
 
-A reply does not identify its request, so a late reply to an earlier request, or a WELCOME that announces a feature, can
-make an exchange look faster than it was. The lower bound holds regardless, and no reply is older than the node's very
-first request. For `SETTLING_MS`, the offset therefore rises at once to any lower bound that is consistent with that
-first request. This includes replies that arrive while no request is pending: a link that has held replies back delivers
-the oldest one first.
+A manager before zkv 0.4 echoes nothing. The node then takes the first time that it gets, and assumes that a reply
+answers the oldest pending request. A late reply can make such an exchange look faster than it was, but its lower bound
+holds regardless, and no reply is older than the node's very first request. For `SETTLING_MS`, the offset therefore
+rises at once to any lower bound that is consistent with that first request.
 
 Cluster time starts from the manager's wall clock when the cluster is created, and then advances with monotonic clocks.
 """
@@ -22,14 +22,16 @@ from __future__ import annotations
 
 from typing import Final
 
+from zkv.core import clock_accuracy
+
 SYNC_INTERVAL_MS: Final = 1000.0
 """Interval between time requests."""
 LATE_REPLY_MS: Final = 5000.0
 """Upper limit on the pause after a slow reply. The next request waits for as long as that reply took."""
 RETRY_MS: Final = 100.0
-"""Pause before the next request after the first reply, or after a reply in which the manager did not know the time."""
+"""Pause before the next request while the node or the manager does not know the time, and after the first reply."""
 SETTLING_MS: Final = 5000.0
-"""How long after the initial offset was set it may still be corrected for a late reply."""
+"""How long after the initial offset was set it may still be corrected for a late reply without an echo."""
 
 
 class ClusterClock:
@@ -38,13 +40,16 @@ class ClusterClock:
     __slots__ = (
         "_drift",
         "_due_ms",
+        "_echoed_ms",
         "_first_request_ms",
+        "_first_time_ms",
         "_highest_initial_ms",
         "_offset_ms",
         "_requested_ms",
         "_settled_ms",
         "_synced_ms",
         "_uncertainty_ms",
+        "trouble",
     )
 
     def __init__(self, drift_margin: float) -> None:
@@ -56,6 +61,12 @@ class ClusterClock:
         self._synced_ms = 0.0
         self._uncertainty_ms = 0.0
         """Maximum error of the offset caused by the round-trip time of the exchange."""
+        self._echoed_ms = float("-inf")
+        """When the newest request that has been echoed was sent."""
+        self._first_time_ms = float("inf")
+        """When the first echo with a time arrived."""
+        self.trouble: str | None = None
+        """If set, why this node does not know the time although the manager replies."""
         self._first_request_ms = float("inf")
         self._highest_initial_ms = 0.0
         """Upper bound on the initial offset, whichever request the first reply answered."""
@@ -71,9 +82,9 @@ class ClusterClock:
         return now_ms >= self._due_ms
 
     @property
-    def due_ms(self) -> float:
-        """The time at which the next request is due."""
-        return self._due_ms
+    def retry_ms(self) -> float:
+        """When the next request is due if all exchanges so far were too slow, even in idle mode; else infinity."""
+        return self._due_ms if self._offset_ms is None and self._first_time_ms < float("inf") else float("inf")
 
     def record_request(self, now_ms: float) -> None:
         """Record that a time request is being sent."""
@@ -82,8 +93,28 @@ class ClusterClock:
         if self._requested_ms is None:
             self._requested_ms = now_ms
 
+    def record_echo(self, cluster_ms: int, sent_ms: float, now_ms: float, round_trip_ms: float) -> None:
+        """Use the reply to the request of `sent_ms`. A `cluster_ms` of 0 means that the manager has no time yet."""
+        if not self._echoed_ms <= sent_ms <= now_ms:
+            return  # the bounds of a reply that a newer one has overtaken are outdated by the drift since
+        self._echoed_ms, self._requested_ms = sent_ms, None
+        if not cluster_ms or self._offset_ms is None:
+            self._due_ms = min(self._due_ms, now_ms + RETRY_MS)
+        if not cluster_ms:
+            return
+        if self._offset_ms is None:
+            self._first_time_ms = min(self._first_time_ms, now_ms)
+            waited_ms = now_ms - self._first_time_ms
+            if not clock_accuracy.is_accurate(now_ms - sent_ms, waited_ms, round_trip_ms):
+                if waited_ms >= clock_accuracy.PATIENCE_MS and self.trouble is None:
+                    self.trouble = clock_accuracy.describe_slow_link("the manager", now_ms - sent_ms)
+                return
+        self._adjust(cluster_ms, sent_ms, now_ms)
+
     def record_reply(self, cluster_ms: int, now_ms: float) -> None:
-        """Adjust the offset from the manager's reply. A `cluster_ms` of 0 means that the manager has no time yet."""
+        """Use a reply without an echo. A `cluster_ms` of 0 means that it has no time."""
+        if not cluster_ms and self._echoed_ms > float("-inf"):
+            return  # a manager that echoes requests has sent this without one
         sent_ms, self._requested_ms = self._requested_ms, None
         if sent_ms is None:
             self._settle(cluster_ms, now_ms)
@@ -93,20 +124,24 @@ class ClusterClock:
         if not cluster_ms:
             self._due_ms = now_ms + max(RETRY_MS, min(now_ms - sent_ms, LATE_REPLY_MS))
             return
-        lowest, highest = cluster_ms - now_ms, cluster_ms - sent_ms
         if self._offset_ms is None:
             # Synchronize again soon: if the first request was delayed, keys with a short TTL would expire early.
             self._due_ms = now_ms + min(now_ms - sent_ms, RETRY_MS)
-            self._offset_ms = lowest
-            self._uncertainty_ms = highest - lowest
             self._highest_initial_ms = cluster_ms - self._first_request_ms
             self._settled_ms = now_ms + SETTLING_MS
+        self._adjust(cluster_ms, sent_ms, now_ms)
+        self._settle(cluster_ms, now_ms)
+
+    def _adjust(self, cluster_ms: int, sent_ms: float, now_ms: float) -> None:
+        """Set the offset from one exchange, or move it toward the bounds that the exchange gives."""
+        lowest, highest = cluster_ms - now_ms, cluster_ms - sent_ms
+        if self._offset_ms is None:
+            self._offset_ms, self._uncertainty_ms, self.trouble = lowest, highest - lowest, None
         else:
             error_ms = min(max(self._offset_ms, lowest), highest) - self._offset_ms
             max_step_ms = self._drift * (now_ms - self._synced_ms) + self._uncertainty_ms
             self._uncertainty_ms = min(self._uncertainty_ms, highest - lowest)
             self._offset_ms += min(max(error_ms, -max_step_ms), max_step_ms)
-            self._settle(cluster_ms, now_ms)
         self._synced_ms = now_ms
 
     def _settle(self, cluster_ms: int, now_ms: float) -> None:

@@ -19,7 +19,7 @@ from zkv.core.node.memory_survey import MemorySurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.core.protocol.messages import Accuse, Announcement, Awake, Join, Load, SettingsReport, Welcome
+from zkv.core.protocol.messages import Accuse, Announcement, Awake, Join, Load, SettingsReport, TimeBound, Welcome
 from zkv.core.shardmap import DEAD, UP
 
 MAX_FORMER_MANAGERS: Final = 64
@@ -83,6 +83,8 @@ class ManagerLink:
         self._load = Load()
         """The most recent measurement of this node's load."""
         self._survey = MemorySurvey()
+        self._time_bound: TimeBound | None = None
+        """What to report to a manager that does not know cluster time yet."""
         self.last_request_ms = float("-inf")
         """When the last client request arrived."""
         self._foreign_seen_ms = float("-inf"), float("-inf")
@@ -135,13 +137,17 @@ class ManagerLink:
             silent = self.silent_peers(state)
             if silent:
                 state.outbox.send(MANAGER, Accuse(silent))
-        is_due = state.clock.is_due(now_ms - self.idle_delay_ms(state.settings.dead_ms))
+        is_due = now_ms >= state.clock.retry_ms or state.clock.is_due(
+            now_ms - self.idle_delay_ms(state.settings.dead_ms)
+        )
         if state.users.table.digest or state.stats.process.secrets:  # without a secret, there are no users to wait for
             is_due = is_due or state.users.needs_announcement(now_ms)
         if self._joined and (is_due or state.wal.disk.trouble != self._announced_trouble):
             self._announce(state)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
-        return min(joins_ms, self._heartbeat_ms) if self._joined and not self.is_idle else joins_ms
+        if not self._joined:
+            return joins_ms
+        return min(joins_ms, state.clock.retry_ms, float("inf") if self.is_idle else self._heartbeat_ms)
 
     def _announce(self, state: NodeState) -> None:
         """Send a HELLO that reports this node's release and state, and requests the time, settings and features."""
@@ -150,8 +156,19 @@ class ManagerLink:
         memory = self._survey.report(state.storage.store)
         settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
         trouble, users = state.wal.disk.trouble, state.users.announce(state.now_ms)
-        state.outbox.send(MANAGER, Announcement(__version__, supported, trouble, enabled, memory, settings, users))
+        announcement = Announcement(__version__, supported, trouble, enabled, memory, settings, users)
+        state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))
         state.clock.record_request(state.now_ms)
+
+    def record_time(self, state: NodeState, welcome: Welcome) -> None:
+        """Learn cluster time from a WELCOME, or prepare to tell it to a manager that does not know it (SAFETY 28)."""
+        if welcome.echo is None:
+            state.clock.record_reply(welcome.cluster_ms, state.now_ms)
+            return
+        state.clock.record_echo(welcome.cluster_ms, welcome.echo.sent_ms, state.now_ms, state.settings.round_trip_ms)
+        self._time_bound = None
+        if state.cluster_ms and not welcome.cluster_ms:
+            self._time_bound = TimeBound(welcome.manager_boot, welcome.echo.manager_ms, state.cluster_ms)
 
     def request_rejoin(self) -> None:
         """Schedule another JOIN, to tell the manager what this node holds."""
@@ -171,7 +188,9 @@ class ManagerLink:
         node is running although the map lists it as dead.
         """
         settings = state.settings.to_wire() if state.map.version else None
-        return self.join_template._replace(member=self._was_member, lives=lives, settings=settings)
+        return self.join_template._replace(
+            member=self._was_member, lives=lives, settings=settings, sent_ms=state.now_ms
+        )
 
     def _send_heartbeat(self, state: NodeState) -> None:
         state.outbox.send(PUBLISH, self._load._replace(cluster_ms=state.cluster_ms))

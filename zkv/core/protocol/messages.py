@@ -252,7 +252,16 @@ class DirectPort(NamedTuple):
     """What the peer must send first on the encrypted connection (SAFETY 38)."""
 
 
-@_body(wire.WELCOME)
+class Echo(NamedTuple):
+    """The boot clocks of a node and of the manager in one exchange (SAFETY 28)."""
+
+    sent_ms: Real
+    """When the node sent its request."""
+    manager_ms: Real
+    """When the manager replied."""
+
+
+@_body(wire.WELCOME, with_optional_last)
 class Welcome(NamedTuple):
     """The manager's reply to HELLO and JOIN."""
 
@@ -261,6 +270,9 @@ class Welcome(NamedTuple):
     map_endpoint: Text
     manager_boot: Number
     cluster_ms: _Count
+    """Cluster time, or 0 if the manager does not know it or sends this WELCOME without a request."""
+    echo: Annotated[Echo, nested(Echo)] | None = None
+    """Present only if the request had a `sent_ms`."""
 
 
 @_body(wire.REQUEST)
@@ -385,6 +397,8 @@ class Join(NamedTuple):
     """The features that the node supports (`zkv.core.features`)."""
     restored: Flag | None = None
     """Whether the recovered data is known to come from a backup."""
+    sent_ms: Real | None = None
+    """The node's boot clock, for the WELCOME to echo."""
 
 
 NEARLY_FULL: Final = 0.7
@@ -423,7 +437,17 @@ class SettingsReport(NamedTuple):
     """The memory limit with which the node was started, which replaces the cluster's."""
 
 
-@_body(wire.HELLO, partial(open_ended, appended=3))
+class TimeBound(NamedTuple):
+    """Tells a manager that does not know cluster time how late it can be at most (SAFETY 28)."""
+
+    manager_boot: Number
+    manager_ms: Real
+    """The time in an `Echo` of that manager."""
+    cluster_ms: _Count
+    """The node's cluster time when that echo arrived."""
+
+
+@_body(wire.HELLO, partial(open_ended, appended=5))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -440,6 +464,9 @@ class Announcement(NamedTuple):
     settings: Annotated[SettingsReport, nested(SettingsReport)] | None = None
     users: Number | None = None
     """The digest of the node's table of users."""
+    sent_ms: Real | None = None
+    """The node's boot clock, for the WELCOME to echo. Releases before 0.4 send neither this nor `time_bound`."""
+    time_bound: Annotated[TimeBound, nested(TimeBound)] | None = None
 
 
 @_body(wire.USERS, as_single_field)
@@ -488,9 +515,7 @@ class Load(NamedTuple):
     limit_bytes: _Count = 0
     """The limit on `bytes`, or 0 for none."""
     cluster_ms: _Count = 0
-    """The node's cluster time, or 0 if not yet known. A restarted manager takes the largest that it receives in its
-    first `suspect_ms`.
-    """
+    """The node's cluster time, or 0 if not yet known. A restarted manager takes the largest that it receives."""
     durability: _Count = 0
     """What acknowledged writes survive: 0 for nothing, 1 for a crash of all processes, 2 for a power failure."""
     log_bytes: _Count = 0

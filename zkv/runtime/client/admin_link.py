@@ -18,6 +18,7 @@ from typing import Any, Final, Self, TypeVar
 import zmq
 
 from zkv.core.client.pending_peers import Denial
+from zkv.core.clock_accuracy import FAST_MS
 from zkv.core.features import UNANNOUNCED_VERSION, enabled_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
@@ -55,6 +56,8 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 _PROBE_S: Final = 0.1
 """How long to wait for a connection before probing the endpoint to find out why there is none."""
+_TIME_EXCHANGES: Final = 3
+"""How often cluster time is requested at most, if each exchange is slow."""
 _STANDBYS_S: Final = 1.0
 """How long standby managers have to report their versions. The list of managers may include some that have exited."""
 _PLANNING_S: Final = 120
@@ -212,9 +215,19 @@ class AdminLink:
         """Return the cluster time, on which expiry is based, in milliseconds since the Unix epoch; 0 if it is not known
         yet.
 
+        The result is behind by the delay of a reply, so a slow exchange is repeated and the latest time is used.
         Raises ManagerUnreachable or ProtocolError.
         """
-        return self._request(Hello(None), Welcome).cluster_ms
+        offset_ms = float("-inf")
+        for _ in range(_TIME_EXCHANGES):
+            sent_ms = 1000 * now_s()
+            if not (cluster_ms := self._request(Hello(None), Welcome).cluster_ms):
+                return 0
+            replied_ms = 1000 * now_s()
+            offset_ms = max(offset_ms, cluster_ms - replied_ms)
+            if replied_ms - sent_ms <= FAST_MS:
+                break
+        return round(replied_ms + offset_ms)
 
     def settings(self) -> ClusterSettings:
         """Return the cluster's settings. Raises ManagerUnreachable or ProtocolError."""

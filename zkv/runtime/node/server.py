@@ -168,6 +168,8 @@ class NodeServer:
         """No socket is created before this time, because the last attempt failed."""
         self._trouble: str | None = None
         """The last logged problem that the core had with the manager."""
+        self._clock_trouble: str | None = None
+        """The last logged reason why the core does not know cluster time."""
         self._load_meter = LoadMeter(now_ms())
         if self.wal is not None:
             self._load_meter = LoadMeter(now_ms(), DURABILITIES.index(config.durability), self.wal.size)
@@ -433,6 +435,9 @@ class NodeServer:
         if contact.trouble != self._trouble:
             self._trouble = contact.trouble
             logger.warning("%s", contact.trouble or "the manager belongs to this node's cluster again")
+        if core.clock_trouble != self._clock_trouble:
+            self._clock_trouble = core.clock_trouble
+            logger.warning("%s", self._clock_trouble or "this node has learned cluster time")
         if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()

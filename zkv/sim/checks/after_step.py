@@ -27,8 +27,8 @@ from zkv.sim.network import VirtualClock
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
-MAX_HOLD_MS: Final = 3000.0
-"""The longest time for which a partition holds frames back."""
+MAX_BEHIND_MS: Final = 500.0
+"""How far a process may be behind when it first has cluster time, besides `round_trip_ms` and drift (SAFETY 28)."""
 MAX_AHEAD_MS: Final = 10
 """How far a new manager may be ahead of its members, besides the drift since it has first heard from one."""
 
@@ -76,6 +76,7 @@ class StepChecker:
 
     def check_node(self, process: NodeProcess, applied: list[WritesPart]) -> None:
         """Check a node after a step in which it applied the writes `applied`."""
+        self._check_first_time(process)
         self._check_changes(process, applied)
         self._check_single_primary(process)
         self._replies.check_shown()
@@ -121,11 +122,24 @@ class StepChecker:
         if core.read_leases._held:
             self._leases.check_reads(process, now_ms)
 
+    def _check_first_time(self, process: NodeProcess) -> None:
+        """Check that a node that has just learned cluster time is close to the manager that told it (SAFETY 28)."""
+        cluster_ms, settings = process.core.state.clock.at(process.now_ms()), self._sim.settings
+        knew_time, process.knows_time = process.knows_time, bool(cluster_ms)
+        if knew_time or not cluster_ms:
+            return
+        most_ms = (MAX_BEHIND_MS + settings.round_trip_ms) * (1 + settings.drift_margin)
+        for manager in self._sim.processes.values():
+            if isinstance(manager, ManagerProcess) and manager.core.boot == process.core.manager_link.manager_boot:
+                true_ms = manager.core.clock.at(manager.now_ms())
+                if true_ms and abs(true_ms - cluster_ms) > most_ms:
+                    raise Violation("clock-skew", f"{process.pid} starts {true_ms - cluster_ms} ms behind its manager")
+
     def _check_time(self, process: NodeProcess) -> None:
         """Check that nodes roughly agree on cluster time, without which keys expire early or late (SAFETY 28)."""
         cluster_ms, cluster = process.core.state.cluster_ms, process.core.map.cluster
-        # A partition may have delayed the first reply, or the heartbeats from which a new manager learns the time.
-        most_ms = CLOCK_SKEW_MS + MAX_HOLD_MS
+        # A new node may be behind a new manager, which may be behind the other nodes.
+        most_ms = CLOCK_SKEW_MS + 2 * (MAX_BEHIND_MS + self._sim.settings.round_trip_ms)
         for other in self._sim.nodes.values():
             belongs = other.alive and not other.paused and other.core.map.cluster == cluster
             theirs_ms = other.core.state.clock.at(other.now_ms()) if belongs else 0
@@ -162,6 +176,7 @@ class StepChecker:
 
         Heartbeats can only arrive late, so the manager must not be ahead of all members (SAFETY 28). A member may set
         its clock back after a heartbeat, so the largest offset that it has had in the manager's lifetime counts.
+        Nor may the manager be far behind all members, as long as one that knows the time is alive.
         """
         clock, cluster = process.core.clock, process.core.map.cluster
         if process.knows_time:
@@ -183,6 +198,12 @@ class StepChecker:
                 f"a new manager starts at cluster time {clock.at(process.now_ms())}, "
                 f"ahead of its members at {max(known_ms)}",
             )
+        settings, age_ms = self._sim.settings, self._sim.clock.now_ms - process.born_ms
+        nodes = [node for node in offsets_ms if node.died_ms > process.born_ms]
+        if any(node.alive for node in nodes):
+            behind_ms = min(node.core.state.clock.at(node.now_ms()) for node in nodes) - clock.at(process.now_ms())
+            if behind_ms > MAX_BEHIND_MS + settings.round_trip_ms + settings.drift_margin * age_ms:
+                raise Violation("clock-skew", f"a new manager starts {behind_ms} ms behind its members")
 
     def _check_acknowledged(self, process: NodeProcess, sender: str, frame: bytes) -> None:
         """Check that an ACK lists every refused shard, whose entries it would otherwise acknowledge (SAFETY 6)."""

@@ -1,7 +1,7 @@
 """Directed schedules for situations that random faults rarely produce.
 
-One seed in three has a schedule, which starts once the cluster has formed. A schedule changes the parameters of the run
-or scripts a sequence of events. The seed still determines everything else.
+Three seeds in eight have a schedule, which starts once the cluster has formed. A schedule changes the parameters of the
+run or scripts a sequence of events. The seed still determines everything else.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from zkv.sim.workload import EXPIRE, PIPELINE, SCAN, WRITE, SimulatedWorkload
 
 HIGH_LATENCY_MS: Final = (175.0, 190.0)
 """A one-way latency so high that a node has many lease requests in flight."""
+SLOW_START_MS: Final = (300.0, 900.0, 1500.0)
+"""Delays of the link on which a process that has just started learns cluster time."""
 
 
 class Run(Protocol):
@@ -220,9 +222,42 @@ def _only_learner_survives(run: Run) -> None:
     crash_backups()
 
 
+def _slow_starts(run: Run) -> None:
+    """Restart nodes and the manager while the frames from which they learn cluster time are late (SAFETY 28)."""
+    sim, rng = run.sim, run.rng
+    run.faults.mean_ms *= 4
+    run.fault_phase_ms *= 2
+    run.workload.kinds = [*run.workload.kinds, EXPIRE]
+
+    def restart_next() -> None:
+        if not run.in_fault_phase:
+            return
+        name, links = rng.choice(sorted(sim.nodes)), []
+        if rng.random() < 0.4 and sim.manager.alive:
+            sim.crash_manager()
+            run.faults.revive_manager()
+            links = [(node.pid, sim.manager.pid) for node in sim.nodes.values()]
+        elif sim.nodes[name].alive and sim.may_crash(name):
+            sim.crash_node(name)
+            links = [(sim.manager.pid, sim.start_node(name).pid)]
+        delay_ms = rng.choice(SLOW_START_MS)
+        sim.network.slow.update(dict.fromkeys(links, delay_ms))
+        sim.counters["starts on a slow link"] += bool(links)
+
+        def restore() -> None:
+            for link in links:
+                sim.network.slow.pop(link, None)
+            sim.clock.after(delay_ms, restart_next)
+
+        sim.clock.after(delay_ms + 2 * sim.settings.suspect_ms + rng.uniform(0.0, 1000.0), restore)
+
+    restart_next()
+
+
 SCHEDULES: Final[dict[int, Callable[[Run], None]]] = {
     3: _lossy_replies,
     5: _hot_expiring_key,
+    7: _slow_starts,
     9: _slow_backfills,
     11: _scans_on_isolated_nodes,
     13: _only_learner_survives,

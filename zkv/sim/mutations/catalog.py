@@ -609,12 +609,27 @@ def rule_28_wall_clock_used_as_cluster_time(patch: Patch) -> None:
         self._offset_ms = wall_ms - now_ms
         return "the wall clock"
 
-    def record_reply(self: NodeClock, cluster_ms: float, now_ms: float) -> None:
-        if cluster_ms:
-            self._offset_ms = cluster_ms - now_ms
+    def adjust(self: NodeClock, cluster_ms: float, sent_ms: float, now_ms: float) -> None:
+        self._offset_ms = cluster_ms - now_ms
 
     patch.set(ClusterClock, "resolve", resolve)
-    patch.set(NodeClock, "record_reply", record_reply)
+    patch.set(NodeClock, "_adjust", adjust)
+
+
+@mutation
+def rule_28_time_taken_from_a_slow_exchange(patch: Patch) -> None:
+    """A node that has just started serves the first cluster time that it gets, however late the reply is."""
+
+    def record_echo(self: NodeClock, cluster_ms: int, sent_ms: float, now_ms: float, round_trip_ms: float) -> None:
+        self.record_reply(cluster_ms, now_ms)
+
+    patch.set(NodeClock, "record_echo", record_echo)
+
+
+@mutation
+def rule_28_time_taken_from_slow_heartbeats(patch: Patch) -> None:
+    """A restarted manager takes cluster time from the members' heartbeats, however late they are."""
+    patch.set(ClusterClock, "_awaits_bound", lambda self, waited_ms, living: False)
 
 
 @mutation

@@ -185,3 +185,20 @@ def test_manager_with_possibly_stale_map_does_not_restart_cluster_time() -> None
     clock = ManagerClock(ClusterSettings(), is_new=False, now_ms=0.0)
     assert clock.resolve(5000.0, 10**12, None) is None
     assert clock.resolve(5000.0, 10**12, ()) is not None
+
+
+def test_echo_that_a_newer_one_has_overtaken_is_ignored() -> None:
+    clock = ClusterClock(DRIFT)
+    clock.record_echo(TRUE_MS + 5000, 5000.0, 5000.0, 0)
+    clock.record_echo(TRUE_MS + 3800, 4000.0, 6000.0, 0)
+    assert clock.at(6000.0) == TRUE_MS + 6000
+
+
+def test_slow_echo_makes_a_request_due_soon_despite_an_unrequested_welcome() -> None:
+    clock = ClusterClock(DRIFT)
+    clock.record_request(0.0)
+    assert clock.retry_ms == float("inf")
+    clock.record_echo(TRUE_MS, 0.0, 600.0, 0)
+    clock.record_request(700.0)
+    clock.record_reply(0, 1600.0)
+    assert (clock.at(1600.0), clock.retry_ms) == (0, 700.0 + SYNC_INTERVAL_MS)

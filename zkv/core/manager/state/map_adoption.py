@@ -75,7 +75,8 @@ class MapAdoption:
                 state.recovery.record_newer_map(boot, state.roster.awake_ms)
             self._foreign.request_map(route, header, state.now_ms)
             if header.kind == wire.JOIN and not is_member:
-                self._outbox.reply_deferred(route, boot, Welcome)  # it may already be a member in its own map
+                # It may already be a member in its own map. Its next HELLO gets the time.
+                self._outbox.reply_deferred(route, boot, Welcome)
                 return False
             return True
         if not is_member:

@@ -1,0 +1,29 @@
+"""Decide whether an exchange was fast enough for a process to take cluster time from it (SAFETY 28).
+
+A process that learns the time from another is behind by the delay of the reply, which it can bound only by the duration
+of the whole exchange. If it used a slow exchange, its time would later jump ahead, and keys and locks would end early.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+FAST_MS: Final = 100.0
+"""An exchange that takes no longer is used at once. Locks and reads at backups allow for an error of this size."""
+PATIENCE_MS: Final = 2000.0
+"""How long a process tries for a fast exchange before it concludes that its link is slow."""
+SLOW_MS: Final = 500.0
+"""An exchange that takes longer, besides the setting `round_trip_ms`, is never used."""
+
+
+def is_accurate(exchange_ms: float, waited_ms: float, round_trip_ms: float) -> bool:
+    """Return whether to use an exchange that took `exchange_ms`, `waited_ms` after the first one that gave a time."""
+    return exchange_ms <= round_trip_ms + (FAST_MS if waited_ms < PATIENCE_MS else SLOW_MS)
+
+
+def describe_slow_link(peer: str, exchange_ms: float) -> str:
+    """Return the warning of a process whose exchanges with `peer` stay too slow."""
+    return (
+        f"a round trip to {peer} takes {exchange_ms:.0f} ms, which is too slow to learn cluster time; nodes without "
+        "that time refuse the calls that need it: repair the link, or create the cluster with a higher --round-trip-ms"
+    )
