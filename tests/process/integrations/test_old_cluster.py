@@ -99,6 +99,18 @@ def test_queue_on_an_old_cluster_uses_the_old_format(kv):
     assert (wait_for_any([jobs], 0), jobs.clear(), kv.keys("zkv:queue:")) == ([], 1, [])
 
 
+def test_old_cluster_counts_the_stops_of_a_job(kv):
+    jobs, attempts = kv.queue("stopped", tries=2), []
+    name = jobs.put(1)
+    while len(attempts) < 20 and (job := jobs.take(0)):
+        attempts.append(job.tries)
+        with pytest.raises(SystemExit), job:
+            sys.exit()
+    assert (attempts, jobs.counts()["dead"]) == ([1, 1, 1, 1, 1, 1, 2], 1)
+    assert 0 < kv.ttl(f"zkv:queue:stopped:stops:{name}") < inf
+    kv.flush("zkv:queue:stopped:")
+
+
 def test_sessions_of_the_last_release_stay_logged_in(old):
     with django_site(old["url"]):
         assert SessionStore(old["django"]).load() == {"user": "ada"}

@@ -27,7 +27,8 @@ ATTEMPTS: Final = [*[1] * FREE_STOPS, *range(1, TRIES + 1)]
 def _new_worker() -> QueueOperations:
     """Return a queue object that has bytes keys, like the rest of this workload."""
     worker = QueueOperations(cast("FullClient", CLIENT), "stopped", HIDE_S, TRIES)
-    worker._keys.collection, worker._stops = cast("str", QUEUE_KEY), StopCounts(CLIENT, COUNTS_KEY)
+    worker._keys.collection = cast("str", QUEUE_KEY)
+    worker._stops = StopCounts(CLIENT, cast("str", COUNTS_KEY))
     return worker
 
 

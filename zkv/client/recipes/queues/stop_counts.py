@@ -19,8 +19,7 @@ from zkv.client.collections.base import parts_of
 from zkv.client.collections.calls import call_plan
 from zkv.client.collections.elements import packed_element
 from zkv.client.plans import ClientIdentity, One, Procedure
-from zkv.client.recipes.raw_ops import raw_plan
-from zkv.client.results import StoredKey
+from zkv.client.recipes.raw_ops import raise_errors, raw_plan
 from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PUT_BACK
@@ -40,21 +39,29 @@ def is_free_stop(number: int) -> bool:
 class StopCounts:
     """The counts of one queue."""
 
-    def __init__(self, client: ClientIdentity, key: StoredKey) -> None:
+    def __init__(self, client: ClientIdentity, key: str) -> None:
         self._client, self._key = client, key
 
     def add(self, job_id: str) -> Procedure[bool]:
-        """Count a stop, and return whether it is free. One that the cluster refuses to count is not."""
+        """Count a stop, and return whether it is free. One that a node has no memory to count is not."""
+        try:
+            try:
+                key, number = self._key, (yield from self._increment_field(job_id))
+            except Unsupported:  # a cluster without collections gets a key for each job
+                key = f"{self._key}:{job_id}"
+                number = raise_errors((yield raw_plan(self._client, operations.INCR, [key], values=[1])))[0].value
+        except OutOfMemory:
+            return False
+        yield raw_plan(self._client, operations.TOUCH, [key], ttls=[KEEP_MS])
+        return is_free_stop(number)
+
+    def _increment_field(self, job_id: str) -> Procedure[int]:
+        if (yield self._plan("length")) >= MAX_COUNTED_JOBS:
+            yield self._plan("clear")
         increment = self._plan("incr", packed_element(job_id, "id"), 1)
         increment.operand = PUT_BACK  # a full node accepts it, like the release that follows
-        try:
-            if (yield self._plan("length")) >= MAX_COUNTED_JOBS:
-                yield self._plan("clear")
-            number = yield increment
-        except (OutOfMemory, Unsupported):
-            return False
-        yield raw_plan(self._client, operations.TOUCH, [self._key], ttls=[KEEP_MS])
-        return is_free_stop(number)
+        number: int = yield increment
+        return number
 
     def forget(self, job_ids: Sequence[str]) -> Procedure[None]:
         """Delete the counts of jobs. Errors are ignored, because the caller's own change has already succeeded."""
