@@ -309,4 +309,4 @@ def test_deferred_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.hold("B", "P", "TAILS")
     bench.change(s="PB")
-    assert [bench.put("P", S, "one").status for _ in range(3)][-1] == "NOT_READY"
+    assert [bench.put("P", S, "one", client=client).status for client in "xyz"][-1] == "NOT_READY"

@@ -129,7 +129,7 @@ class Admission:
 
         `throttles_scans` means that the request counts as activity for which the scans of other clients are spaced out.
         """
-        reply.is_decided = True
+        reply.is_undecided = False
         if reply.writes and self.state.wal.disk.refuses_writes and self.is_served(request):
             self._refuse_undurable(request, reply)
         else:
@@ -262,6 +262,6 @@ class Admission:
 
     def refuse(self, reply: PendingReply, status: int) -> None:
         """Refuse all operations of a request with one status."""
-        count, reply.is_decided = len(reply.shards), True
+        count, reply.is_undecided = len(reply.shards), False
         reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
         self.state.outbox.send_reply(reply)

@@ -108,8 +108,9 @@ class Dispatcher:
             except Denied as denied:
                 self._deny(request, reply, denied)
                 return
+            reply.is_undecided = reply.writes
             self._serve(handler, request, reply, busy_ms)
-            if is_held := reply.writes and not reply.is_decided:
+            if is_held := reply.is_undecided:
                 self.order.hold(arrival, request)
         finally:
             if self.order.by_client and not is_held:

@@ -43,7 +43,7 @@ class PendingReply:
         "deadline_ms",
         "distinct_shards",
         "entries",
-        "is_decided",
+        "is_undecided",
         "pending",
         "request",
         "route",
@@ -65,8 +65,8 @@ class PendingReply:
         self.deadline_ms = deadline_ms
         """The time on this node's clock at which the client stops waiting."""
         self.writes = writes
-        self.is_decided = False
-        """Whether `Admission` has executed or refused the request. Until then a write is held (see `order`)."""
+        self.is_undecided = False
+        """Whether it answers a write that `Admission` has neither executed nor refused yet (see `order`)."""
         self.request = request
         self.attempt = attempt
         self.shards = shards
