@@ -1,13 +1,16 @@
 """The errors of a commit reach the caller only if a serial order has them, and none is lost (SAFETY 43)."""
 
+from contextlib import suppress
+
 import pytest
 
 from tests.scenario.harness import S2, T2, S, T
-from tests.scenario.transaction_calls import Runner, Steps, cluster, leftovers, live_nodes, primary
+from tests.scenario.transaction_calls import OLD, Runner, Steps, cluster, leftovers, live_nodes, primary, values
+from zkv.core.node.collections.collection import Collection
 from zkv.core.node.transactions.resolver import ABANDONED_MS
 from zkv.core.node.wal.buffer import DiskStatus
 from zkv.core.operations import ABORT, ATOMIC, COMMIT, GET, LOCK, PREPARE
-from zkv.errors import ShardUnavailable, TimedOut, WrongType
+from zkv.errors import ShardUnavailable, TimedOut, UsageError, WrongType
 
 either_home = pytest.mark.parametrize(
     ("flag", "data"), [(("s", S2), ("t", T2)), (("t", T2), ("s", S2))], ids=["participant rejects", "home rejects"]
@@ -137,3 +140,73 @@ def test_rule_43_error_of_an_outage_is_not_raised_for_a_state_that_never_existed
     runner.transact(check)
     with pytest.raises(error, match="own"):
         runner.transact(lambda tx: (tx.put(S, "other"), check(tx)))
+
+
+# --- calls that the commit evaluates at another time ------------------------------------------------------------------
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The cluster time as the calls on collections see it, in a list that the test changes."""
+    now_ms = [1000]
+    monkeypatch.setattr(Collection, "now_ms", property(lambda _: now_ms[0]))
+    return now_ms
+
+
+def entries_of(runner):
+    return runner.transact(lambda tx: [tuple(entry) for entry in tx.stream(S2).read()])
+
+
+@pytest.mark.parametrize("sequence", ["0", "*"])
+def test_rule_43_commit_fails_if_it_cannot_add_an_entry_with_the_id_that_was_returned(clock, sequence):
+    runner, is_committed = Runner(cluster()), False
+
+    def publish(tx):
+        tx.stream(S2).add("order")
+        assert tx.stream(S2).add("invoice", id=f"1500-{sequence}") == "1500-0"
+        tx.put(T, "new")
+        clock[0] = 1500
+
+    with suppress(UsageError):
+        runner.transact(publish)
+        is_committed = True
+    assert not is_committed
+    assert (entries_of(runner), values(runner.bench)) == ([], OLD)
+
+
+def test_explicit_id_is_committed_after_an_assigned_one_that_is_still_lower(clock):
+    runner = Runner(cluster())
+
+    def publish(tx):
+        tx.stream(S2).add_many(["order", "invoice"], ids=[None, "1500-*"])
+        clock[0] = 1499
+
+    runner.transact(publish)
+    assert entries_of(runner) == [("1499-0", "order"), ("1500-0", "invoice")]
+
+
+def test_entry_that_was_refused_is_not_added_when_the_clock_goes_back(clock):
+    runner = Runner(cluster())
+
+    def publish(tx):
+        tx.stream(S2).add("order")
+        with pytest.raises(UsageError):
+            tx.stream(S2).add("invoice", id="999-0")
+        clock[0] = 990
+
+    runner.transact(publish)
+    assert entries_of(runner) == [("990-0", "order")]
+
+
+def test_cancel_runs_again_if_its_job_is_taken_at_the_time_of_the_commit(clock):
+    runner = Runner(cluster())
+    name = runner.transact(lambda tx: tx.queue("jobs").put("job"))
+    runner.transact(lambda tx: tx._run(tx._call_collection(tx.queue("jobs")._key, ("queue.take", 1, 100, None))))
+    clock[0], results = 1101, []
+
+    def cancel(tx):
+        results.append(tx.queue("jobs").cancel(name))
+        clock[0] = 1099
+
+    runner.transact(cancel)
+    assert results == [True, False]

@@ -6,7 +6,7 @@ that, the primary keeps them as a *draft*, and each request contains only the ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
 from zkv.client.collections.calls import result_of
@@ -18,6 +18,7 @@ from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.namespaces import split
 from zkv.core.protocol import wire
+from zkv.core.protocol.collections import REQUIRED
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
 from zkv.errors import Unsupported
@@ -89,6 +90,23 @@ class CollectionWrites:
             return reply, shard_map
 
         return One(code, self.key, finish, value=wire.pack(value), timeout_s=self._left_s())
+
+
+def binding_write(op: Op, call: Sequence[Any], result: Any) -> Op | None:
+    """Return the write to buffer for a call that has returned `result`, or None if it must have no effect.
+
+    The commit evaluates the call again, on the same version of the collection but at another time. Where the time
+    decides whether a call is accepted, the commit must do what the function was told, or else fail (SAFETY 43).
+    """
+    verb, *arguments = call
+    if verb == "queue.cancel":
+        return op._replace(operand=REQUIRED)
+    if verb != "stream.add" or not any(wanted for wanted, _ in arguments[0]):
+        return op
+    if result is None:
+        return None
+    rows = [(wanted and given, value) for (wanted, value), given in zip(arguments[0], result, strict=True)]
+    return op._replace(value=wire.pack((verb, rows, *arguments[1:])), operand=REQUIRED)
 
 
 def _row(op: Op) -> tuple[int, Any, int]:

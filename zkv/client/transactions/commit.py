@@ -29,9 +29,10 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.keys import internal_key
 from zkv.core.namespaces import prefix_of, split
 from zkv.core.protocol import steps, wire
+from zkv.core.protocol.collections import REQUIRED, verb_of
 from zkv.core.protocol.messages import packed
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ClosedError, ConditionFailed, LockLost, ZkvError
+from zkv.errors import ClosedError, ConditionFailed, LockLost, UsageError, ZkvError
 from zkv.values.codes import short
 
 CLEANUP_S: Final = 1.0
@@ -335,11 +336,18 @@ class TransactionAttempt:
         self._map = shard_map
         return replies_of(call, self._manager)
 
-    def _rejection(self, share: Share, reply: OpResult) -> ZkvError:
+    def _rejection(self, share: Share, reply: OpResult) -> ZkvError | Conflict:
         """Return the error for a step in which an operation has failed."""
         index, details = reply.value
         op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
         namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
+        if op.op == operations.COLLECTION and op.operand == REQUIRED and reply.status == wire.UNMET:  # `binding_write`
+            if verb_of(op.value) != "stream.add":
+                return Conflict()
+            return UsageError(
+                f"nothing was committed, because an explicit id for {short(user_key(own_key))} is lower than the id "
+                "that the commit gives to an earlier entry: give ids to all entries of a transaction, or to none"
+            )
         if op.op == operations.COLLECTION and op.operand and reply.status == wire.UNMET:
             return ConditionFailed(
                 f"a call on {short(user_key(own_key))} has found no item, or its condition does not hold, so none of "

@@ -11,7 +11,7 @@ from typing import Any, Final
 from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import Many, One, PlanRunner, Procedure, Step
 from zkv.client.results import StoredKey
-from zkv.client.transactions.collection_writes import CollectionWrites
+from zkv.client.transactions.collection_writes import CollectionWrites, binding_write
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.completeness import Completeness
 from zkv.client.transactions.coordinator import Coordinator
@@ -122,8 +122,8 @@ class TransactionView:
                 result = None if is_blind else (yield from self._evaluate(key, op))
                 if before == self._write_counts[op.key]:  # otherwise another task has put or deleted the key
                     break
-            if writes:
-                self._write(op, self._writes_to(key))
+            if writes and (write := binding_write(op, call, result)) is not None:
+                self._write(write, self._writes_to(key))
         return result
 
     def _take_turn(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.client.contention.key_queues import Ticket
-from zkv.client.transactions import coordinator
+from zkv.client.transactions import coordinator, view
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
 from zkv.core.node.eviction.evictor import Evictor
@@ -170,6 +170,12 @@ def rule_43_exceptions_not_validated(patch: Patch) -> None:
 def rule_43_rejections_not_validated(patch: Patch) -> None:
     """The error with which one shard rejects an operation is raised without validating the reads in the others."""
     patch.set(coordinator, "is_rejection_in_doubt", lambda *_: False)
+
+
+@transaction_mutation
+def rule_43_accepted_calls_not_binding(patch: Patch) -> None:
+    """A commit drops a stream entry whose explicit id it refuses, although the function was given that id."""
+    patch.set(view, "binding_write", lambda op, call, result: op)
 
 
 @transaction_mutation

@@ -13,7 +13,7 @@ from zkv.client.collections.calls import await_plan
 from zkv.client.plans import Pause, Procedure
 from zkv.core.keys import pack_tuple
 from zkv.core.shardmap import shard_of
-from zkv.errors import LockLost, WrongType, ZkvError
+from zkv.errors import LockLost, UsageError, WrongType, ZkvError
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, GaveUp, RecordingTransaction
 from zkv.sim.transactions.interruptions import INTERRUPTIONS
@@ -72,7 +72,7 @@ class CollectionActions:
         self._adding_share = rng.choice((0.15, 0.3, 0.4))
         self.all: list[Action] = [
             *(self._sequence, self._sequence, self._sequence, self._wait, self._pipeline, self._atomic_pipeline),
-            *(self._short, self._long, self._blind, self._revisit, self._follow_layout),
+            *(self._short, self._long, self._blind, self._revisit, self._follow_layout, self._publish),
         ]
 
     # --- Calls --------------------------------------------------------------------------------------------------------
@@ -327,6 +327,25 @@ class CollectionActions:
         yield from self._plain(client, [self._on_key(layout, announce)])
         yield from self._transact(client, function, "transactions that followed a layout")
         yield from self._plain(client, [self._on_key(name, "delete")])
+
+    def _publish(self, client: ClientProcess) -> Procedure[None]:
+        """Add an entry whose id the commit assigns, and then one with an explicit id, which the clock may pass."""
+        rng = self._rng
+        name = rng.choice([name for name in self.names if name.kind == STREAM] or self.names[-1:])
+
+        def function(tx: RecordingTransaction) -> Procedure[None]:
+            yield from self._call(tx, self._draw(name._replace(kind=STREAM), ["add"]))
+            for number in range(rng.choice((1, 3))):
+                yield from self._call(tx, call := ModelCall(name.key, STREAM, "add_next", (number,)))
+                if call.result is UsageError:  # the clock has passed it already, so it must have no effect
+                    tx.seen.calls.pop()
+                self._counters["explicit ids accepted"] += call.result is True
+
+        if name.kind != STREAM:
+            yield from self._plain(client, [self._on_key(name, "delete")])
+        yield from self._transact(client, function, "transactions with explicit ids")
+        if name.kind != STREAM:
+            yield from self._plain(client, [self._on_key(name, "delete")])
 
     # --- Checks -------------------------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap, shard_of
-from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavailable, WrongType, ZkvError
+from zkv.errors import ConditionFailed, LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, WrongType, ZkvError
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.committers import SimCommitter
@@ -182,9 +182,10 @@ class Actions:
     def fail(self, seen: Observation, error: ZkvError) -> None:
         """Record the error of an attempt. A fault must justify it, or else the model."""
         is_unmet = isinstance(error, ConditionFailed) and any(call.is_required for call in seen.calls)
+        is_overtaken = type(error) is UsageError and any(call.method == "add_next" for call in seen.calls)
         if is_unmet or (seen.calls and isinstance(error, WrongType | LockLost)):
             seen.error = type(error)
-        elif not isinstance(error, EXPECTED_ERRORS):
+        elif not (is_overtaken or isinstance(error, EXPECTED_ERRORS)):
             raise Violation("unexpected-error", f"{type(error).__name__}: {error}: {seen}") from error
         self.end(seen, UNKNOWN if error.outcome_unknown else NOT_DONE)
 

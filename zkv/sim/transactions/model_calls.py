@@ -14,7 +14,7 @@ from zkv.client.collections.sorted_sets import SortedSetOperations
 from zkv.client.pipelines import PipelineOperations
 from zkv.client.plans import Handle, One, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
-from zkv.client.streams.ids import StreamEntry, StreamId
+from zkv.client.streams.ids import StreamEntry, StreamId, packed_new_id
 from zkv.client.streams.stream import StreamOperations
 from zkv.client.transactions.interface import TransactionOperations
 from zkv.client.translate import check_status, kind_name
@@ -81,6 +81,8 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
         return (yield _plain_plan(call)) if tx is None else (yield from _on_key(call, tx))
     if call.kind == QUEUE:
         return (yield from _on_queue(call, tx))
+    if call.method == "add_next":
+        return (yield from _add_next(call, tx))
     kind, (of_handle, options) = _CLASSES[call.kind], _split_options(call)
     call.is_buffered = tx is not None and call.method in BLIND[call.kind] and call.kind != SET and not options
     plan = getattr(kind, call.method).plan(kind(tx or CLIENT, call.key, **of_handle), *call.arguments, **options)
@@ -112,6 +114,12 @@ def _split_options(call: ModelCall) -> tuple[dict[str, Any], dict[str, Any]]:
     if "maxlen" in options:
         of_handle["maxlen"] = options.pop("maxlen")
     return of_handle, options
+
+
+def _add_next(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
+    stream = StreamOperations(tx or CLIENT, call.key)
+    milliseconds, _ = (yield from stream._last_id_steps()).split("-")
+    return modelled((yield from stream._add_one([(packed_new_id(f"{milliseconds}-*"), *call.arguments)])))
 
 
 def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:

@@ -105,6 +105,10 @@ class ModelStream(ModelCollection):
     def add(self, value: Any, *, maxlen: int | None = None) -> bool:
         return self.add_many([value], maxlen=maxlen)[0]
 
+    def add_next(self, value: Any) -> bool:
+        """Add an entry whose explicit id follows the last."""
+        return self.add(value)
+
     def add_many(self, values: list[Any], *, maxlen: int | None = None) -> list[bool]:
         self.items = ["exists", *deque(self.items[1:] + values, maxlen)]
         return [True] * len(values)

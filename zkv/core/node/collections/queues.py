@@ -232,6 +232,7 @@ def cancel(queue: Collection, name: bytes) -> int | None:
         return None
     if (state := _state(job, queue.now_ms)) != "taken":
         job_lines.remove(queue, name, job)
+    queue.is_unmet = state == "taken"
     return STATES.index(state)
 
 
