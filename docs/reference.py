@@ -86,9 +86,11 @@ except for `read`, `timeout_s` and `ack`. Each returns a [`Handle`](#handle) for
 
 TRANSACTION: Final = "It has the collections of [`Client`](#client), and these methods:"
 
-LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "incr", "append")
+LIKE_CLIENT: Final = ("get", "mget", "exists", "kind", "ttl", "getset", "incr", "append")
 """The methods of a transaction that return what the client's do."""
-TRANSACTION_KEYS: Final = f"`{'`, `'.join(LIKE_CLIENT)}` work like the client's. Their only option is `as_integer`."
+TRANSACTION_KEYS: Final = f"""\
+`{"`, `".join(LIKE_CLIENT)}` work like the client's, without `read`,
+`timeout_s` and `ack`. `mget` takes only the keys and a default."""
 
 COLLECTIONS: Final = "`Hash`, `Deque`, `Set`, `SortedSet` and `Stream` have these methods, in addition to their own:"
 AS_IN_PYTHON: Final = "A method without a description works as in Python's own types, and `contains` as `in`."

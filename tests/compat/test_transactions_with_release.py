@@ -72,6 +72,9 @@ def test_old_cluster_keeps_interrupted_transactions_whole_and_serves_many_calls_
             assert kv.transact(lambda tx: [tx.hash("h").incr("n") for _ in range(50)]) == list(range(1, 51))
             touched = kv.transact(lambda tx: (tx.touch("h", 600), tx.hash("h").incr("n"), tx.append("log", "a")))
             assert (touched, kv.ttl("h") <= 600) == ((True, 51, 1), True)
+            counted = kv.transact(lambda tx: (tx.getset("n", 1, ttl_s=600), tx.cas("m", 1, version=0), tx.exists("h")))
+            counted += kv.transact(lambda tx: (tx.incr("n", if_present=True), tx.incr("o", ttl_s=600)))
+            assert (counted, max(kv.ttl("n"), kv.ttl("o")) <= 600) == ((None, True, True, 2, 1), True)
             for call in (lambda owner: owner.kind("h"), lambda owner: owner.put("log", "b", keep_ttl=True)):
                 with pytest.raises(Unsupported):
                     call(kv)

@@ -98,8 +98,8 @@ def test_collection_keeps_its_ttl_until_it_is_empty(script):
 
 def test_transaction_keeps_a_ttl_when_it_increments_and_replaces_it_when_it_puts(script):
     script.plain(VALUE, "put", 1, HOUR_MS)
-    script.transact(call(VALUE, "incr", 1))
-    script.transact(call(VALUE, "put", 1, 0), call(VALUE, "put", 2, HOUR_MS), call(VALUE, "incr", 1))
+    script.transact(call(VALUE, "incr", 1, 0))
+    script.transact(call(VALUE, "put", 1, 0), call(VALUE, "put", 2, HOUR_MS), call(VALUE, "incr", 1, 0))
     script.check()
     assert script.plain(VALUE, "get") == 3
 

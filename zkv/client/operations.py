@@ -30,7 +30,7 @@ from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, Many, One, Operation, Plan, Procedure, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.transactions.coordinator import execute_atomically
-from zkv.client.transactions.interface import read_atomically
+from zkv.client.transactions.view import read_atomically
 from zkv.client.translate import (
     call_error,
     cannot_increment,
@@ -90,7 +90,7 @@ class _MethodHints:
 
 
 class KeyOperations(_MethodHints):
-    """The operations on a single key, which clients and pipelines share."""
+    """The operations on a single key, which clients, pipelines and transactions share."""
 
     _codec: Encoding
     _read: int
@@ -281,10 +281,8 @@ class KeyOperations(_MethodHints):
             check_status(reply, key, shard_map)
             try:
                 return decode(reply.value, default)
-            except ZkvError as error:  # the write succeeded, but the previous value cannot be decoded
-                error.outcome_unknown = True
-                error.former = partial(decode, reply.value)
-                error.add_note("The new value was stored. Call error.former() to try decoding the old value again.")
+            except ZkvError as error:
+                self._on_undecodable_former(error, partial(decode, reply.value))
                 raise
 
         wire_value = self._codec.encode(value)
@@ -464,6 +462,11 @@ class KeyOperations(_MethodHints):
         return One(
             operations.TOUCH, checked_key(key), finish, timeout_s=timeout_s, ack=self._ack_level(ack), ttl_ms=ttl_ms
         )
+
+    def _on_undecodable_former(self, error: ZkvError, decode_again: Callable[[], Any]) -> None:
+        """Record in `error` that a write has succeeded, although the previous value cannot be decoded."""
+        error.outcome_unknown, error.former = True, decode_again
+        error.add_note("The new value was stored. Call error.former() to try decoding the old value again.")
 
     def _ack_level(self, ack: str | None) -> int:
         return self._ack if ack is None else ack_level(ack)

@@ -2,8 +2,9 @@
 
 Each operation is written once, as a function that performs no I/O and returns a plan: `One`, `Many`, or a *procedure*,
 which is a generator that yields steps and is sent the result of each. A *front end* runs plans. `Client` runs them in
-the calling thread, `AsyncClient` runs them in an event loop, and a pipeline queues them. Every front end therefore has
-the same operations with the same arguments, documentation and errors, and type checkers know the return type for each.
+the calling thread, `AsyncClient` runs them in an event loop, a pipeline queues them, and a transaction evaluates them
+on what it has read. Every front end therefore has the same operations with the same arguments, documentation and
+errors, and type checkers know the return type for each.
 
 To add an operation, write a method that returns a plan in `zkv.client.operations`, and decorate it with `@operation`.
 """

@@ -1,7 +1,7 @@
 """The client's part in transactions (SAFETY 42 to 48). `zkv.core.node.transactions` is the nodes' part.
 
     function           runs the application's function for each attempt
-    interface          `Transaction` and `AsyncTransaction`, which that function receives
+    interface          `Transaction` and `AsyncTransaction`, which that function receives; they run the client's plans
     view               the keys as the function sees them: its reads, and then its buffered writes
     collection_writes  the results of calls on a collection that the attempt has changed
     footprint          what one attempt has read and wants to write, and its division into steps

@@ -96,7 +96,7 @@ class TransactionAttempt:
         self.contended: list[int] = []
         """The shards in which it has waited for a lock or has had a conflict."""
         self.rejected_in: int | None = None
-        """The shard in which a PREPARE has failed because of what a key holds."""
+        """The shard in which the last step has failed, if it was a PREPARE and the cause is what a key holds."""
 
     @property
     def has_locks(self) -> bool:
@@ -225,7 +225,6 @@ class TransactionAttempt:
         at_home = reading.pop(home, _NO_SHARE)
         if reading:
             yield from self._send_checked(operations.PREPARE, reading)
-        self.rejected_in = None
         try:
             yield from self._send_checked(operations.PREPARE, {shard: shares[shard]})
         except ZkvError:
@@ -268,7 +267,7 @@ class TransactionAttempt:
                 )
                 for shard, share in shares.items()
             ]
-        held = self._holding
+        held, self.rejected_in = self._holding, None
         if op in (operations.LOCK, operations.PREPARE):
             self._holding = held | dict.fromkeys(shares, op)
         self._may_have_committed = decides

@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import Many, One, PlanRunner, Procedure, Step
@@ -19,15 +19,27 @@ from zkv.client.transactions.footprint import Footprint
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import READS, STREAM, VERBS
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import ShardMap
+from zkv.core.units import exact_size
 from zkv.errors import TooLarge, UsageError, ZkvError
 from zkv.values import Encoding
 from zkv.values.codes import short
 
+T = TypeVar("T")
 _KEEP_TTL: Final = (operations.PUT_VALUE, operations.PUT_KEEPING_TTL)
+_NO_SOURCE: Final = 0, ShardMap.empty()
+
+# An operation is evaluated at the time 0, so that a new expiry is a time to live. These stand for what is not known.
+_UNFETCHED: Final = object()
+"""The value of a key of which only the version was read."""
+_KEPT_EXPIRY: Final = -1
+"""The expiry that an existing key has."""
+_UNCOMMITTED_VERSION: Final = -1
+"""The version of an existing key that the attempt has written. No condition matches it."""
 
 
 class TransactionView:
@@ -60,6 +72,39 @@ class TransactionView:
     def __repr__(self) -> str:
         state = f"{len(self._footprint.reads)} reads, {len(self._written)} writes" if self._is_open else "ended"
         return f"<{type(self).__name__}: {state}>"
+
+    def _apply(self, plan: One[T]) -> Generator[Step, Any, T]:
+        """Execute the plan of an operation on one key, and return its result.
+
+        Fetch only what its row in `zkv.core.operations` reads, evaluate that row as a node would, and buffer the
+        outcome. If the plan raises an error, nothing is buffered.
+        """
+        op, key, stored = plan.op, plan.key, self._stored(plan.key)
+        if op in (operations.KIND, operations.TTL):  # the primary knows these without the value
+            result = yield from self._read_kind(key) if op == operations.KIND else self._read_ttl_ms(key)
+            return plan.finish(OpResult(wire.OK, 0, result, 0), _NO_SOURCE[1])
+        if op in operations.WRITES:
+            self._check_writable(stored)
+        (value,) = (yield from self._read_values([key])) if needs_value(op) else (_UNFETCHED,)
+        version = yield from self._read_version(key)
+        if value is _UNFETCHED and version == 0:
+            value = None
+        outcome = operations.EVALUATIONS[op](
+            _UNCOMMITTED_VERSION if version is None else version,
+            value,
+            0 if value is None else _KEPT_EXPIRY,
+            operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, TRANSACTION_BYTES, 0),
+        )
+        if outcome.status == wire.TOO_LARGE:
+            raise TooLarge(
+                f"the value under {short(user_key(key))} would be too large: a transaction may write at most "
+                f"{exact_size(TRANSACTION_BYTES)}, and numbers are limited to 64 bits"
+            )
+        source, shard_map = self._sources.get(stored, _NO_SOURCE)
+        finished = plan.finish(OpResult(outcome.status, version or 0, outcome.result, source), shard_map)
+        if outcome.changes:
+            self._write_plain(_write_of(stored, outcome))
+        return finished
 
     def _write_plain(self, op: Op) -> None:
         """Buffer a PUT, DELETE, PUT_VALUE or TOUCH, in a form that also has the effect of the key's last such write.
@@ -174,7 +219,7 @@ class TransactionView:
         yield from ()
         self._completeness.check()
 
-    def _read(self, keys: Sequence[StoredKey]) -> Generator[Step, Any, list[Any]]:
+    def _read_values(self, keys: Sequence[StoredKey]) -> Generator[Step, Any, list[Any]]:
         """Return the encoded values of checked keys, and fetch those that this attempt has not read or written."""
         self._check_open()
         stored = list(map(self._stored, keys))
@@ -191,15 +236,6 @@ class TransactionView:
         if self._calls:
             yield from self._evaluate_headers(stored)
         return [self._seen[name] for name in stored]
-
-    def _read_entry(self, key: StoredKey) -> Generator[Step, Any, tuple[Any, int, str]]:
-        """Return the encoded value, version and server of a checked key. One that is written has only a value."""
-        (value,) = yield from self._read([key])
-        stored = self._stored(key)
-        if value is None or stored in self._written:
-            return value, 0, ""
-        source, shard_map = self._sources[stored]
-        return value, self._footprint.reads[stored], shard_map.name_of(source)
 
     def _read_version(self, key: StoredKey) -> Generator[Step, Any, int | None]:
         """Return the version of a checked key, 0 if it is missing, or else None if this attempt has written it.
@@ -248,6 +284,8 @@ class TransactionView:
         self._check_open()
         result: int | None = reply.value
         self._footprint.add_read(stored, 0 if result is None or result is False else reply.version)
+        if not self._footprint.reads[stored] and stored not in self._written:
+            self._seen.setdefault(stored, None)  # a missing key has no value to fetch
         return result
 
     def _read_plan(self, keys: Sequence[StoredKey]) -> Step:
@@ -289,6 +327,33 @@ class TransactionView:
             raise self._completeness.refuse(
                 "a transaction cannot be used by another thread: use tx.mget to read keys in parallel"
             )
+
+
+def read_atomically(client: PlanRunner, keys: Sequence[StoredKey], limit_ms: float) -> Generator[Step, Any, list[Any]]:
+    """Return the encoded values that checked keys had at one moment."""
+    coordinator = Coordinator(client, limit_ms)
+
+    def body(footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, list[Any]]:
+        return TransactionView(client, coordinator, footprint, attempt)._read_values(keys)
+
+    values: list[Any] = (yield from coordinator.run(body)).result
+    return values
+
+
+def needs_value(op: int) -> bool:
+    """Return whether a transaction fetches the value to evaluate an operation. Only a node needs it for a TOUCH."""
+    return op in operations.NEEDS_VALUE and op != operations.TOUCH
+
+
+def _write_of(stored: StoredKey, outcome: operations.Outcome) -> Op:
+    """Return the unconditional write that leaves the entry of an outcome."""
+    if outcome.value is None:
+        return Op(operations.DELETE, stored)
+    if outcome.value is _UNFETCHED:
+        return Op(operations.TOUCH, stored, None, 0, outcome.expires_ms)
+    if outcome.expires_ms == _KEPT_EXPIRY:
+        return Op(operations.PUT_VALUE, stored, outcome.value)
+    return Op(operations.PUT, stored, outcome.value, 0, outcome.expires_ms)
 
 
 def _finish_one(reply: OpResult, shard_map: ShardMap) -> tuple[list[tuple[int, Any, int]], ShardMap]:

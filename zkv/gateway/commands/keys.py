@@ -36,7 +36,7 @@ def _counted(calls: Sequence[Call]) -> Call | Calls:
 
 def _delete(key: Name) -> Call:
     async def run(tx: AsyncTransaction) -> Reply:
-        if existed := await tx.version(key) != 0:
+        if existed := await tx.exists(key):
             await tx.delete(key)
         return int(existed)
 
@@ -44,10 +44,7 @@ def _delete(key: Name) -> Call:
 
 
 def _exists(key: Name) -> Call:
-    async def run(tx: AsyncTransaction) -> Reply:
-        return int(await tx.version(key) != 0)  # a transaction's `exists` would fetch the value
-
-    return Call(key, lambda kv: kv.exists(key), _flag, is_direct=True, procedure=run, writes=False)
+    return Call(key, lambda kv: kv.exists(key), _flag, is_direct=True, writes=False)
 
 
 @command("unlink", "write", keys=ALL_KEYS)
@@ -212,7 +209,7 @@ def _rename(source: Name, target: Name, *, replaces: bool) -> Steps:
     async def run(tx: AsyncTransaction) -> Reply:
         if (kind := await tx.kind(source)) is None:
             raise CommandError("ERR no such key")
-        if moves := source != target and (replaces or await tx.version(target) == 0):
+        if moves := source != target and (replaces or not await tx.exists(target)):
             await _copy(tx, kind, source, target, "RENAME")
             await tx.delete(source)
         return OK if replaces else int(moves)
@@ -246,7 +243,7 @@ def copy(session: Session, key: bytes, new_key: bytes, *options: bytes) -> Plan:
         raise CommandError("ERR source and destination objects are the same")
 
     async def run(tx: AsyncTransaction) -> Reply:
-        if (kind := await tx.kind(source)) is None or not (replaces or await tx.version(target) == 0):
+        if (kind := await tx.kind(source)) is None or (not replaces and await tx.exists(target)):
             return 0
         await _copy(tx, kind, source, target, "COPY")
         return 1

@@ -109,7 +109,7 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 
     async def run(tx: AsyncTransaction) -> Reply:
         old = bulk(await tx.get(name)) if "get" in chosen else None
-        if is_met := not condition or (await tx.version(name) != 0) == (condition == b"xx"):
+        if is_met := not condition or await tx.exists(name) == (condition == b"xx"):
             await (tx.delete(name) if has_passed else tx.put(name, new, **how))
         return OK if is_met and "get" not in chosen else old
 
@@ -148,7 +148,7 @@ def msetnx(session: Session, key: bytes, value: bytes, *more: bytes) -> Plan:
 
     async def run(tx: AsyncTransaction) -> Reply:
         for name in items:
-            if await tx.version(name) != 0:
+            if await tx.exists(name):
                 return 0
         for name, new in items.items():
             await tx.put(name, new)

@@ -154,7 +154,7 @@ class CollectionActions:
         """Draw each call when the one before it has ended. A job passes through many states, so a queue gets more."""
         for _ in range(count * (3 if name.kind == QUEUE else 1)):
             yield (call := self._any_call(name, is_plain=True))
-            if call.result is WrongType and call.kind == name.kind and call.method != "incr":
+            if call.result is WrongType and call.kind == name.kind and not call.method.startswith("incr"):
                 yield self._on_key(name, "delete")
         if self._rng.random() < 0.5:
             yield self._rng.choice(self._whole_reads(name))

@@ -92,17 +92,16 @@ class RecordingTransaction:
 
     def put(self, key: bytes, value: str, ttl_ms: int = 0) -> None:
         """Buffer a put."""
-        self.operations._put(_user_key(key), value, ttl_ms / 1000 or None)
+        self.operations._buffer(self.operations._put(_user_key(key), value, ttl_s=ttl_ms / 1000 or None))
         self.seen.buffered[key] = value
 
     def delete(self, key: bytes) -> None:
         """Buffer a delete."""
-        self.operations._delete(_user_key(key))
+        self.operations._buffer(self.operations._delete(_user_key(key)))
         self.seen.buffered[key] = None
 
     def _run(self, name: str, *arguments: Any, **options: Any) -> Procedure[Any]:
-        procedure: Procedure[Any] = getattr(TransactionOperations, name).plan(self.operations, *arguments, **options)
-        return procedure
+        return self.operations._steps(getattr(TransactionOperations, name).plan(self.operations, *arguments, **options))
 
 
 Function = Callable[[RecordingTransaction], Procedure[Any]]

@@ -20,6 +20,7 @@ from zkv.sim.transactions.model_collections import (
     ModelSet,
     ModelSortedSet,
     ModelStream,
+    integer_in,
     number_in,
 )
 
@@ -298,7 +299,16 @@ def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[M
             return ModelEntry(value, context.now_ms + ttl_ms if ttl_ms else 0), None
         case "touch", ttl_ms:
             return ModelEntry(entry.value, context.now_ms + ttl_ms if ttl_ms and exists else 0), exists
-        case "incr", by:
-            total = (number_in(entry.value) if exists else 0) + by
+        case "getset", value, ttl_ms:
+            _, former = _on_key(entry, ModelCall(call.key, VALUE, "get"), context)
+            return ModelEntry(value, ttl_ms and context.now_ms + ttl_ms), former
+        case "incr_present", _ if not exists:
+            if call.is_required:
+                raise ConditionFailed("no number")
+            return entry, None
+        case "incr", by, ttl_ms if not exists:
+            return ModelEntry(by, ttl_ms and context.now_ms + ttl_ms), by
+        case ("incr" | "incr_present" | "incr_integer") as method, by, *_:
+            total = ((integer_in if method == "incr_integer" else number_in)(entry.value) if exists else 0) + by
             return ModelEntry(total, entry.expires_ms), total
     raise AssertionError(f"the model does not know the call {call}")

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
 from typing import Any, Final
 
-from zkv.client.arguments import checked_key, keeping_ttl, put_condition
+from zkv.client.arguments import checked_key
 from zkv.client.collections.calls import CollectionCalls
 from zkv.client.collections.deques import DequeOperations
 from zkv.client.collections.hashes import HashOperations
 from zkv.client.collections.sets import SetOperations
 from zkv.client.collections.sorted_sets import SortedSetOperations
+from zkv.client.operations import KeyOperations
 from zkv.client.pipelines import PipelineOperations
 from zkv.client.plans import Handle, One, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.streams.ids import StreamEntry, StreamId, packed_new_id
 from zkv.client.streams.stream import StreamOperations
 from zkv.client.transactions.interface import TransactionOperations
-from zkv.client.translate import check_status, kind_name
 from zkv.core import operations
-from zkv.core.client.calls import OpResult
 from zkv.core.node.collections import job_lines
 from zkv.core.protocol import wire
-from zkv.core.shardmap import ShardMap
 from zkv.sim.processes import MANAGER_PID
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
 from zkv.sim.transactions.model import JOB_STATES, NO_RESULT, RANGE, VALUE, ModelCall
@@ -39,27 +38,14 @@ _CLASSES: Final = {
 _LINES: Final = dict(
     zip(JOB_STATES, (job_lines.DELAYED, job_lines.LAST, job_lines.READY, job_lines.TAKEN), strict=True)
 )
-_PLAIN_OPS: Final = {
-    "get": operations.GET,
-    "exists": operations.EXISTS,
-    "ttl": operations.TTL,
-    "put": operations.PUT,
-    "delete": operations.DELETE,
-    "touch": operations.TOUCH,
-    "incr": operations.INCR,
-    "append": operations.APPEND,
-    "entry": operations.GET,
-    "expires": operations.TTL,
-    "kind": operations.KIND,
-}
 
 
-class _Client(CollectionCalls):
+class _Client(KeyOperations, CollectionCalls):
     """All that a collection or a pipeline needs of a client."""
 
     namespace: str | None = None
     manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
-    _numbers, _ack = TYPED, wire.ACK_DEFAULT
+    _numbers, _ack, _read = TYPED, wire.ACK_DEFAULT, operations.GET
 
 
 class _SharingClient(_Client):
@@ -133,68 +119,63 @@ def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[An
 
 
 def _on_key(call: ModelCall, tx: TransactionOperations) -> Procedure[Any]:
-    def run(method: str, *arguments: Any) -> Procedure[Any]:
-        return (yield from getattr(TransactionOperations, method).plan(tx, call.key, *arguments))
-
-    words: tuple[Any, ...] = call.method, *call.arguments
-    match words:
-        case "put", value, ttl_ms:
-            return tx._put(call.key, value, ttl_ms / 1000 or None)
-        case ("delete",):
-            return tx._delete(call.key)
-        case "store", value, ttl_ms, condition:
-            ttl_s = ttl_ms / 1000 if ttl_ms else None
-            plan = tx._put(call.key, value, ttl_s, keep_ttl=ttl_ms is None, **_conditions(condition))
-            return plan is None or (yield from plan)
-        case "touch", ttl_ms:
-            return (yield from run("touch", ttl_ms / 1000) if ttl_ms else run("persist"))
-        case ("expires",):  # the time that is left depends on when it is read, and not on the moment of the commit
-            left_s = yield from run("ttl")
-            return None if left_s is None else left_s < inf
-        case ("entry",):
-            entry = yield from run("entry")
-            return entry and entry.value
-    return (yield from run(*words))
-
-
-def _conditions(name: str) -> dict[str, Any]:
-    """Return the arguments of a put that has the condition `name`."""
-    return {
-        "if_absent": name == "if_absent",
-        "if_present": name == "if_present",
-        "if_version": 0 if name == "if_version" else None,
-    }
+    method, arguments, options = _key_method(call)
+    if method not in ("put", "delete"):
+        steps = tx._steps(getattr(TransactionOperations, method).plan(tx, call.key, *arguments, **options))
+        return _key_result(call, (yield from steps))
+    conditional = tx._buffer(getattr(KeyOperations, method).plan(tx, call.key, *arguments, **options))
+    return _key_result(call, conditional is None or (yield from conditional))
 
 
 def _plain_plan(call: ModelCall) -> One[Any]:
-    def finish(reply: OpResult, shard_map: ShardMap) -> Any:
-        check_status(reply, call.key, shard_map)
-        if call.method in ("touch", "store"):
-            return not reply.status
-        if call.method in ("put", "delete") or reply.value is None:
-            return None
-        if call.method == "expires":
-            return reply.value != operations.NO_EXPIRY
-        return kind_name(reply.value) if call.method == "kind" else TYPED.decode(reply.value)
-
-    if call.method == "store":
-        value, ttl_ms, condition = call.arguments
-        op, operand = put_condition(**_conditions(condition))
-        op = keeping_ttl(op, None) if ttl_ms is None else op
-        return One(op, checked_key(call.key), finish, value=value, operand=operand, ttl_ms=ttl_ms or 0)
-    plan = One(_PLAIN_OPS[call.method], checked_key(call.key), finish)
-    if call.method in ("put", "incr", "append"):
-        plan.value = call.arguments[0]
-    if call.method in ("put", "touch"):
-        plan.ttl_ms = call.arguments[-1]
+    method, arguments, options = _key_method(call)
+    plan: One[Any] = getattr(KeyOperations, method).plan(CLIENT, call.key, *arguments, **options)
+    finish = plan.finish
+    plan.finish = lambda reply, shard_map: _key_result(call, finish(reply, shard_map))
     return plan
+
+
+def _key_method(call: ModelCall) -> tuple[str, Sequence[Any], dict[str, Any]]:
+    """Return the method of `KeyOperations` that makes a call, its arguments after the key, and its options."""
+    words: tuple[Any, ...] = call.method, *call.arguments
+    match words:
+        case ("put" | "getset") as method, value, ttl_ms:
+            return method, [value], {"ttl_s": ttl_ms / 1000 or None}
+        case "store", value, ttl_ms, condition:
+            expiry = {"keep_ttl": True} if ttl_ms is None else {"ttl_s": ttl_ms / 1000 or None}
+            if condition == "if_version" and ttl_ms is not None:
+                return "cas", [value], expiry | {"version": 0}
+            return "put", [value], expiry | ({condition: 0 if condition == "if_version" else True} if condition else {})
+        case "incr", by, ttl_ms:
+            return "incr", [by], {"ttl_s": ttl_ms / 1000 or None}
+        case "incr_present", by:
+            return "incr", [by], {"if_present": True}
+        case "incr_integer", by:
+            return "incr", [by], {"as_integer": True}
+        case "touch", ttl_ms:
+            return ("touch", [ttl_ms / 1000], {}) if ttl_ms else ("persist", [], {})
+        case ("expires",):
+            return "ttl", [], {}
+    return call.method, call.arguments, {}
+
+
+def _key_result(call: ModelCall, result: Any) -> Any:
+    """Return the result of a method of `KeyOperations` in the form that the model uses."""
+    if call.method in ("touch", "store"):
+        return bool(result)
+    if call.method in ("put", "delete") or result is None:
+        return None
+    if call.method == "expires":  # the time that is left depends on when it is read, and not on the moment of a commit
+        return result < inf
+    if call.method == "ttl":
+        return round(1000 * result) if result < inf else operations.NO_EXPIRY
+    return result.value if call.method == "entry" else result
 
 
 def _range(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
     (prefix,), options = call.arguments, call.options
     if tx is not None:
-        procedure: Any = TransactionOperations.range.plan(tx, prefix, **options)
-        entries = yield from procedure
+        entries = yield from tx._steps(TransactionOperations.range.plan(tx, prefix, **options))
     else:
         interval, limit = checked_interval(prefix, options["start"], options["stop"]), checked_limit(options["limit"])
         found = yield from read_range(interval, limit, None, reverse=options["reverse"])

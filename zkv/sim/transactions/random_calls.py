@@ -32,7 +32,10 @@ CHANGING: Final = {
     ),
     QUEUE: (*("take", "take", "release", "extend") * 2, "revive", "done", "add", "cancel"),
     STREAM: ("trim", "add"),
-    VALUE: (*("incr",) * 5, "put", "put", "delete", "delete", "store", "store", "store", "append"),
+    VALUE: (
+        *("incr", "incr", "incr_present", "put", "delete", "getset") * 2,
+        *("incr_integer", "store", "store", "store", "store", "append"),
+    ),
 }
 """The other methods that write. A name that ends in " if" stands for a method of `BLIND` with conditions."""
 READING: Final = {
@@ -269,7 +272,7 @@ class RandomCalls:
 
     def _for_value(self, key: Key, method: str) -> Sequence[Any]:
         match method:
-            case "put":
+            case "put" | "getset":
                 return next(self._numbers), self._rng.choice(self._ttls_ms)
             case "store":
                 ttl_ms = self._rng.choice((None, None, self._rng.choice(self._ttls_ms)))
@@ -279,5 +282,7 @@ class RandomCalls:
             case "touch":
                 return [self._rng.choice(self._ttls_ms)]
             case "incr":
-                return [self._rng.choice((1, -2, 0.5))]
+                return self._rng.choice((1, -2, 0.5)), self._rng.choice((0, self._rng.choice(self._ttls_ms)))
+            case "incr_present" | "incr_integer":
+                return [self._rng.choice((1, -2))]
         return ()
