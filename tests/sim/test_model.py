@@ -2,18 +2,23 @@
 
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from tests.sim.test_transactions import formed_cluster
-from zkv.client.plans import Pause
+from zkv.checkers.serializability import OK
+from zkv.checkers.violations import Violation
+from zkv.client.plans import One, Pause
+from zkv.core import operations
 from zkv.core.node.collections import executor
 from zkv.core.node.serving.handlers import ranges
 from zkv.errors import ConditionFailed, WrongType
 from zkv.sim.transactions.collection_actions import Name
 from zkv.sim.transactions.derived_state import check_derived_state
 from zkv.sim.transactions.functions import GaveUp
+from zkv.sim.transactions.history import SeenScan
 from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
 from zkv.sim.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
 from zkv.sim.transactions.random_calls import DEQUE, HASH, QUEUE, SET, SORTED_SET
@@ -252,3 +257,32 @@ def test_action_does_not_start_on_a_client_that_was_killed(script):
     script.client.kill()
     script.wait(1)
     assert not script.workload._running
+
+
+@pytest.mark.parametrize(
+    ("keys", "values", "total", "is_right"),
+    [
+        ([b"cell0", b"cell1"], ["a", "b"], 0, True),
+        ([b"cell0", b"cell1", b"cell2"], ["a", "c", "d"], 0, True),
+        ([b"cell0"], None, 0, False),
+        ([b"cell0", b"cell1", b"cell1"], None, 0, False),
+        ([b"cell0", b"cell1", b"cell3"], None, 0, False),
+        ([b"cell0", b"cell1"], ["before", "b"], 0, False),
+        *((None, None, total, total in (2, 3)) for total in (1, 2, 3, 4)),
+    ],
+)
+def test_scan_must_return_the_lasting_keys_once_and_only_what_existed_meanwhile(script, keys, values, total, is_right):
+    def write(*rows):
+        script.run(
+            One(operations.PUT if value else operations.DELETE, key, lambda *_: None, value=value)
+            for key, value in rows
+        )
+
+    actions = script.workload.actions
+    write((b"cell0", "before"), (b"cell0", "a"), (b"cell1", "b"), (b"cell3", "gone"), (b"cell3", None))
+    seen = actions.begin(script.client)
+    write((b"cell1", "c"), (b"cell2", "d"))
+    seen.scan = SeenScan(b"cell", keys, values, total)
+    actions.end(seen, OK)
+    with nullcontext() if is_right else pytest.raises(Violation, match="does not match the values"):
+        script.check()

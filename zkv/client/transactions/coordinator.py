@@ -252,10 +252,15 @@ class Expectation(One[None]):
 
 
 def execute_atomically(
-    client: Committer, plans: Sequence[One[Any]], limit_ms: float, *, waits: bool = True
+    client: Committer,
+    plans: Sequence[One[Any]],
+    limit_ms: float,
+    *,
+    waits: bool = True,
+    rng: random.Random = _SYSTEM_RANDOM,
 ) -> Generator[Step, Any, Committed]:
     """Execute the operations of `plans` as one transaction of `client`. `Coordinator` explains `waits`."""
-    coordinator = Coordinator(client, limit_ms, waits=waits)
+    coordinator = Coordinator(client, limit_ms, rng, waits=waits)
     expectations = [plan for plan in plans if type(plan) is Expectation]
     coordinator.contender.expected_keys = {stored_key(client.namespace, plan.key) for plan in expectations}
 

@@ -253,6 +253,8 @@ class CollectionActions:
         rng, names = self._rng, self._rng.choices(self.names, k=self._rng.choice((1, 2, 3)))
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
+            if rng.random() < 0.2:
+                tx.operations.evaluate_writes()
             for name in rng.choices(names, k=rng.randint(2, 6)):
                 yield from self._call(tx, self._any_call(name, is_plain=False))
                 if rng.random() < 0.1:

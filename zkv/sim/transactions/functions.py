@@ -16,7 +16,7 @@ from zkv.checkers.violations import Violation
 from zkv.client.plans import Many, One, Pause, PlanRunner, Procedure
 from zkv.client.ranges import checked_interval, checked_limit, read_range
 from zkv.client.transactions.commit import TransactionAttempt
-from zkv.client.transactions.coordinator import Committed, Coordinator
+from zkv.client.transactions.coordinator import Committed, Coordinator, Expectation, execute_atomically
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.interface import TransactionOperations
 from zkv.client.translate import check_status, replies_of
@@ -44,7 +44,7 @@ EXPECTED_ERRORS: Final = (TimedOut, Unavailable, OutOfMemory, ConditionFailed)
 """The errors that faults, the memory limit and conditions justify."""
 
 Action = Callable[[ClientProcess], Procedure[None]]
-Bounds = tuple[str, int, int, bool, int | None]
+Bounds = tuple[str, int | None, int | None, bool, int | None]
 """The partition, start, stop, direction and limit of a range."""
 
 
@@ -76,12 +76,14 @@ class RecordingTransaction:
             self.seen.record_read(key, value)
         return values
 
-    def range(self, partition: str, start: int, stop: int, reverse: bool, limit: int | None) -> Procedure[list[bytes]]:
+    def range(
+        self, partition: str, start: int | None, stop: int | None, reverse: bool, limit: int | None
+    ) -> Procedure[list[bytes]]:
         """Return the keys in a range."""
         self.bounds.append((partition, start, stop, reverse, limit))
         entries = yield from self._run("range", (partition,), start=start, stop=stop, reverse=reverse, limit=limit)
         rows = [(pack_tuple(entry.key), entry.value) for entry in entries]
-        bounds = pack_tuple((partition, start)), pack_tuple((partition, stop))
+        bounds = _stored_bounds(partition, start, stop)
         self.seen.ranges.append(SeenRange(*bounds, reverse, limit, dict(self.seen.buffered), rows))
         return [key for key, _ in rows]
 
@@ -89,6 +91,25 @@ class RecordingTransaction:
         """Add 1 to a number."""
         yield from self.get(key)
         self.seen.buffered[key] = yield from self._run("incr", key)
+
+    def version(self, key: bytes) -> Procedure[int | None]:
+        """Return the version of a key, and read its value."""
+        entry = yield from self._run("entry", key)
+        self.seen.record_read(key, entry and entry.value)
+        version: int | None = yield from self._run("version", key)
+        if (version or 0) != (entry.version if entry else 0) and not self.footprint.is_stale:
+            raise Violation("wrong-result", f"a transaction has read {entry}, and then the version {version}")
+        return version
+
+    def write_if(self, key: bytes, value: str | None, version: int) -> Procedure[bool]:
+        """Buffer a put, or a delete for None, if the key has `version`. Return whether it has."""
+        if value is None:
+            is_met: bool = yield from self.operations._write_if(self.operations._delete(key, if_version=version))
+        else:
+            is_met = yield from self._run("cas", key, value, version=version)
+        if is_met:
+            self.seen.buffered[key] = value
+        return is_met
 
     def put(self, key: bytes, value: str, ttl_ms: int = 0) -> None:
         """Buffer a put."""
@@ -128,6 +149,7 @@ class Actions:
         self._committers: dict[str, SimCommitter] = {}
         functions = (self._append, self._transfer, self._audit, self._look, self._move_item, self._swap, self.count)
         self.transactions: list[Action] = [*map(self._transaction_of, functions), self._pipeline]
+        self.transactions += [self._transaction_of(self._swap_by_version), self._expecting_pipeline]
         self.transfer = self._transaction_of(self._transfer)
         self.reads: list[Action] = [self._get, self._get_any, self._range]
         self.plain: list[Action] = [*self.reads, self._write, self._write, self._scan]
@@ -163,7 +185,8 @@ class Actions:
     def _bounds(self) -> Bounds:
         rng = self.rng
         start, stop = rng.randrange(self.size), rng.randint(self.size, 2 * self.size)
-        return rng.choice(PARTITIONS), start, stop, rng.random() < 0.4, rng.choice((None, None, 1, 2))
+        low, high = rng.choice((start, start, start, None)), rng.choice((stop, stop, stop, None, stop - self.size))
+        return rng.choice(PARTITIONS), low, high, rng.random() < 0.4, rng.choice((None, None, None, 0, 1, 1, 2, 3))
 
     # --- Recording ----------------------------------------------------------------------------------------------------
 
@@ -295,9 +318,12 @@ class Actions:
             yield from tx.range(*self._bounds()) if self.rng.random() < 0.3 else tx.get(*self._any_keys())
 
     def _move_item(self, tx: RecordingTransaction) -> Procedure[None]:
-        """Delete some keys of a range, and insert one, perhaps before the range is read."""
-        if self.rng.random() < 0.3:
-            tx.put(self.rng.choice(self.items), self._new_value())
+        """Delete some keys of a range, and insert one. The range may already show other writes of the function."""
+        for key in self.rng.choices(self.items, k=self.rng.choice((0, 0, 1, 2, self.size))):
+            if self.rng.random() < 0.5:
+                tx.put(key, self._new_value())
+            else:
+                tx.delete(key)
         for key in (yield from tx.range(*self._bounds()))[: self.rng.randrange(3)]:
             tx.delete(key)
         tx.put(self.rng.choice(self.items), self._new_value(), self._ttl_ms())
@@ -307,6 +333,17 @@ class Actions:
         yield from tx.get(*self._some(self.cells))
         tx.delete(self.rng.choice(self.cells))
         tx.put(self.rng.choice(self.cells), self._new_value(), self._ttl_ms())
+
+    def _swap_by_version(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Put or delete cells on condition of their versions, which may be wrong, or those before an own write."""
+        rng, first_versions = self.rng, dict[bytes, int]()
+        for key in rng.choices(self.cells, k=rng.randint(1, 4)):
+            version = yield from tx.version(key)
+            wanted = rng.choice((first_versions.setdefault(key, version or 0),) * 3 + (0, 1))
+            value = rng.choice((self._new_value(), self._new_value(), None))
+            is_met = version == wanted and bool(value or version)
+            if is_met != (yield from tx.write_if(key, value, wanted)):
+                raise Violation("wrong-result", f"the condition {wanted} on the version {version} is not {is_met}")
 
     def count(self, tx: RecordingTransaction) -> Procedure[None]:
         """Add 1 to the counter, and write a cell."""
@@ -352,6 +389,27 @@ class Actions:
             seen.lists.steps += appends
 
         yield from self.transact(client, queue, self._timeout_s(), on_commit)
+
+    def _expecting_pipeline(self, client: ClientProcess) -> Procedure[None]:
+        """Read cells one by one, and write others in an atomic pipeline that expects their versions."""
+        seen, plans = self.begin(client), list[One[Any]]()
+        try:
+            for key in self._some(self.cells):
+                reply = yield One(operations.GET, key, _checked_reply, timeout_s=self._timeout_s())
+                seen.reads[key] = reply.value
+                plans.append(Expectation(key, 0 if reply.value is None else reply.version))
+            for key in self._some(self.cells):
+                seen.buffered[key] = self._new_value()
+                plans.append(One(operations.PUT, key, _checked_reply, value=seen.buffered[key]))
+            steps = execute_atomically(self.committer_of(client), plans, 1000 * self._timeout_s(), rng=self.rng)
+            yield from self.supervisor.run(steps, [seen])
+        except INTERRUPTIONS:
+            return
+        except ZkvError as error:
+            self.fail(seen, error)
+            return
+        self.sim.counters["atomic pipelines with expectations"] += 1
+        self.end(seen, OK)
 
     # --- Plain operations ---------------------------------------------------------------------------------------------
 
@@ -399,7 +457,7 @@ class Actions:
         except ZkvError as error:
             self.fail(seen, error)
             return
-        bounds = interval.partition + interval.low, interval.partition + interval.high
+        bounds = _stored_bounds(partition, start, stop)
         whole = SeenRange(*bounds, reverse, limit, {}, [(row.key, row.value) for row in found.rows])
         for part in [whole] if found.requests == 1 else whole.parts():  # several pages need not show one moment
             observation = self.begin(client)
@@ -457,6 +515,11 @@ def _check_hidden(kind: str, keys: Iterable[bytes]) -> None:
 def _checked_reply(reply: OpResult, shard_map: ShardMap) -> OpResult:
     check_status(reply, "", shard_map)
     return reply
+
+
+def _stored_bounds(partition: str, start: int | None, stop: int | None) -> tuple[bytes, bytes]:
+    """Return the bounds of a range of numbers, without the client's code for that."""
+    return pack_tuple((partition, start or 0)), pack_tuple((partition, 2**32 if stop is None else stop))
 
 
 def _user_key(stored: bytes) -> bytes | TupleKey:

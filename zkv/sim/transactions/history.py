@@ -42,6 +42,16 @@ class SeenRange(NamedTuple):
         yield rest
 
 
+class SeenScan(NamedTuple):
+    """A scan of the stored keys that begin with `prefix`, and its result."""
+
+    prefix: bytes
+    keys: list[bytes] | None
+    """None if it has only counted them."""
+    values: list[Any] | None = None
+    total: int = 0
+
+
 @dataclass(eq=False)
 class Observation:
     """One attempt, as its client observed it. Keys are in stored form, and None is the value of a missing key."""
@@ -53,6 +63,7 @@ class Observation:
     """The moments of the `Timeline` at which it began and ended."""
     reads: dict[bytes, Any] = field(default_factory=dict)
     ranges: list[SeenRange] = field(default_factory=list)
+    scan: SeenScan | None = None
     buffered: dict[bytes, Any] = field(default_factory=dict)
     """The values that it has put, or None for a delete."""
     appended: list[str] = field(default_factory=list)
@@ -81,6 +92,8 @@ class Observation:
             self.lists.steps.append(Read(key, (value or "").split()))
         if key not in self.buffered:
             self.reads[key] = value
+        elif value != self.buffered[key]:
+            raise Violation("wrong-result", f"an attempt has read {value!r} under {key!r}, not its own write: {self}")
 
     def discard_writes(self) -> None:
         """Keep only the reads from the cluster, because the function has raised an exception."""

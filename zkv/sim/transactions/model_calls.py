@@ -70,7 +70,8 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
     if call.method == "add_next":
         return (yield from _add_next(call, tx))
     kind, (of_handle, options) = _CLASSES[call.kind], _split_options(call)
-    call.is_buffered = tx is not None and call.method in BLIND[call.kind] and call.kind != SET and not options
+    may_buffer = tx is not None and (call.kind == STREAM or not tx._evaluates_writes)
+    call.is_buffered = may_buffer and call.method in BLIND[call.kind] and call.kind != SET and not options
     plan = getattr(kind, call.method).plan(kind(tx or CLIENT, call.key, **of_handle), *call.arguments, **options)
     return modelled((yield plan) if isinstance(plan, One) else (yield from plan))
 
@@ -103,9 +104,10 @@ def _split_options(call: ModelCall) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 def _add_next(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
-    stream = StreamOperations(tx or CLIENT, call.key)
+    assert tx is not None
+    stream = StreamOperations(tx, call.key)
     milliseconds, _ = (yield from stream._last_id_steps()).split("-")
-    return modelled((yield from stream._add_one([(packed_new_id(f"{milliseconds}-*"), *call.arguments)])))
+    return modelled((yield from stream._add_one([(packed_new_id(f"{milliseconds}-*"), call.arguments[0])])))
 
 
 def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:

@@ -18,12 +18,13 @@ from typing import Any, NamedTuple
 from zkv.checkers.serializability import NOT_DONE, OK
 from zkv.checkers.violations import Violation
 from zkv.core.keys import ended_streams_key, is_internal, is_member, split_internal
+from zkv.core.namespaces import split
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent
 from zkv.sim.checks.committed_state import CommitChecker
-from zkv.sim.transactions.history import Observation, SeenRange, token_of
+from zkv.sim.transactions.history import Observation, SeenRange, SeenScan, token_of
 
 Identity = tuple[int, int, int]
 """(client, batch number, index in the batch) of a write."""
@@ -97,7 +98,9 @@ class Timeline:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
         for observation in observations:
             writes = [self._by_token[token] for token in observation.tokens if token in self._by_token]
-            if writes:
+            if observation.scan is not None and observation.lists.outcome == OK:
+                self._check_scan(observation, observation.scan)
+            elif writes:
                 self._check_writer(observation, writes, is_complete=is_complete)
             elif observation.lists.outcome == OK and not observation.tokens:
                 self._check_reader(observation)
@@ -193,6 +196,31 @@ class Timeline:
             raise Violation(
                 "stale-read", f"reads match no moment of their call, at whose start {difference}: {observation}"
             )
+
+    def _check_scan(self, observation: Observation, scan: SeenScan) -> None:
+        keys = (key for key in self._by_key if key.startswith(scan.prefix) and split(key)[0] is None)
+        held = {key: self._values_during(key, observation) for key in keys}
+        lasting = {key for key, values in held.items() if None not in values}
+        possible = {key for key, values in held.items() if any(value is not None for value in values)}
+        if scan.keys is None:
+            is_right = len(lasting) <= scan.total <= len(possible)
+        else:
+            is_right = len(found := set(scan.keys)) == len(scan.keys) and lasting <= found <= possible
+            rows = zip(scan.keys, scan.values or (), strict=False)
+            is_right = is_right and all(value in held[key] for key, value in rows)
+        if not is_right:
+            raise Violation("wrong-scan", f"{scan} does not match the values {held} during {observation}")
+
+    def _values_during(self, key: bytes, observation: Observation) -> list[Any]:
+        """Return the values that a key has had during a call. One with an expiry may also have been missing."""
+        writes = self._by_key[key]
+        first, end = (
+            bisect_right(writes, moment, key=lambda write: write.moment)
+            for moment in (observation.first_moment, observation.last_moment)
+        )
+        during = writes[max(first - 1, 0) : end]
+        may_be_missing = not first or any(write.expires_ms for write in during)
+        return [write.value for write in during] + [None] * may_be_missing
 
     def _difference(self, observation: Observation, moment: int) -> str:
         """Describe a read of an attempt that differs from the state at `moment`, or return ""."""

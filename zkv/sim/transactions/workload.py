@@ -31,6 +31,7 @@ from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.scans import scan_keys
 from zkv.sim.transactions.stopped_jobs import stop_every_worker
 from zkv.sim.transactions.timeline import Timeline
 
@@ -61,6 +62,7 @@ class TransactionWorkload:
         self.actions = Actions(sim, rng, self.timeline, expires=expires)
         transactions, plain = self.actions.transactions, self.actions.plain
         self._mix = 2 * rng.sample(transactions, rng.choice((2, 4, 8))) + rng.sample(plain, rng.choice((2, 4, 6)))
+        self._mix += [partial(scan_keys, self.actions)] * rng.choice((0, 1, 3))
         self.collections = CollectionActions(self.actions, self._run)
         self._mix += self.collections.all * rng.choice((0, 1, 1, 3, 10))
         self.streams = StreamFollowers(self.actions, self._run_in_background)

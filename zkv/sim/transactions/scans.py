@@ -1,0 +1,143 @@
+"""Run the production client's scans on the keys that transactions change. `Timeline` checks what they return."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from typing import Any, Final
+
+from zkv.checkers.serializability import OK
+from zkv.client import scan as client_scans
+from zkv.client.arguments import checked_prefix
+from zkv.client.plans import FetchMap, Pause, Procedure
+from zkv.client.results import Key
+from zkv.client.scan import Scan, ScanOperations
+from zkv.core.keys import pack_tuple
+from zkv.core.protocol import wire
+from zkv.errors import ZkvError
+from zkv.sim.mutations.patch import Patch
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.functions import PARTITIONS, Actions
+from zkv.sim.transactions.history import LIST, SeenScan
+from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
+from zkv.values import TYPED
+
+PLAIN_PREFIXES: Final = (b"cell", b"cell1", b"account", LIST)
+TUPLE_PREFIXES: Final[tuple[Key, ...]] = tuple((partition,) for partition in PARTITIONS)
+MAX_SCAN_MS: Final = 2000.0
+"""A scan sends no further request after this time. Its timeout applies to each request, so it has no deadline."""
+
+
+class _Client(ScanOperations):
+    """All that a scan needs of a client."""
+
+    namespace: str | None = None
+    manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
+
+    def __init__(self) -> None:
+        self._may_have_old_nodes = lambda: False
+
+
+_CLIENT: Final = _Client()
+
+
+def scan_keys(actions: Actions, client: ClientProcess) -> Procedure[None]:
+    """List, count or delete the keys that have a prefix, while other actions change them."""
+    rng, seen = actions.rng, actions.begin(client)
+    method = rng.choice((_keys, _count, _entries, _entries, _pages, _pages) * 3 + (_flush,))
+    try:
+        seen.scan = yield from _run(actions, method(rng))
+    except ZkvError as error:
+        actions.fail(seen, error)
+        return
+    if seen.scan is not None:
+        actions.end(seen, OK)
+        actions.sim.counters["scans of the production client"] += 1
+
+
+def _keys(rng: random.Random) -> Procedure[SeenScan]:
+    prefix = _one_of(rng, *PLAIN_PREFIXES, *TUPLE_PREFIXES, ())
+    steps: Any = ScanOperations.keys.plan(_CLIENT, prefix)
+    return SeenScan(_stored_prefix(prefix), _stored((yield from steps)))
+
+
+def _count(rng: random.Random) -> Procedure[SeenScan]:
+    prefix = _one_of(rng, *PLAIN_PREFIXES, *TUPLE_PREFIXES, ())
+    steps: Any = ScanOperations.count.plan(_CLIENT, prefix)
+    return SeenScan(_stored_prefix(prefix), None, total=(yield from steps))
+
+
+def _flush(rng: random.Random) -> Procedure[SeenScan]:
+    """Delete keys. None of them has then existed throughout, so this counts as a scan that has found none."""
+    prefix = _one_of(rng, b"cell", *TUPLE_PREFIXES)
+    steps: Any = ScanOperations.flush.plan(_CLIENT, prefix)
+    yield from steps
+    return SeenScan(_stored_prefix(prefix), [])
+
+
+def _entries(rng: random.Random) -> Procedure[SeenScan]:
+    """Read keys and values with pauses between the pages, and resume after errors."""
+    prefix = _one_of(rng, *PLAIN_PREFIXES, *TUPLE_PREFIXES)
+    scan, entries = Scan(wire.SCAN_ENTRIES, checked_prefix(prefix), rng.choice((0.05, 0.5))), []
+    if rng.random() < 0.3 and isinstance(prefix, bytes):
+        scan.position = dict.fromkeys(range(len((yield FetchMap(None)).shards)), 0)  # as for large shards
+    failures = 0
+    while True:
+        try:
+            entries += [entry for page in (yield from scan.steps(_CLIENT)) for entry in _CLIENT._entries(page)]
+        except ZkvError:
+            if (failures := failures + 1) > 2:
+                raise
+        if scan.done:
+            keys = _stored(entry.key for entry in entries)
+            return SeenScan(_stored_prefix(prefix), keys, values=[entry.value for entry in entries])
+        if rng.random() < 0.2:
+            yield Pause(0.005)
+
+
+def _pages(rng: random.Random) -> Procedure[SeenScan]:
+    """Follow the cursors of `keys_page`, which may return a key twice."""
+    prefix, limit, cursor, found = rng.choice(PLAIN_PREFIXES), rng.choice((1, 2, 8, 1000)), 0, set[bytes]()
+    while True:
+        steps: Any = ScanOperations.keys_page.plan(_CLIENT, prefix, cursor, limit)
+        keys, cursor = yield from steps
+        found.update(keys)
+        if not cursor:
+            return SeenScan(prefix, sorted(found))
+
+
+def _one_of(rng: random.Random, *prefixes: Key) -> Key:
+    return rng.choice(prefixes)
+
+
+def _stored_prefix(prefix: Key) -> bytes:
+    stored = checked_prefix(prefix)
+    assert isinstance(stored, bytes)
+    return stored
+
+
+def _stored(keys: Iterable[Any]) -> list[bytes]:
+    return [pack_tuple(key) if isinstance(key, tuple) else key for key in keys]
+
+
+def _run(actions: Actions, procedure: Procedure[SeenScan]) -> Procedure[SeenScan | None]:
+    """Run a scan with ids from the seed, and cursors that end within small shards. Return None if it takes too long."""
+    until_ms = actions.sim.clock.now_ms + MAX_SCAN_MS
+    resume: Any = procedure.send
+    outcome: Any = None
+    while actions.sim.clock.now_ms < until_ms:
+        patch = Patch()
+        patch.set(client_scans, "random", actions.rng)
+        patch.set(client_scans, "LARGE_SHARD_KEYS", 1)
+        try:
+            step = resume(outcome)
+        except StopIteration as end:
+            result: SeenScan = end.value
+            return result
+        finally:
+            patch.undo()
+        try:
+            outcome, resume = (yield step), procedure.send
+        except ZkvError as error:
+            outcome, resume = error, procedure.throw
+    return None
