@@ -5,12 +5,25 @@ from contextlib import suppress
 import pytest
 
 from tests.scenario.harness import S2, T2, S, T
-from tests.scenario.transaction_calls import OLD, Runner, Steps, cluster, leftovers, live_nodes, primary, values
+from tests.scenario.transaction_calls import (
+    OLD,
+    Runner,
+    Steps,
+    cluster,
+    extend_both,
+    leftovers,
+    live_nodes,
+    primary,
+    values,
+)
 from zkv.core.node.collections.collection import Collection
+from zkv.core.node.transactions import room
 from zkv.core.node.transactions.resolver import ABANDONED_MS
+from zkv.core.node.transactions.staging import Failed
 from zkv.core.node.wal.buffer import DiskStatus
 from zkv.core.operations import ABORT, ATOMIC, COMMIT, GET, LOCK, PREPARE
-from zkv.errors import ShardUnavailable, TimedOut, UsageError, WrongType
+from zkv.core.protocol import wire
+from zkv.errors import OutOfMemory, ShardUnavailable, TimedOut, UsageError, WrongType
 
 either_home = pytest.mark.parametrize(
     ("flag", "data"), [(("s", S2), ("t", T2)), (("t", T2), ("s", S2))], ids=["participant rejects", "home rejects"]
@@ -125,6 +138,27 @@ def test_rule_43_lack_of_room_for_a_stale_run_is_not_raised():
 
     runner.after = lambda _: len(runner.sent) == 1 and Steps(bench).run()
     assert runner.transact(repair) is None
+
+
+def test_lack_of_room_is_raised_although_a_read_key_changes_after_each_failed_commit(monkeypatch):
+    bench, admit_intent = cluster(), room.admit_intent
+    runner, refusals = Runner(bench), []
+
+    def admit_only_reads(memory, key, intent, *others):
+        if intent.written_keys:
+            refusals.append(key)
+            raise Failed(wire.NO_ROOM, [0, [1, 1]])
+        return admit_intent(memory, key, intent, *others)
+
+    def change(op):
+        if refusals and op != ABORT:
+            refusals.clear()
+            bench.put("Q", T, "other", timeout_ms=10)
+
+    monkeypatch.setattr(room, "admit_intent", admit_only_reads)
+    runner.before = change
+    with pytest.raises(OutOfMemory):
+        runner.transact(extend_both)
 
 
 @pytest.mark.parametrize("error", [TimedOut, ShardUnavailable])

@@ -76,6 +76,8 @@ class Coordinator:
         self._declared = Footprint()
         self._rejected_in: int | None = None
         """The shard that has rejected an operation of this transaction, perhaps only because of a stale read."""
+        self._was_refused = False
+        """Whether a commit has lacked memory, rights or a feature, and no run's reads have been validated since."""
 
     def declare(self, keys: Iterable[StoredKey]) -> None:
         """Expect the body to read and write these stored keys, so that even its first run waits for its turn."""
@@ -175,19 +177,20 @@ class Coordinator:
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Commit the operations of a run. If the nodes refuse them, make sure that no stale read is the cause.
 
-        A primary validates only the reads in its own shard before it rejects an operation. If there are others, the
-        operation is repeated while they are locked. After a conflict, the next attempt begins with that, because it may
-        already hold locks on busy keys, which a rejected commit would give up.
+        If that check ends in a conflict, the next attempt makes it before its commit. Otherwise the check might never
+        succeed, because a failed commit gives up its locks on busy keys, and its own intents remain for a moment.
         """
-        if is_rejection_in_doubt(footprint, self._rejected_in, shards):
-            if footprint.is_stale:
-                raise Conflict
-            yield from attempt.drop_lost_locks(self._new_id)
-        else:
+        is_valid = self._was_refused and bool(footprint.ops)
+        if is_valid:
+            yield from self._commit(footprint, (), attempt, shards)
+            yield from attempt.restart(self._new_id)
+            self._was_refused = False
+        if not is_rejection_in_doubt(footprint, self._rejected_in, shards):
             try:
                 return (yield from self._commit(footprint, footprint.ops, attempt, shards))
             except (AccessDenied, OutOfMemory, Unsupported) as error:  # these depend on the run, but on no key
-                if footprint.ops and not error.outcome_unknown:
+                if footprint.ops and not (is_valid or error.outcome_unknown):
+                    self._was_refused = True
                     yield from attempt.restart(self._new_id)
                     yield from self._validate_for(error, footprint, attempt, shards)
                 raise
@@ -196,10 +199,22 @@ class Coordinator:
                 if not is_rejection_in_doubt(footprint, self._rejected_in, shards):
                     raise
             yield from attempt.restart(self._new_id)
+        yield from self._repeat_rejected(footprint, attempt, shards)
+        raise Conflict  # the operation would succeed now
+
+    def _repeat_rejected(
+        self, footprint: Footprint, attempt: TransactionAttempt, shards: int
+    ) -> Generator[Step, Any, None]:
+        """Raise `Conflict`, or the error of the shard that has rejected an operation if the reads are valid too.
+
+        A primary validates only the reads in its own shard before it rejects an operation.
+        """
         assert self._rejected_in is not None
+        if footprint.is_stale:
+            raise Conflict
+        yield from attempt.drop_lost_locks(self._new_id)
         yield from attempt.repeat_rejected(footprint.shares(shards), self._rejected_in)
         self._rejected_in = None
-        raise Conflict  # the operation would succeed now
 
     def _commit(
         self, footprint: Footprint, ops: Sequence[Op], attempt: TransactionAttempt, shards: int
