@@ -565,3 +565,14 @@ def test_token_of_an_earlier_release_is_refused_only_in_a_restored_shard() -> No
     assert events(watcher.ask("P")) == [("put", S, "v")]
     bench.node("P").state.storage.history.restored.add(0)
     assert watcher.ask("P").status == "GONE"
+
+
+def test_rule_27_catch_up_waits_for_a_write_that_was_acknowledged_early():
+    bench = Bench(s="PB", t="QC")
+    watcher = Watcher(bench, "P")
+    batches = bench.hold("P", "B", "BATCH")
+    assert bench.put("P", S, "early", ack="primary").status == "OK"
+    ask = bench.watch("P", {"s": watcher.token}, ack="primary")  # this number is also WATCH_NO_WAIT
+    bench.heal(batches)
+    bench.advance(10)
+    assert watcher.take(ask) == [("put", S, "early")]

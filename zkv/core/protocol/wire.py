@@ -163,8 +163,8 @@ ACK_DEFAULT: Final = 0
 """Use the cluster's `ack` setting."""
 ACK_ALL: Final = 1
 ACK_PRIMARY: Final = 2
-WATCH_NO_WAIT: Final = ACK_PRIMARY
-"""As the `ack` of a WATCH: reply without waiting for events."""
+WATCH_NO_WAIT: Final = 2
+"""As the `ack` of a WATCH: reply with the events of all acknowledged writes, and wait for no others."""
 WATCH_IDLE_POLL: Final = 3
 SHARED_WAIT: Final = 4
 """As the `ack` of a client's WATCH or AWAIT: it is not sent, but waits through a POLL (`zkv.core.client.waits`)."""

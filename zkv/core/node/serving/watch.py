@@ -223,6 +223,23 @@ class Watches:
             return known
         return max(known, self.primary.bases[shard] + group.committed)
 
+    def uncommitted(self, shards: Iterable[int]) -> dict[int, int]:
+        """Return the position of each of these shards whose last write is not known to be committed."""
+        positions, active = self.state.storage.store.positions, self.primary.active
+        return {
+            shard: positions[shard]
+            for shard in (shards if self.primary.has_uncommitted else ())
+            if shard in active and positions[shard] > self.committed(shard)
+        }
+
+    def awaits_commit(self, positions: Mapping[int, int]) -> bool:
+        """Return whether a shard is not committed up to its position. If so, have the next step ask again."""
+        if is_waiting := any(
+            shard in self.primary.active and self.committed(shard) < at for shard, at in positions.items()
+        ):
+            self.state.timer.request()
+        return is_waiting
+
     def _changed_shards(self, poll: Poll) -> list[int]:
         """Return the shards of `poll` whose token is not simply current. The others cost only this check."""
         positions, tracks, tokens = self.state.storage.store.positions, self.state.storage.history.tracks, poll.tokens

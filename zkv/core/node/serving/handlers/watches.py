@@ -49,7 +49,7 @@ class WatchHandler(PrimaryHandler):
         admission, is_immediate = self.admission, request.ack == wire.WATCH_NO_WAIT
         if not self.ends_idle_mode(request):
             self._poll(request, reply, wire.WATCH_IDLE_POLL)
-        elif admission.waits_for_takeover(request) or self._waits_for_transactions(request, reply):
+        elif admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
             return
         elif admission.is_served(request):
             self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
@@ -58,14 +58,17 @@ class WatchHandler(PrimaryHandler):
         else:
             admission.execute(request, reply, self.execute)
 
-    def _waits_for_transactions(self, request: ClientRequest, reply: PendingReply) -> bool:
-        """Queue a request that depends on transactions which may have returned. Return whether it was taken."""
+    def _waits_for_writes(self, request: ClientRequest, reply: PendingReply) -> bool:
+        """Queue a request that depends on writes which may have returned. Return whether it was taken."""
         if request.ack != wire.WATCH_NO_WAIT:
             return self.admission.waits_for_lock(request, reply, self.find_blocker)
-        # A mirror takes the reply for all acknowledged writes, and a write becomes an event only when it is committed.
-        return request.may_wait_for_lock and self.admission.waits_for(
-            request, reply, lambda _: self._steps.blocker_of_events(request.keys, request.shards)
-        )
+        return request.may_wait_for_lock and self.admission.waits_for(request, reply, self._find_acknowledged_writes)
+
+    def _find_acknowledged_writes(self, request: ClientRequest) -> Blocker:
+        """Return the present writes that may be acknowledged but are not yet events (SAFETY 27, 45)."""
+        transactions, watches = self._steps.blocker_of_events(request.keys, request.shards), self._watches
+        positions = watches.uncommitted(request.shards)
+        return transactions._replace(is_blocking=lambda: transactions.is_blocking() or watches.awaits_commit(positions))
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the prepared writes under the prefixes of a watch that starts now.
