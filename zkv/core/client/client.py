@@ -495,7 +495,7 @@ class ClientCore:
                         unknown = batch.op_at(index) in operations.WRITES
                         self.unanswered.fail_result_lost(TIMED_OUT, text, batch, index, unknown=unknown)
         link = self.state.links[sender]
-        if wire.FAR in statuses and link.offset_ms is not None and attempt.offset_ms <= link.offset_ms:
+        if wire.FAR in statuses and link.had_right_clock(attempt, self.state.now_ms):
             # The estimate of the node's clock was correct, so the call's timeout is too long.
             self.unanswered.refuse(batch, to_retry, "the timeout exceeds the cluster's limit (timeout_limit_ms)")
         to_retry = [index for index in to_retry if batch.remaining is None or index in batch.remaining]

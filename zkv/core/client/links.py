@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.client.batches import OpQueue
 from zkv.core.client.calls import BatchAttempt, BatchKind
+from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 from zkv.core.transport.rtt import RoundTrip
 
 CLOCK_DRIFT: Final = 0.1
@@ -151,6 +152,14 @@ class Link:
             or node_ms - now_ms > self._drifted_ms(self.offset_ms, now_ms)
         ):
             self.offset_ms, self.clock_ms = offset_ms, sent_ms
+
+    def had_right_clock(self, attempt: BatchAttempt, now_ms: float) -> bool:
+        """Return whether the estimate with which an attempt was sent is as good as the present one, apart from drift.
+
+        If the node's clock is slower, each reply lowers the estimate by the drift since the attempt before it.
+        """
+        drift_ms = CLOCK_DRIFT * (BACKOFF_MAX_MS + now_ms - attempt.sent_ms)
+        return self.offset_ms is not None and attempt.offset_ms <= self.offset_ms + drift_ms
 
     def assume_max_drift(self, now_ms: float) -> None:
         """Raise the clock estimate by the maximum drift, after the node has refused a request as late."""
