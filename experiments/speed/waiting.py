@@ -5,6 +5,8 @@ silent     The processor time of a process with many silent waits and of its thr
            those of a client of a second cluster that waits for nothing.
 delivery   The time from an add until 1 or 1,000 followers have the entry, the requests that this takes, and the
            entries a second if a producer adds 100 at a time. The producer and the followers are tasks of one process.
+outage     How long after the end of a partition a watch gets an event that the partition has hidden.
+crowd      The time and the retries that many watches need to start at once, and to deliver an event after a failover.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -38,8 +41,11 @@ WATCHES: Final = 1000
 FOLLOWERS: Final = (1, 1000)
 SETTLE_S: Final = 8.0
 SILENT_S: Final = 12.0
-"""Longer than a poll lasts. Followers also renew their waits, so they are measured for that much longer."""
+"""Followers also renew their waits, so they are measured for that much longer."""
 BATCH: Final = 100
+OUTAGES_S: Final = (0.7, 3.0)
+CROWDS: Final = ((WATCHES, 64), (400, 1024))
+"""(watches, shards)"""
 
 
 def report(part: str, **figures: Any) -> None:
@@ -249,11 +255,56 @@ def delivery(rounds: int) -> None:
         asyncio.run(measure())
 
 
+# --- faults -----------------------------------------------------------------------------------------------------------
+
+
+def outage(rounds: int) -> None:
+    def late_ms(seconds: float) -> float:
+        with kv.watch("key") as events, ThreadPoolExecutor(1) as pool:
+            kv.put("key", VALUE, ttl_s=0.8)  # no client can write during the partition, but the key expires in it
+            events.poll(TIMEOUT_S)
+            arrived_s = pool.submit(lambda: events.poll(TIMEOUT_S) and time.perf_counter())
+            time.sleep(0.3)
+            cluster.partition("server1", apart_from="clients")
+            time.sleep(seconds)
+            cluster.reconnect()
+            healed_s = time.perf_counter()
+            return 1000 * (arrived_s.result() - healed_s)
+
+    with LocalCluster(1, shards=4) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
+        for seconds in OUTAGES_S:
+            report("outage", case=seconds, late_ms=sorted(round(late_ms(seconds)) for _ in range(rounds)))
+
+
+def crowd(_: int) -> None:
+    async def measure(count: int) -> dict[str, float]:
+        async with AsyncClient(cluster.manager, TIMEOUT_S) as kv:
+            await kv.put("warm", VALUE)
+            began_s = time.perf_counter()
+            watches = await asyncio.gather(*(kv.watch(f"user:{number}:").__aenter__() for number in range(count)))
+            figures = {"start_s": time.perf_counter() - began_s, "start_retries": kv.stats()["retries"]}
+            events = asyncio.gather(*(watch.poll(TIMEOUT_S) for watch in watches))
+            await asyncio.sleep(3)
+            await asyncio.to_thread(cluster.kill, "server1")
+            began_s, before = time.perf_counter(), kv.stats()
+            await kv.mput({f"user:{number}:": VALUE for number in range(count)})
+            figures |= {"delivered": sum(map(bool, await events)), "failover_s": time.perf_counter() - began_s}
+            return figures | {f"failover_{name}": kv.stats()[name] - before[name] for name in ("requests", "retries")}
+
+    for count, shards in CROWDS:
+        with LocalCluster(3, shards=shards) as cluster:
+            figures = {name: round(value, 2) for name, value in asyncio.run(measure(count)).items()}
+            report("crowd", case=f"{count:,} watches, {shards:,} shards", **figures)
+
+
+PARTS: Final = {"silent": silent, "delivery": delivery, "outage": outage, "crowd": crowd}
+
+
 @experiment(__doc__)
-@click.option("--part", "parts", type=click.Choice(["silent", "delivery"]), multiple=True)
+@click.option("--part", "parts", type=click.Choice(list(PARTS)), multiple=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns of each side.")
 def main(parts: tuple[str, ...], rounds: int) -> None:
-    for part, run in {"silent": silent, "delivery": delivery}.items():
+    for part, run in PARTS.items():
         if not parts or part in parts:
             run(rounds)
 
