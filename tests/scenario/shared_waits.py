@@ -4,6 +4,7 @@ from tests.scenario.harness import Bench, S
 from tests.scenario.parts import SHARDS
 from zkv.core import features, operations
 from zkv.core.client.calls import Call
+from zkv.core.client.waits.subscription import ANSWER_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.waits import Poll
 from zkv.core.shardmap import shard_of
@@ -26,7 +27,8 @@ def waiting_cluster(*clients, s="PB", t="QC", **settings):
 
 def _start(bench, pid, op, keys, values, tokens, shards, wait_ms):
     now_ms = bench.clock_ms(pid)
-    return bench.submit(pid, Call(op, keys, values, now_ms, now_ms + wait_ms, wire.SHARED_WAIT, tokens, None, shards))
+    deadline_ms = now_ms + wait_ms + ANSWER_MS
+    return bench.submit(pid, Call(op, keys, values, now_ms, deadline_ms, wire.SHARED_WAIT, tokens, None, shards))
 
 
 def version_of(bench, key=S):
@@ -40,8 +42,8 @@ def await_change(bench, key=S, *, version=None, call=None, pid="a", wait_ms=HOUR
     return _start(bench, pid, operations.AWAIT, [key], [wanted], None, [shard_of(key, 2)], wait_ms)
 
 
-def await_item(bench, key, *, pid="a"):
-    return _start(bench, pid, operations.AWAIT, [key], None, None, [shard_of(key, 2)], HOUR_MS)
+def await_item(bench, *keys, pid="a", wait_ms=HOUR_MS):
+    return _start(bench, pid, operations.AWAIT, keys, None, None, [shard_of(key, 2) for key in keys], wait_ms)
 
 
 def position(bench, at="P", shard="s"):

@@ -47,9 +47,10 @@ from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.coordinator import Coordinator
 from zkv.client.transactions.function import check_call, run_function
 from zkv.client.transactions.interface import AsyncTransaction
-from zkv.client.translate import call_of, end_in_doubt, outcome_of
+from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import AsyncWatch
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.waits.results import store_doubt
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -406,7 +407,7 @@ class AsyncClient(
         try:
             await connection.perform(call, self._user)
         except ConnectionRetired:
-            end_in_doubt(call)
+            store_doubt(call)
         return outcome_of(sent, call, connection.map, self.manager)
 
     async def _run(self, plan: Any) -> Any:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import wraps
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from zkv.client.contention.key_queues import Park
 from zkv.core.durations import Duration
@@ -218,16 +218,6 @@ class Cancel:
         self.pending = pending
 
 
-LONGEST_WAIT_S: Final = 600.0
-"""The longest timeout of a shared wait. One that its owner has forgotten ends after this time."""
-
-
-def as_shared_wait(plan: Many[T], wait_s: float) -> Many[T]:
-    """Make a WATCH or AWAIT wait through the long poll that all waits share (`zkv.core.client.waits`)."""
-    plan.ack, plan.timeout_s = wire.SHARED_WAIT, min(wait_s, LONGEST_WAIT_S)
-    return plan
-
-
 Step = (
     One[Any]
     | Many[Any]
@@ -286,10 +276,8 @@ class FullClient(PlanRunner, WaitingClient, Protocol):
     _subscribe: bool
 
     def _timeout_ms(self, timeout_s: Duration | None) -> float: ...
-    def _get_wait_connection(self) -> object: ...
     def _wait_steps(self, wanted: Sequence[StoredKey], limit_s: float) -> Procedure[None]: ...
     def _call_collection(self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ...) -> Procedure[Any]: ...
-    def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...
 
 
 class Blocking:

@@ -105,13 +105,6 @@ def call_of(plan: Any, now_ms: float, timeout_ms: float) -> Call:
     return Call(operations.GET, (), None, now_ms, deadline_ms, plan.ack)  # an empty call only fetches the map
 
 
-def end_in_doubt(call: Call) -> None:
-    """Finish a shared wait whose connection is gone, so that its caller makes an ordinary request."""
-    versions = call.operands if call.op == operations.WATCH else None
-    call.failures = {}
-    call.store_columns(versions or [1] * call.count, [None] * call.count, [wire.NOT_READY] * call.count)
-
-
 def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
     """Return a plan's result from its finished call, or raise its error."""
     if type(plan) is Many:

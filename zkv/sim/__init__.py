@@ -11,6 +11,7 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `direct`: direct connections, which stall and break independently of that network.
 - `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.
 - `scan_watch_clients`: clients that scan and watch all keys.
+- `waiting_client`: what the production code that waits needs of a simulated client.
 - `checks`: the safety checks. `zkv.checkers.linearizability` checks the clients' history at the end.
 - `faults`: fault injection.
 - `transactions`: a workload of transactions, and its checks.

@@ -35,7 +35,7 @@ from zkv.sim.faults.overrides import (
     versions_nearly_exhausted,
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher, lost_poll_ms, start_watchers
+from zkv.sim.scan_watch_clients import Scanner, Watcher, start_watchers
 from zkv.sim.workload import READS, WRITES, SimulatedWorkload
 
 FORM_MS: Final = 3000.0
@@ -52,10 +52,12 @@ WRITE_MS: Final = 3900.0
 """The timeout of a write after healing."""
 STABLE_MS: Final = 2000.0
 """How long the map is observed to decide whether it has stabilised."""
-WATCH_PROGRESS_MS: Final = 3 * POLL_MS
+WATCH_PROGRESS_MS: Final = 3000.0
 """A lagging watch must make progress within this time. It may need several polls, because the size of a reply is
-limited. A poll that includes a lost shard lasts until its timeout, and only the next poll returns events.
+limited, and it may first have to notice that a poll is lost.
 """
+RECENTLY_BUSY_MS: Final = 1200.0
+"""A node that was busy this recently may still be slowing its backfills."""
 SINGLE_PAUSE_MS: Final = 15.0
 """The longest mean pause between the calls of a client that makes single calls."""
 WHEN_POLL_MS: Final = 10.0
@@ -428,6 +430,8 @@ class SimRun:
         shards = self.sim.settings.shards
         self.sim.history.check()
         self.sim.history.check_watches(lambda key: shard_of(key, shards))
+        for watcher in self.watchers:
+            watcher.check()
 
     def _all_keys(self) -> list[str]:
         """Return all keys that the run may have written."""
@@ -556,8 +560,7 @@ class SimRun:
             shard = shard_of(key, shards)
             newest[shard] = max(newest.get(shard, 0), *versions, 0)
         late = self._lagging_watch(newest)
-        limit_ms = max(WATCH_PROGRESS_MS, lost_poll_ms(watcher.client for watcher in self.watchers))
-        while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, limit_ms):
+        while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
             before, late = late, self._lagging_watch(newest)
             if late == before:
                 raise Violation("no-convergence", before)
@@ -568,7 +571,7 @@ class SimRun:
         """Describe a watch that has not reached the newest version of a shard, or return None if all have."""
         for watcher in self.watchers:
             for shard, version in newest.items():
-                known = watcher.tokens.get(shard, 0)
+                known = watcher.open[shard].last_token if shard in watcher.open else 0
                 if known < version:
                     return (
                         f"the watch of {watcher.client.pid} is stuck at version {known} of shard {shard}, not {version}"
@@ -620,7 +623,11 @@ class SimRun:
         rate = sim.settings.fill_bytes_per_s
         if self._wait(self._is_fully_replicated, HEAL_MS + self._transfer_ms(sim.nodes.values(), rate)):
             return True
-        busy = [node for node in sim.nodes.values() if node.core.state.stats.busy_until_ms > node.now_ms() - POLL_MS]
+        busy = [
+            node
+            for node in sim.nodes.values()
+            if node.core.state.stats.busy_until_ms > node.now_ms() - RECENTLY_BUSY_MS
+        ]
         sim.counters["waits for backfills of busy nodes"] += 1
         return self._wait(self._is_fully_replicated, self._transfer_ms(busy, rate / MIN_RATE_DIVISOR))
 

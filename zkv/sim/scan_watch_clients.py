@@ -3,34 +3,41 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from math import inf
+from types import SimpleNamespace
 from typing import Any, Final
 
 from zkv.checkers.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
 from zkv.checkers.violations import Violation
-from zkv.core import features, operations
-from zkv.core.client.calls import REFUSED, Call
+from zkv.client.events import KINDS, Event
+from zkv.client.plans import Pause, Procedure
+from zkv.client.polling.polls import COMPLETE_REPLY_BYTES
+from zkv.client.watch import WatchOperations
+from zkv.core import operations
+from zkv.core.client.calls import Call
 from zkv.core.keys import is_internal, is_member
+from zkv.core.node.serving import watch as node_watch
 from zkv.core.protocol import wire
+from zkv.core.shardmap import shard_of
+from zkv.errors import ProtocolError, TimedOut, Unavailable, UsageError, WatchLost
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
+from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.waiting_client import WaitingOwner
 
 PAGE_MS: Final = 2000.0
-POLL_MS: Final = 1200.0
-"""Timeouts of a scan's request for pages and of a watch's long poll."""
-AFTER_POLL_MS: Final = 3000.0
-"""Time limit for catching up after the timeout of a poll, by which a client notices that the poll is lost.
-
-The timeout is `POLL_TIMEOUT_MS` until a client has learned that the simulated cluster allows only shorter ones.
-"""
-RETRY_MS: Final = 20.0
-REPOLL_MS: Final = 5.0
-"""Delays before a watch's next poll, after a failed poll and after a successful one."""
+"""The timeout of a scan's request for pages."""
+RETRY_S: Final = 0.02
 PREFIXES: Final = ("", "", "key", "key1", "key2", "silent")
-SHARED_WAITS_MS: Final = (30.0, 600_000.0, 600_000.0, 600_000.0)
-"""Lengths of a shared wait. A long one outlasts the run, so that it never recovers from a lost wake-up."""
-SHARED_REPOLLS_MS: Final = (0.0, 0.0, 5.0, 60.0)
+POLLS_S: Final = (0.03, inf, inf, inf)
+"""How long a reader waits for an event."""
+READER_PAUSES_S: Final = (0.0, 0.0, 0.005, 0.06)
+CATCH_UP_SHARE: Final = 0.3
+"""The share of the watches that catch up from time to time, as a mirror does."""
 MARKS_MS: Final = 100.0
+_EVENT_KINDS: Final = {name: kind for kind, name in KINDS.items()}
+_UNDECODED: Final = SimpleNamespace(decode_column=lambda values, _: values)
 
 
 class Scanner:
@@ -157,150 +164,174 @@ class Scanner:
 
 
 def start_watchers(sim: SimCluster, client: ClientProcess) -> list[Watcher]:
-    """Start the watches of a client. Half of the clients use shared waits, and have several watches to share them."""
+    """Start the watches of a client. Most clients use shared waits, and have several watches to share them."""
     rng = random.Random(f"{sim.seed} {client.pid} watches")
-    if rng.random() < 0.5:
-        return [Watcher(sim, client)]
-    return [SharingWatcher(sim, client, prefix) for prefix in rng.sample(PREFIXES, rng.choice((1, 2, 3)))]
+    owner = WaitingOwner(client, shares_waits=rng.random() < 0.7)
+    owner._codec = _UNDECODED
+    prefixes = rng.sample(PREFIXES, rng.choice((1, 2, 3))) if owner.may_share_waits else [""]
+    return [Watcher(sim, owner, prefix, rng) for prefix in prefixes]
 
 
-def lost_poll_ms(clients: Iterable[ClientProcess]) -> float:
-    """Return how long these clients may need from now on to catch up, if their shared polls have been lost."""
-    left_ms = [
-        call.deadline_ms - client.now_ms()
-        for client in clients
-        for call in client.core.calls
-        if call.op == operations.POLL
-    ]
-    return max(left_ms, default=0.0) + AFTER_POLL_MS
+class _Watch(WatchOperations):
+    """The production watch of some shards, which also checks the replies that it gets."""
 
+    def __init__(self, sim: SimCluster, owner: Any, prefix: str, shards: list[int]) -> None:
+        super().__init__(owner, prefix, None)
+        self._sim, self.shards = sim, shards
 
-class Watcher:
-    """Watches a prefix in all shards until the run finishes."""
+    def _watched_shards(self, shards: int) -> Sequence[int]:
+        return self.shards
 
-    may_idle = True
-    """Whether it uses idle long polls in some runs. The production watch never does so after a doubt."""
+    def _handle_shared_reply(self, poll: Any, call: Call) -> None:
+        _, values, statuses, _ = call.columns()
+        self._sim.counters["shared waits that ended in doubt"] += wire.NOT_READY in statuses
+        self._sim.counters["watch events delivered by shared waits"] += any(values)
+        self._check_events(call)
+        super()._handle_shared_reply(poll, call)
 
-    def __init__(self, sim: SimCluster, client: ClientProcess, prefix: str = "") -> None:
-        self.sim = sim
-        self.client = client
-        self.prefix = prefix
-        self.tokens: dict[int, int] = {}
-        """Shard -> the token from which the next poll continues."""
-        self.open: dict[int, WatchSpan] = {}
-        """Shard -> the span in the history to which its events are added."""
-        self.stopped = False
-        shards = list(range(sim.settings.shards))
-        some = sim.rng.choice((1, 1, 2, len(shards)))
-        for first in range(0, len(shards), some):
-            self._poll(shards[first : first + some])
-
-    def _poll(self, shards: list[int]) -> None:
-        """Request the next events of these shards, or their first tokens."""
-        if self.stopped or not self.client.alive:
-            return
-        tokens = [self.tokens.get(shard, wire.NOW) for shard in shards]
-        began_ms = self.sim.clock.now_ms
-
-        def on_events() -> None:
-            versions, values, statuses, _ = call.columns()
-            for place, shard in enumerate(shards):
-                if place not in call.failures:
-                    self._take(shard, tokens[place], statuses[place], versions[place], values[place], began_ms)
-            self.sim.clock.after(RETRY_MS if call.failures else REPOLL_MS, lambda: self._continue(shards, call))
-
-        prefixes = [self.prefix] * len(shards)
-        call: Call = self.client.submit(
-            operations.WATCH, prefixes, None, POLL_MS, ([], on_events), operands=tokens, shards=shards
-        )
-        if self.may_idle and self.sim.seed % 7 > 4:
-            call.ack = wire.WATCH_IDLE_POLL
-
-    def _continue(self, shards: list[int], last: Call) -> None:
-        self._poll(shards)
-
-    def _take(self, shard: int, token: int, status: int, version: int, events: Any, began_ms: float) -> None:
-        sim = self.sim
-        if status == wire.GONE:
-            if version <= token:
+    def _handle_empty_reply(self, poll: Any, call: Call) -> bool:
+        versions, _, statuses, _ = call.columns()
+        for at, (shard, token) in enumerate(zip(poll.shards, call.operands or (), strict=True)):
+            if statuses[at] == wire.GONE and versions[at] <= token:
                 raise Violation(
                     "wrong-watch", f"the token {token} of shard {shard} is refused, although it is in the history"
                 )
-            sim.counters["watches lost"] += 1
-            del self.tokens[shard]
-            return
-        if token == wire.NOW:
-            self.open[shard] = WatchSpan(shard, version, version, prefix=self.prefix)
-            sim.history.watches.append(self.open[shard])
-        elif version < token:
-            raise Violation("wrong-watch", f"the watch token of shard {shard} decreased from {token} to {version}")
-        self.tokens[shard] = self.open[shard].last_token = version
-        if events is None:
-            return
-        versions, kinds, keys, values, _ = events
-        for number, kind, key, value in zip(wire.unpack_u64(versions), kinds, keys, values, strict=True):
-            sim.counters["watch events delivered"] += 1
-            self.open[shard].events.append(WatchEvent(number, kind, key, value))
-            if not key.startswith(self.prefix):
-                raise Violation("wrong-watch", f"a watch of {self.prefix!r} delivered an event of {key!r}")
-            if number > version or (kind == wire.PUT_EVENT) == (value is None):
+            if at not in call.failures and versions[at] < token:
                 raise Violation(
-                    "wrong-watch",
-                    f"a watch event is newer than its token or has the wrong kind for its value: {number} {kind} {key}",
+                    "wrong-watch", f"the watch token of shard {shard} decreased from {token} to {versions[at]}"
                 )
-            now_ms = sim.clock.now_ms
-            read = Operation(self.client.pid, "get", key, began_ms, value, now_ms, OK, number, from_watch=True)
-            sim.history.operations[key].append(read)
+        self._check_events(call)
+        return super()._handle_empty_reply(poll, call)
+
+    def _check_events(self, call: Call) -> None:
+        for token, version, events in zip(call.operands or (), *call.columns()[:2], strict=True):
+            if events is not None and not all(token < at <= version for at in wire.unpack_u64(events[0])):
+                raise Violation("wrong-watch", f"events are not between the tokens {token} and {version}: {events}")
 
 
-class SharingWatcher(Watcher):
-    """Uses shared waits, and like the production watch an ordinary request after any doubt (SAFETY 55)."""
+class Watcher:
+    """Watches a prefix in all shards until the run finishes, with a production watch for each group of shards."""
 
-    may_idle = False
+    def __init__(self, sim: SimCluster, owner: WaitingOwner, prefix: str, rng: random.Random) -> None:
+        self.sim, self.client, self.prefix = sim, owner.process, prefix
+        self._owner, self._rng = owner, rng
+        self.open: dict[int, WatchSpan] = {}
+        """Shard -> the span in the history to which its events are added."""
+        self.stopped = False
+        self._watches: dict[_Watch, None] = {}
+        self._caught_up: list[tuple[float, int, int]] = []
+        """(when it began, shard, token) for each shard of each catch-up."""
+        shards = list(range(sim.settings.shards))
+        some = rng.choice((1, 2, len(shards), len(shards)))
+        for first in range(0, len(shards), some):
+            self._start(shards[first : first + some])
+        self._read_positions()
 
-    def __init__(self, sim: SimCluster, client: ClientProcess, prefix: str) -> None:
-        self._waits: dict[Call, None] = {}
-        super().__init__(sim, client, prefix)
-        self._read_marks()
+    def _start(self, shards: list[int]) -> None:
+        Interpreter(self.client, self._follow(shards), lambda: None, self._before_call).start()
 
-    def _continue(self, shards: list[int], last: Call) -> None:
-        is_in_doubt = last.failures or any(last.columns()[2])
-        if is_in_doubt or self.stopped or not self.client.core.state.gate.has(features.SHARED_WAITS):
-            self._poll(shards)
-            return
-        tokens, began_ms = [self.tokens[shard] for shard in shards], self.sim.clock.now_ms
+    def _before_call(self, _: ClientProcess, plan: Any) -> None:
+        """In some runs, send idle long polls as a client of zkv 0.2 does."""
+        is_long_poll = plan.ack == wire.ACK_DEFAULT and wire.NOW not in plan.operands
+        if is_long_poll and not self._owner.may_share_waits and self.sim.seed % 7 > 4:
+            plan.ack = wire.WATCH_IDLE_POLL
 
-        def on_events() -> None:
-            del self._waits[call]
-            if call.failure is not None and call.failure.kind == REFUSED:
-                raise Violation("unexpected-error", f"a shared wait was refused: {call.failure}")
-            for shard, version, events, status, _ in zip(shards, *call.columns(), strict=True):
-                self.sim.counters["shared waits that ended in doubt"] += status == wire.NOT_READY
-                self._take_shared(shard, version, events, began_ms)
-            self.sim.clock.after(self.sim.rng.choice(SHARED_REPOLLS_MS), lambda: self._continue(shards, call))
+    def _follow(self, shards: list[int]) -> Procedure[None]:
+        """Watch some shards, and start again when the watch is lost."""
+        while not self.stopped:
+            watch = _Watch(self.sim, self._owner, self.prefix, shards)
+            try:
+                yield from watch._begin_steps()
+            except (Unavailable, TimedOut):
+                yield Pause(RETRY_S)
+                for shard in shards:  # separately, because one may be lost
+                    self._start([shard])
+                return
+            for shard in shards:
+                self.open[shard] = WatchSpan(shard, watch._tokens[shard], watch._tokens[shard], prefix=self.prefix)
+                self.sim.history.watches.append(self.open[shard])
+            self._watches[watch] = None
+            try:
+                yield from self._read(watch)
+            except WatchLost:
+                self.sim.counters["watches lost"] += 1
+            del self._watches[watch]
+            yield from watch._close_steps()
 
-        now_ms, prefixes = self.client.now_ms(), [self.prefix] * len(shards)
-        until_ms = now_ms + self.sim.rng.choice(SHARED_WAITS_MS)
-        call = Call(operations.WATCH, prefixes, None, now_ms, until_ms, wire.SHARED_WAIT, tokens, None, shards)
-        self._waits[call] = None
-        self.client.start_call(call, ([], on_events))
+    def _read(self, watch: _Watch) -> Procedure[None]:
+        rng, began_ms = self._rng, self.sim.clock.now_ms
+        # A catch-up relies on the real size of a reply.
+        catches_up = (
+            rng.random() < CATCH_UP_SHARE
+            and node_watch.REPLY_BYTES > COMPLETE_REPLY_BYTES < 16 * node_watch.REPLY_EVENTS
+        )
+        poll_s = POLLS_S[0] if catches_up else rng.choice(POLLS_S)
+        while not self.stopped:
+            try:
+                if catches_up and not watch._ready and rng.random() < 0.5:
+                    yield from self._catch_up(watch)
+                event = yield from watch._poll_steps(poll_s)
+            except (Unavailable, TimedOut):
+                catches_up = False  # one of its shards may be lost
+                yield Pause(RETRY_S)
+                continue
+            except (UsageError, ProtocolError) as error:
+                raise Violation("unexpected-error", f"a watch of {self.prefix!r} raised {error!r}") from error
+            if event is not None:
+                self._record_event(event, began_ms)
+            self._record_position(watch)
+            if not watch._ready and (pause_s := rng.choice(READER_PAUSES_S)):
+                yield Pause(pause_s)
 
-    def _take_shared(self, shard: int, version: int, events: Any, began_ms: float) -> None:
-        token = self.tokens[shard]
-        if events is not None:
-            self.sim.counters["watch events delivered by shared waits"] += 1
-            if wire.unpack_u64(events[0])[0] <= token:
-                raise Violation("wrong-watch", f"the token {token} of shard {shard} has passed the events {events}")
-        elif version > token:
-            self.sim.counters["tokens advanced by marks"] += 1
-            if version in self.sim.commit_checker.writes[shard]:  # otherwise it is the start of an epoch
-                self.sim.commit_checker.check_committed(shard, version)
-        self._take(shard, token, wire.OK, max(version, token), events, began_ms)
+    def _catch_up(self, watch: _Watch) -> Procedure[None]:
+        began_ms = self.sim.clock.now_ms
+        yield from watch.catch_up_steps()
+        self.sim.counters["watches that caught up"] += 1
+        self._caught_up += [(began_ms, shard, watch._tokens[shard]) for shard in watch.shards]
 
-    def _read_marks(self) -> None:
-        """Advance the tokens of the unfinished waits from time to time, as `Watch.position` does."""
-        for call in self._waits:
-            for shard, token in zip(call.shards or (), self.client.core.waits.tokens_of(call) or (), strict=False):
-                self._take_shared(shard, token, None, self.sim.clock.now_ms)
+    def _record_event(self, event: Event, began_ms: float) -> None:
+        sim, key, kind = self.sim, str(event.key), _EVENT_KINDS[event.kind]
+        span = self.open[shard_of(key, sim.settings.shards)]
+        if not key.startswith(self.prefix):
+            raise Violation("wrong-watch", f"a watch of {self.prefix!r} delivered an event of {key!r}")
+        if event.version <= span.last_token:
+            raise Violation("wrong-watch", f"the position {span.last_token} of a watch has passed {event}")
+        if (kind == wire.PUT_EVENT) == (event.value is None):
+            raise Violation("wrong-watch", f"a watch event has the wrong kind for its value: {event}")
+        sim.counters["watch events delivered"] += 1
+        span.events.append(WatchEvent(event.version, kind, key, event.value))
+        read = Operation(
+            self.client.pid, "get", key, began_ms, event.value, sim.clock.now_ms, OK, event.version, from_watch=True
+        )
+        sim.history.operations[key].append(read)
+
+    def _record_position(self, watch: _Watch) -> int:
+        """Extend the spans of a watch to its position, and return how many have grown."""
+        versions, commits = watch.position["versions"], self.sim.commit_checker
+        advanced = [shard for shard in watch.shards if versions[shard] > self.open[shard].last_token]
+        for shard in advanced:
+            self.open[shard].last_token = versions[shard]
+            if versions[shard] in commits.writes[shard]:  # otherwise it is the start of an epoch
+                commits.check_committed(shard, versions[shard])
+        return len(advanced)
+
+    def _read_positions(self) -> None:
+        """Read the positions from time to time while the watches wait, as another thread may."""
+        for watch in self._watches:
+            self.sim.counters["tokens advanced by marks"] += self._record_position(watch) * self._owner.may_share_waits
         if not self.stopped:
-            self.sim.clock.after(MARKS_MS, self._read_marks)
+            self.sim.clock.after(MARKS_MS, self._read_positions)
+
+    def check(self) -> None:
+        """Check that each catch-up has fetched the writes that were acknowledged before it, early or not."""
+        sim = self.sim
+        for key, found in sim.history.operations.items() if self._caught_up else ():
+            shard = shard_of(key, sim.settings.shards)
+            for write in found if key.startswith(self.prefix) and not sim.counters["shards reset"] else ():
+                acked_ms, version = write.early_ack or (write.end_ms, write.version or 0)
+                if write.kind == "get" or not write.existed or not sim.commit_checker.is_committed(shard, version):
+                    continue
+                if any(
+                    at == shard and acked_ms < began_ms and token < version for began_ms, at, token in self._caught_up
+                ):
+                    raise Violation("stale-read", f"a watch has caught up without the acknowledged write {write}")

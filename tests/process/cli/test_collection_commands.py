@@ -223,7 +223,7 @@ def test_item_that_cannot_be_put_back_is_printed_on_stderr(shell, kv, monkeypatc
 @pytest.mark.parametrize("kind", ["deque", "sorted-set"])
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_waiting_pop_ends_with_an_item_or_a_signal(kind, is_interrupted, shell, kv, monkeypatch):
-    wait = CollectionCalls._await_item
+    wait = CollectionCalls._wait_for
 
     def add_and_wait(*arguments, **options):
         kv.deque("c").append("a") if kind == "deque" else kv.sorted_set("c").add("a")
@@ -231,7 +231,7 @@ def test_waiting_pop_ends_with_an_item_or_a_signal(kind, is_interrupted, shell, 
             signal.raise_signal(signal.SIGINT)
         return wait(*arguments, **options)
 
-    monkeypatch.setattr(CollectionCalls, "_await_item", add_and_wait)
+    monkeypatch.setattr(CollectionCalls, "_wait_for", add_and_wait)
     result = shell(f"{kind} pop c --wait inf --raw")
     assert (result.exit_code, result.stdout, kv.exists("c")) == ((130, "", True) if is_interrupted else (0, "a", False))
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import AsyncClient, Client, ClosedError, LocalCluster, UsageError, WrongType
-from zkv.client.collections.calls import Change
+from zkv.client.polling.interests import WakeUp, wait_for
 from zkv.core import operations
 from zkv.core.client.waits import waits
 
@@ -135,15 +135,14 @@ def test_wait_for_change_of_a_missing_key_notices_one_that_comes_and_goes(kv):
 def test_wait_for_change_of_a_missing_key_stops_naming_its_tombstone_to_a_node_that_ends_such_a_wait(kv, monkeypatch):
     awaited = []
 
-    def await_at_older_node(client, key, version, call, wait_s):
-        awaited.append(version)
-        if version < 0:
-            return Change(0, None, True, 0.0)
+    def wait_at_older_node(client, interests, wait_s):
+        awaited.append(interests[0].version)
+        if awaited[-1] < 0:
+            return [WakeUp(is_known=True)]
         kv.put("unwritten", 1)
-        return (yield from await_change(client, key, version, call, wait_s))
+        return (yield from wait_for(client, interests, wait_s))
 
-    await_change = Client._await_change
-    monkeypatch.setattr(Client, "_await_change", await_at_older_node)
+    monkeypatch.setattr(Client, "_wait_for", wait_at_older_node)
     assert (kv.wait_for_change("unwritten", timeout_s=WAIT_S), awaited) == (True, [~0, 0])
 
 
@@ -223,8 +222,9 @@ def test_watch_that_was_refused_continues_when_there_is_room(kv, monkeypatch):
 def test_client_in_a_new_event_loop_closes_its_old_connection_for_waits(cluster):
     client, connections = AsyncClient(cluster.manager, timeout_s=WAIT_S), []
     for _ in range(2):
-        while not client._waiting or client._waiting[1] in connections:
-            asyncio.run(client.wait_for_change("never written", timeout_s=0.01))
+        timeout_s = 0.01
+        while not client._waiting or client._waiting[1] in connections:  # the timeout has passed before the wait
+            asyncio.run(client.wait_for_change("never written", timeout_s=(timeout_s := 2 * timeout_s)))
         connections.append(client._waiting[1])
     assert [connection._closed for connection in connections] == [True, False]
     asyncio.run(client.close())

@@ -8,8 +8,10 @@ from tests.process.support import cluster_of_module
 from tests.support.gateway import RawClient, Typed, error_of, gateway_in_thread
 from tests.support.services import until
 from zkv.gateway import limits
-from zkv.gateway.commands.blocking import lines
+from zkv.gateway.commands import streams
+from zkv.gateway.commands.blocking import lines, waits
 from zkv.gateway.database import Database
+from zkv.gateway.resp.replies import CommandError
 
 pytestmark = pytest.mark.process
 NIL = Typed("*", b"-1")
@@ -129,6 +131,22 @@ def test_gateway_that_stops_closes_blocked_connections(cluster, namespace, text)
             until(lambda: blocked(gateway), "the gateway has noticed")
         with pytest.raises(EOFError):
             client.read()
+
+
+@pytest.mark.parametrize("text", ["blpop a 0.05", "xread block 50 streams a 0"])
+def test_command_whose_timeout_ends_in_an_outage_gets_an_error(ask, monkeypatch, text):
+    async def sleep_into_outage(*arguments):
+        monkeypatch.setattr(Database, "execute", refuse)
+        await sleep(*arguments)
+
+    async def refuse(*_):
+        return CommandError("TRYAGAIN no reply")
+
+    sleep = waits.sleep
+    for module in (waits, streams):
+        monkeypatch.setattr(module, "now_s", lambda: 1e9 * (Database.execute is refuse))
+        monkeypatch.setattr(module, "sleep", sleep_into_outage)
+    assert error_of(ask(*text.split())).startswith("TRYAGAIN")
 
 
 @pytest.mark.slow

@@ -48,6 +48,7 @@ class Reader(Runner, CollectionCalls):
 
     def poll(self, follower, timeout_s=0):
         """Return the next value of a follower, None, or its EntriesLost."""
+        follower._alarm = None  # the bench runs no pending calls
         try:
             entry = self._run(FollowerOperations.poll.plan(follower, timeout_s))
         except EntriesLost as error:
@@ -261,6 +262,19 @@ def test_follower_of_a_missing_stream_continues_although_its_shard_forgets_other
     kv.stream().add("next")
     assert kv.poll(reading) == "next"
     assert isinstance(kv.poll(waiting), EntriesLost)  # it has not been waiting, and nobody can tell
+
+
+def test_rule_54_follower_does_not_take_an_outage_for_a_time_without_entries(kv):
+    follower = kv.follow()
+    assert kv.poll(follower, 0.3) is None
+    outage = kv.bench.drop("P", "c")
+    call(kv.bench, "stream.add", [(b"", "missed")], None, 1)
+    kv.bench.advance(GONE_MS)
+    kv.crowd()
+    assert kv.poll(follower, 1.4) is None
+    kv.bench.heal(outage)
+    kv.stream().add("next")
+    assert isinstance(kv.poll(follower), EntriesLost)
 
 
 def test_follower_that_begins_to_wait_late_continues_although_its_shard_forgets_other_streams(kv):

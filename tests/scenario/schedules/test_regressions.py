@@ -4,34 +4,31 @@ from tests.unit.core.client.harness import A, B, C, ClientHarness, map_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.sending import ATTEMPT_MAX_MS
-from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
 
 
-def submit_idle_poll(harness, timeout_ms):
-    """Start an idle long poll of shard 0, and return the node that it is sent to."""
-    deadline_ms = harness.now_ms + timeout_ms
+def submit_long_poll(harness, timeout_ms):
+    """Start a long poll of shard 0, and return the node that it is sent to."""
     harness.core.submit(
-        Call(operations.WATCH, [""], None, harness.now_ms, deadline_ms, wire.WATCH_IDLE_POLL, [0], shards=[0])
+        Call(operations.WATCH, [""], None, harness.now_ms, harness.now_ms + timeout_ms, 0, [0], shards=[0])
     )
     harness.step()
     return harness.request().to
 
 
-def test_idle_long_poll_with_short_deadline_leaves_crashed_primary():
-    """A client that missed a map requests it when an attempt times out, which must not take all of `IDLE_POLL_MS`."""
+def test_long_poll_with_short_deadline_leaves_crashed_primary():
+    """A client that missed a map requests it when an attempt times out, even if its call has ended before."""
     harness = ClientHarness(s=(A, B))
-    assert submit_idle_poll(harness, 1000) == A
+    assert submit_long_poll(harness, 100) == A
     harness.silent.add(A)
-    harness.wait(1000)
+    harness.wait(100)
     harness.sent.clear()
     harness.wait(ATTEMPT_MAX_MS)
-    assert harness.now_ms < wire.IDLE_POLL_MS
     assert "MAP_PULL" in harness.kinds(MANAGER)
     harness.send_map(map_of((B, C), (B, C), version=2))
-    assert submit_idle_poll(harness, 1000) == B
+    assert submit_long_poll(harness, 1000) == B
 
 
 def test_simulator_does_not_crash_node_that_it_has_removed():

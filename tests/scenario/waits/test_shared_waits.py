@@ -18,13 +18,17 @@ from tests.scenario.shared_waits import (
     waiting_cluster,
     watch,
 )
-from zkv.core.client.waits.subscription import REPLACED_MS
+from zkv.core.client.liveness import HELLO_MS
+from zkv.core.client.sending import ATTEMPT_MS
+from zkv.core.client.waits.subscription import ANSWER_MS, REPLACED_MS
 from zkv.core.client.waits.waits import DOUBT_MS, POLL_TIMEOUT_MS
 from zkv.core.node.serving.watch import WAIT_MS
 from zkv.core.node.waits import subscriptions
 from zkv.core.protocol import wire
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
+from zkv.core.protocol.waits import HOLD_MS
 
+NOTICED_MS = HOLD_MS + ATTEMPT_MS + 100
 PUSH = "deque.push", [1], False, None
 MARKS_MS = 3 * WAIT_MS
 
@@ -122,6 +126,54 @@ def test_wait_ends_without_a_failure_at_its_deadline():
     assert (outcome(change), interests(bench)) == (ENDED, 0)
 
 
+@pytest.mark.parametrize("link", [("a", "P"), ("P", "a")], ids=["poll", "reply"])
+def test_rule_55_wait_whose_node_is_silent_at_its_end_is_in_doubt(link):
+    bench = waiting_cluster()
+    change = await_change(bench, wait_ms=100)
+    bench.drop(*link)
+    bench.advance(100 + ANSWER_MS + 2)
+    assert outcome(change) == DOUBT
+
+
+def test_rule_55_wait_at_two_nodes_needs_the_answers_of_both():
+    bench = waiting_cluster()
+    items = await_item(bench, C, T, wait_ms=100)
+    held = bench.hold("Q", "a")
+    bench.advance(200)
+    assert outcome(items) == WAITING
+    bench.heal(held)
+    assert (items.done, *items.columns()[0], *items.columns()[2]) == (True, 0, 0, wire.OK, wire.OK)
+
+
+def test_wait_without_time_gets_the_item_that_is_there():
+    bench = waiting_cluster()
+    call(bench, *PUSH)
+    assert outcome(await_item(bench, C, wait_ms=0)) is True
+
+
+@pytest.mark.parametrize("priority", [0, 5])
+def test_rule_55_job_wakes_a_worker_when_its_delay_and_then_its_lease_ends(priority):
+    bench = waiting_cluster()
+    call(bench, "queue.put", [(b"id", "work", priority, 300, 0, False)])
+    for _ in range(2):
+        job = await_item(bench, C)
+        bench.advance(290)
+        assert outcome(job) == WAITING
+        bench.advance(20)
+        assert outcome(job) is True
+        assert call(bench, "queue.take", 1, 300, None)
+
+
+def test_rule_54_interest_that_arrives_late_gets_no_result_of_its_call():
+    bench = waiting_cluster()
+    held = bench.hold("a", "P", "REQUEST")
+    page = await_change(bench, C, call=["stream.read", ZERO_ID, None, 1, False])
+    call(bench, "stream.add", [(b"", 1)], None, 0)
+    bench.advance(NOTICED_MS)
+    bench.heal(held)
+    assert outcome(page) == DOUBT
+
+
 # --- marks ------------------------------------------------------------------------------------------------------------
 
 
@@ -197,7 +249,7 @@ def test_rule_55_lost_reply_leaves_its_waits_in_doubt():
     lost = bench.drop("P", "a", "REPLY")
     bench.put("P", S, "new")
     bench.heal(lost)
-    bench.advance(POLL_TIMEOUT_MS + 100)
+    bench.advance(NOTICED_MS)
     assert list(map(outcome, waits)) == [DOUBT] * 3
 
 
@@ -215,7 +267,7 @@ def test_loss_of_a_first_poll_is_noticed_by_its_timeout_or_at_once_if_the_connec
     if is_broken:
         bench.processes["a"].core.disconnected(bench.boot("P"))
         bench.resume("a")
-    bench.advance(200 if is_broken else POLL_TIMEOUT_MS - 1000)
+    bench.advance(200 if is_broken else NOTICED_MS - 1000)
     assert outcome(change) in (DOUBT, version_of(bench))
 
 
@@ -232,16 +284,38 @@ def test_rule_55_marks_after_a_lost_reply_do_not_pass_its_events():
     assert (outcome(events), events.columns()[0]) == (DOUBT, [token])
 
 
-def test_rule_55_lost_poll_leaves_its_waits_in_doubt():
+def test_rule_55_lost_poll_is_sent_again():
     bench = waiting_cluster()
     first = await_change(bench)
     lost = bench.drop("a", "P", "REQUEST")
     second = await_change(bench, S2)
     bench.heal(lost)
+    bench.put("P", S2, "new")
+    bench.advance(NOTICED_MS)
+    assert (outcome(first), outcome(second)) == (WAITING, version_of(bench, S2))
+
+
+def test_rule_55_poll_that_overtakes_a_lost_one_leaves_its_waits_in_doubt():
+    bench = waiting_cluster()
+    lost = bench.drop("a", "P", "REQUEST")
+    first = await_change(bench)
+    bench.heal(lost)
+    second = await_change(bench, S2)
     bench.advance(REPLACED_MS + 10)
     assert (outcome(first), outcome(second)) == (DOUBT, DOUBT)
     again = await_change(bench)
     assert (outcome(again), interests(bench)) == (WAITING, 1)
+
+
+def test_rule_55_waits_end_as_soon_as_a_partition_heals():
+    bench = waiting_cluster()
+    waits = wait_in_every_way(bench)
+    bench.drop("a", "P"), bench.drop("P", "a")
+    bench.put("P", S, "new")
+    bench.advance(NOTICED_MS)
+    bench.heal()
+    bench.advance(HELLO_MS + 10)
+    assert list(map(outcome, waits)) == [DOUBT] * 3
 
 
 def test_duplicate_of_a_held_poll_changes_nothing():

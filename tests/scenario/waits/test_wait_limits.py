@@ -24,7 +24,7 @@ from zkv.core.node.waits.interests import INTEREST_BYTES
 from zkv.core.node.waits.keys import KeyInterests
 from zkv.core.node.waits.subscriptions import EXPIRY_MS, SWEEP_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import FULL, ITEM, KEY, MAX_CALL_BYTES, MAX_CHANGES, PREFIX
+from zkv.core.protocol.waits import FULL, HOLD_MS, ITEM, KEY, MAX_CALL_BYTES, MAX_CHANGES, PREFIX
 from zkv.core.settings import MAX_KEY_BYTES
 
 PUSH = "deque.push", [1], False, None
@@ -96,8 +96,8 @@ def test_silent_waits_neither_end_idle_mode_nor_make_more_than_a_request_for_eac
     bench.advance(6000)
     bench.beacon(rest_ms=100_000)
     change = await_change(bench)
-    bench.advance(3 * wire.IDLE_POLL_MS - 1000)
-    assert (bench.node("P").manager_link.is_idle, outcome(change), requests(bench)) == (True, WAITING, 3)
+    bench.advance(29.5 * HOLD_MS)
+    assert (bench.node("P").manager_link.is_idle, outcome(change), requests(bench)) == (True, WAITING, 30)
     bench.put("P", S, "new")
     bench.advance(100)
     assert outcome(change) == version_of(bench)

@@ -14,6 +14,7 @@ import pytest
 from tests.support.wording import raises
 from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, SentRequest, T, map_of
 from zkv import Event
+from zkv.client.events import tokens_plan
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
 from zkv.client.polling import polls
 from zkv.client.recipes.waits import WaitOperations
@@ -21,6 +22,7 @@ from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch, WatchOperations
 from zkv.core import operations
 from zkv.core.client.calls import Call
+from zkv.core.client.sending import WINDOW
 from zkv.core.protocol import wire
 from zkv.errors import ProtocolError, TimedOut, UsageError, WatchLost
 from zkv.values import TYPED
@@ -39,7 +41,10 @@ class FakePendingCall:
 
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.cancelled = False
+        self.connection = self
+
+    def give_up(self, pending: Any) -> None:
+        """Leave the call in flight."""
 
     @property
     def done(self) -> bool:
@@ -262,6 +267,23 @@ def test_timed_out_polls_are_repeated_from_same_tokens(watched: WatchHarness) ->
     assert watched.watch.position["versions"] == [100, 100]
 
 
+def test_timeout_of_polls_doubles_while_they_fail(watched: WatchHarness) -> None:
+    timeouts_s, begin = [], watched.front_end.begin
+    watched.front_end.begin = lambda plan: (timeouts_s.append(plan.timeout_s), begin(plan))[1]
+    for _ in range(3):
+        watched.next()
+        watched.harness.wait(2000.0)
+        watched.next()
+    assert timeouts_s == [2, 2, 4, 4, 5, 5]
+
+
+def test_watches_that_start_at_once_stay_within_the_window() -> None:
+    harness = ClientHarness()
+    for _ in range(100):
+        FakeFrontEnd(harness).begin(tokens_plan("", ["k"], [0]))
+    assert len(harness.requests()) == WINDOW
+
+
 def test_watch_resumes_from_position_of_same_cluster_only() -> None:
     position = {"cluster": f"{CLUSTER:016x}", "versions": [55, 77]}
     watched = WatchHarness(position)
@@ -392,13 +414,21 @@ def test_wait_polls_each_shard_once() -> None:
         responder(None),
         responder(False),
         responder(events((103, PUT, first, 1)), 103),
-        responder([wire.pack_u64([101]), bytes([PUT]), [other], [1], wire.pack_u64([0])], 105),
         responder(events((105, PUT, second, 1)), 105),
+        responder([wire.pack_u64([101]), bytes([PUT]), [other], [1], wire.pack_u64([0])], 105),
     )
-    assert sent[2:] == [([first, other, second], None), (["k"], [100]), ([other], [100]), ([second], [103])]
+    assert sent[2:] == [([first, other, second], None), (["k"], [100]), ([second], [103]), ([other], [100])]
 
 
-def test_wait_with_zero_timeout_raises_without_request() -> None:
-    front_end = FakeFrontEnd(ClientHarness())
-    with pytest.raises(TimedOut, match=r"^1 .* 0 s: 'key'$"):
-        front_end.run(Waiter()._wait_steps(["key"], 0.0))
+def test_wait_with_zero_timeout_checks_its_keys_once() -> None:
+    harness = ClientHarness()
+    run = FakeFrontEnd(harness).run
+    run(Waiter()._wait_steps([S], 0.0), lambda: harness.reply(harness.request(), [100], None, [True]))
+    with pytest.raises(TimedOut, match=rf"^1 .* 0 s: '{S}'$"):
+        run(Waiter()._wait_steps([S], 0.0), lambda: harness.reply(harness.request(), [0], None, [False]))
+
+
+def test_wait_does_not_report_keys_as_missing_if_their_node_is_silent() -> None:
+    harness = ClientHarness()
+    with pytest.raises(TimedOut, match=r"^no reply|not responding"):
+        FakeFrontEnd(harness).run(Waiter()._wait_steps([S], 0.0), lambda: harness.wait(2000.0))

@@ -11,9 +11,10 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 from msgpack import ExtType
 
 from zkv.client.arguments import checked_key, checked_ttl_ms
-from zkv.client.collections.calls import Change, CollectionCalls, call_plan
+from zkv.client.collections.calls import CollectionCalls, call_plan
 from zkv.client.collections.loops import after_reading, loops_affected_by
 from zkv.client.plans import Awaiting, Plan, Procedure, Step, bind_operations, operation
+from zkv.client.polling.interests import Interest, Item, WakeUp
 from zkv.client.results import Key, StoredKey
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES, PUT_BACK
@@ -43,10 +44,7 @@ class CollectionOwner(Protocol):
         self, key: StoredKey, call: Sequence[Any], *, is_blind: bool = ..., ttl_ms: int = ...
     ) -> Procedure[Any]: ...
     def _pop_or_undo(self, pop: Procedure[Any], undo: Callable[[Any], Procedure[Any]]) -> Procedure[Any]: ...
-    def _await_item(self, key: StoredKey, wait_s: float) -> Procedure[bool]: ...
-    def _await_change(
-        self, key: StoredKey, version: int, call: Sequence[Any] | None, wait_s: float
-    ) -> Procedure[Change | None]: ...
+    def _wait_for(self, interests: Sequence[Interest], wait_s: float) -> Procedure[list[WakeUp | None]]: ...
     def _on_partial_failure(self, error: ZkvError) -> None: ...
 
 
@@ -149,7 +147,7 @@ class CollectionOperations:
         """Repeat a pop until it removes something, or `timeout_s` has passed."""
         until_s = now_s() + checked_wait_s(timeout_s)
         while (found := (yield from pop())) in _NOTHING and (left_s := until_s - now_s()) > 0:
-            yield from self._owner._await_item(self._key, left_s)
+            yield from self._owner._wait_for([Item(self._key)], left_s)
         return found
 
     def _decode_popped(self, found: Any, decode: Callable[[Any], Any] | None = None) -> Any:

@@ -3,36 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgpack import ExtType
 
-from zkv.client.namespaces import stored_key
-from zkv.client.plans import (
-    ClientIdentity,
-    FetchMap,
-    Many,
-    One,
-    Procedure,
-    Protected,
-    Step,
-    WaitingClient,
-    as_shared_wait,
-)
+from zkv.client.plans import One, Procedure, Protected, Step
+from zkv.client.polling.interests import Interest, WakeUp, wait_for
 from zkv.client.results import StoredKey
-from zkv.client.translate import call_error, rejection_of
+from zkv.client.translate import rejection_of
 from zkv.core import operations
-from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.calls import OpResult
 from zkv.core.key_names import name_of
 from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES, PAGE_BYTES, READS, SCORED_ITEMS, VERBS
 from zkv.core.protocol.steps import StepResult
-from zkv.core.shardmap import ShardMap, shard_of
+from zkv.core.shardmap import ShardMap
 from zkv.core.units import exact_size
-from zkv.errors import LockLost, TimedOut, TooLarge, WrongType, ZkvError
-from zkv.runtime.clock import now_s
+from zkv.errors import LockLost, TooLarge, WrongType, ZkvError
 
 
 def result_of(reply: OpResult, key: StoredKey, shard_map: ShardMap) -> Any:
@@ -112,59 +100,6 @@ def versioned_call_plan(key: StoredKey, call: Sequence[Any]) -> One[tuple[Any, i
     return plan
 
 
-def has_item(poll: Call) -> bool:
-    """Return whether the reply to a long poll reports an item."""
-    return bool(poll.columns()[0][0])
-
-
-def await_plan(client: WaitingClient, key: StoredKey, shards: int, wait_s: float) -> Many[bool]:
-    """Return a long poll whose result says whether a deque or queue may have an item.
-
-    It ends with an item or after about `wait_s`, but may end sooner. A very short one is a request of its own, so that
-    it lasts until the node has answered.
-    """
-
-    def finish(call: Call, _: ShardMap) -> bool:
-        if call.failures:
-            with suppress(TimedOut):
-                raise call_error(call, client.manager)
-        return bool(call.failures) or has_item(call)
-
-    allowed_ms = max(1000, 1000 * client.timeout_s - wire.AWAIT_MARGIN_MS)  # a cluster can refuse longer timeouts
-    timeout_s = (min(1000 * wait_s, wire.IDLE_POLL_MS, allowed_ms) + wire.AWAIT_MARGIN_MS) / 1000
-    shard = shard_of(stored_key(client.namespace, key), shards)
-    plan = Many(operations.AWAIT, [key], finish, timeout_s=timeout_s, shards=[shard])  # `shards`: a request of its own
-    return as_shared_wait(plan, wait_s) if 1000 * wait_s > wire.AWAIT_MARGIN_MS and client._shares_waits() else plan
-
-
-class Change(NamedTuple):
-    """The state of a key after a wait for its change."""
-
-    version: int
-    result: Any
-    is_known: bool
-    """False after a failover or another doubt. The key may then be unchanged, and the caller must read it."""
-    observed_s: float
-    """When the result arrived, by `now_s`."""
-
-
-def change_plan(
-    client: ClientIdentity, key: StoredKey, shards: int, version: int, call: Sequence[Any] | None, wait_s: float
-) -> Many[Change | None]:
-    """Return the shared wait of `CollectionCalls._await_change`."""
-
-    def finish(done: Call, _: ShardMap) -> Change | None:
-        if done.failures:
-            raise call_error(done, client.manager)
-        (has_fired,), (changed,), *_others = done.columns()
-        if changed is None:
-            return Change(version, None, False, now_s()) if has_fired else None
-        return Change(changed.version, changed.packed and wire.unpack(changed.packed), True, changed.received_ms / 1000)
-
-    shard, wanted = shard_of(stored_key(client.namespace, key), shards), (version, call and wire.pack(call))
-    return as_shared_wait(Many(operations.AWAIT, [key], finish, values=[wanted], shards=[shard]), wait_s)
-
-
 class CollectionCalls:
     """How both clients execute the calls of their collections. Transactions have the same members."""
 
@@ -193,23 +128,6 @@ class CollectionCalls:
         """Run a pop, and `undo` it if a cancellation keeps its result from the caller."""
         return (yield Protected(pop, undo))
 
-    def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
-        """Wait up to `wait_s` until the deque or queue under `key` may have an item, and return whether it may."""
-        until_s = now_s() + wait_s
-        shard_map: ShardMap = yield FetchMap(None)
-        while not (yield await_plan(self, key, len(shard_map.shards), wait_s)):
-            if (wait_s := until_s - now_s()) <= 0:
-                return False
-        return True
-
-    def _await_change(
-        self, key: StoredKey, version: int, call: Sequence[Any] | None, wait_s: float
-    ) -> Procedure[Change | None]:
-        """Wait until `key` no longer has `version`, which is 0 if it is missing. Return None if it has not changed.
-
-        The primary then evaluates `call`, which must only read. Equal waits of one process share their request and its
-        result. The wait lasts up to `wait_s`, but at most `LONGEST_WAIT_S`.
-        """
-        shard_map: ShardMap = yield FetchMap(None)
-        change: Change | None = yield change_plan(self, key, len(shard_map.shards), version, call, wait_s)
-        return change
+    def _wait_for(self, interests: Sequence[Interest], wait_s: float) -> Procedure[list[WakeUp | None]]:
+        """Run `zkv.client.polling.interests.wait_for`, which a transaction refuses."""
+        return wait_for(self, interests, wait_s)

@@ -1,5 +1,7 @@
-"""How watches fetch their events, and the operations that wait for the first of several things.
+"""How the client waits.
 
-polls   the tokens of a watch, and the polls that advance them; `zkv.client.watch` delivers the events
-first   `wait_any` and `wait_for_change`
+interests   the one way to wait for items, changes and events, on any cluster
+polls       the tokens of a watch, and the polls that advance them; `zkv.client.watch` delivers the events
+key_watch   the watch of a set of keys
+first       `wait_any` and `wait_for_change`
 """

@@ -1,6 +1,6 @@
 """Wait for the first of several collections to have an item, or for a change of one key.
 
-Each reads the present state with an ordinary request, and then makes a shared wait, whose end is only a hint to read
+Each reads the present state with an ordinary request, and then waits. A wake-up is only a hint to read
 again. Failovers and their errors are thus those of ordinary requests.
 """
 
@@ -12,8 +12,8 @@ from typing import Any
 
 from zkv.client.arguments import checked_key, checked_version
 from zkv.client.collections.calls import CollectionCalls, result_of
-from zkv.client.namespaces import stored_key
-from zkv.client.plans import FetchMap, Many, One, Procedure, Step, as_shared_wait, operation
+from zkv.client.plans import Many, One, Step, operation
+from zkv.client.polling.interests import Change, Item
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error
@@ -21,7 +21,7 @@ from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
-from zkv.core.shardmap import ShardMap, shards_of
+from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.runtime.clock import now_s
 from zkv.values.codes import short
@@ -63,11 +63,11 @@ class FirstOperations(CollectionCalls):
                     return handle
             if (left_s := until_s - now_s()) <= 0:
                 return None
-            changes = [
-                None if handle._IS_POPPED else (version, None)
+            interests = [
+                Item(handle._key) if handle._IS_POPPED else Change(handle._key, version)
                 for handle, (version, _) in zip(handles, found, strict=True)
             ]
-            yield from self._await_first(keys, changes, left_s)
+            yield from self._wait_for(interests, left_s)
 
     @operation
     def wait_for_change(
@@ -90,7 +90,7 @@ class FirstOperations(CollectionCalls):
             return True
         awaited = before if existed else ~before  # see `zkv.core.protocol.waits.KEY`
         while (left_s := until_s - now_s()) > 0:
-            change = yield from self._await_change(checked, awaited, None, left_s)
+            (change,) = yield from self._wait_for([Change(checked, awaited)], left_s)
             if change is None and now_s() >= until_s:
                 break
             if change is not None and change.is_known:
@@ -115,12 +115,3 @@ class FirstOperations(CollectionCalls):
 
         values = [wire.pack([(operations.COLLECTION, wire.pack(call), 0)]) for call in calls]
         return Many(operations.EVALUATE, keys, finish, values=values)
-
-    def _await_first(self, keys: Sequence[StoredKey], changes: Sequence[Any], wait_s: float) -> Procedure[None]:
-        def finish(call: Call, _: ShardMap) -> None:
-            if call.failures:
-                raise call_error(call, self.manager)
-
-        shard_map: ShardMap = yield FetchMap(None)
-        shards = shards_of([stored_key(self.namespace, key) for key in keys], len(shard_map.shards))
-        yield as_shared_wait(Many(operations.AWAIT, keys, finish, values=changes, shards=shards), wait_s)

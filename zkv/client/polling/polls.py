@@ -2,8 +2,8 @@
 
 A watch keeps a *token* for each shard: the version up to which it has fetched all events. It polls each primary for the
 events after the tokens of that node's shards. Normally such a poll is a shared wait, which costs nothing while it is
-silent. A shard in doubt goes into *backoff*, and gets an ordinary WATCH, as do all shards of a cluster that runs zkv
-0.2. A node answers that when it has events, or after a third of a second without any.
+silent. A shard whose wait has ended without an answer goes into *backoff*, and gets an ordinary WATCH. A node answers
+that when it has events, or after a third of a second without any.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from typing import Any, Final, NamedTuple
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.events import events_of, tokens_plan, watch_plan
 from zkv.client.namespaces import partition_shard, stored_key, user_key
-from zkv.client.plans import LONGEST_WAIT_S, Begin, Cancel, FetchMap, FullClient, Pause, Step, WaitAny, as_shared_wait
+from zkv.client.plans import Begin, Cancel, FetchMap, FullClient, Pause, Step, WaitAny
+from zkv.client.polling.interests import LONGEST_WAIT_S, give_up, waiting_watch
 from zkv.client.results import Key, StoredKey
-from zkv.client.translate import error_of
-from zkv.core.client.calls import DENIED, REFUSED, Call
+from zkv.client.translate import call_error, error_of
+from zkv.core.client.calls import DENIED, REFUSED, Call, Failure
 from zkv.core.keys import is_tuple
 from zkv.core.namespaces import split
 from zkv.core.protocol import wire
@@ -28,7 +29,9 @@ from zkv.errors import ManagerUnreachable, TimedOut, Unavailable, UsageError, Wa
 from zkv.runtime.clock import now_ms
 
 POLL_TIMEOUT_S: Final = 2.0
-"""The timeout of one long poll."""
+"""The timeout of an ordinary poll. It doubles with each failure, up to the client's timeout. Otherwise a process that
+needs longer than this to prepare the polls of all its watches would never send any of them in time.
+"""
 SHARDS_AT_ONCE: Final = 1024
 """The maximum number of shards in one request."""
 BACKOFF_S: Final = 0.05
@@ -36,6 +39,12 @@ MAX_BACKOFF_S: Final = 0.25
 """The delay before a shard that did not reply is polled again. It doubles from `BACKOFF_S` up to this limit."""
 CHECK_S: Final = 0.05
 """The interval at which polls are checked for partial replies."""
+COMPLETE_REPLY_BYTES: Final = 60_000
+"""A reply for a shard that is shorter than this was not truncated."""
+MAX_CATCH_UP_ROUNDS: Final = 64
+
+Row = tuple[Any, int, Any]
+"""(key, version, encoded value) of a change. The value is None if the key was removed."""
 
 
 class _Poll(NamedTuple):
@@ -44,8 +53,11 @@ class _Poll(NamedTuple):
     pending: Any
     shards: Sequence[int]
     started_s: float
-    is_idle_poll: bool
-    is_shared: bool = False
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it is a shared wait, and not a request of its own."""
+        return bool(self.pending.call.ack == wire.SHARED_WAIT)
 
 
 class _ShardReply(NamedTuple):
@@ -91,13 +103,6 @@ class WatchPolls:
         self._map: ShardMap | None = None
         self._lost_shard: int | None = None
         """A shard whose history no longer has its token, if any."""
-        self._allow_idle_polls = False
-        """Whether to send idle long polls to quiet nodes.
-
-        Tokens then advance less often, so the watch is lost sooner.
-        """
-        self._quiet: set[int] = set()
-        """The primaries whose last reply had no events."""
         self._closed = False
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -143,8 +148,11 @@ class WatchPolls:
                     f"since= is the position of a watch of one partition, which does not cover {self.prefix!r}: "
                     "keep a separate position for each prefix"
                 )
+        self._start_at(shard_map, tokens)
+
+    def _start_at(self, shard_map: ShardMap, tokens: list[int]) -> None:
         self._cluster, self._map = shard_map.cluster, shard_map
-        self._unpolled = set(self._watched_shards(count))
+        self._unpolled = set(self._watched_shards(len(tokens)))
         self._delivered_up_to = list(tokens)
         self._tokens = tokens
 
@@ -156,6 +164,53 @@ class WatchPolls:
         return [self._prefix] * len(shards)
 
     # --- fetching --------------------------------------------------------------------------------------------------
+
+    def wait_steps(self, wait_s: float) -> Generator[Step, Any, None]:
+        """Wait up to `wait_s` for a reply, unless there are events already."""
+        if not self._ready:
+            yield from self._fetch_steps(wait_s)
+
+    def catch_up_steps(self) -> Generator[Step, Any, None]:
+        """Fetch the events of all writes that were acknowledged before this call, or raise WatchLost."""
+        for poll in list(self._polls.values()):
+            self._advance_silently(poll)
+        shards = list(self._watched_shards(len(self._tokens)))
+        for _ in range(MAX_CATCH_UP_ROUNDS):
+            if (yield FetchMap(None)).cluster != self._cluster:
+                break
+            tokens = [self._tokens[shard] for shard in shards]
+            plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None)
+            plan.ack = wire.WATCH_NO_WAIT
+            cluster, (versions, values, statuses, _) = yield plan
+            if wire.GONE in statuses or cluster != self._cluster:
+                break
+            for reply in zip(shards, versions, values, strict=True):
+                self._enqueue_events(*reply)
+            shards = [
+                shard
+                for shard, events in zip(shards, values, strict=True)
+                if events and len(wire.pack(events)) > COMPLETE_REPLY_BYTES
+            ]
+            if not shards:
+                return
+        raise WatchLost("the keys change faster than the watch can follow: raise --watch-history")
+
+    def _columns(self, call: Call, shard_map: ShardMap) -> tuple[int, Any]:
+        if call.failures:
+            raise call_error(call, self._client.manager)
+        return shard_map.cluster, call.columns()
+
+    def take_rows(self) -> list[Row]:
+        """Remove and return the events that have been fetched."""
+        rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
+        self._ready.clear()
+        return rows
+
+    def give_up_polls(self) -> None:
+        """End the polls in flight. The next fetch sends new ones."""
+        pending = [poll.pending for poll in self._polls.values()]
+        self._forget_polls()
+        give_up(pending)
 
     def _fetch_steps(self, left_s: float) -> Generator[Step, Any, None]:
         """Poll the nodes that have no poll in flight, then wait for a reply."""
@@ -202,7 +257,8 @@ class WatchPolls:
         """Poll the unpolled shards of each primary that has no poll in flight.
 
         The shards of a primary with a poll in flight wait for its reply. Otherwise the watch would split into more and
-        more polls for fewer and fewer shards. An idle long poll is cancelled and replaced instead.
+        more polls for fewer and fewer shards. A poll that may last for long, because it is a shared wait or its shards
+        are in backoff, is cancelled and replaced instead.
         """
         now_s = now_ms() / 1000
         groups: dict[tuple[int, bool, int], list[int]] = {}
@@ -213,26 +269,19 @@ class WatchPolls:
                 group = shard_map.shards[shard].primary, backoff is not None, shard // SHARDS_AT_ONCE
                 groups.setdefault(group, []).append(shard)
         for group, shards in groups.items():
-            if (previous := self._polls.get(group)) is not None and (previous.is_idle_poll or previous.is_shared):
+            if (previous := self._polls.get(group)) is not None and (previous.is_shared or group[1]):
                 self._advance_silently(previous)
                 shards.extend(set(previous.shards).difference(shards))
                 self._unpolled.update(previous.shards)
                 del self._polls[group]
-                self._quiet.discard(group[0])
                 yield Cancel([previous.pending])
             if group not in self._polls:
                 tokens = [self._tokens[shard] for shard in shards]
-                plan = watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, POLL_TIMEOUT_S)
-                is_shared = not group[1] and self._client._shares_waits()
-                is_idle_poll = (
-                    not is_shared and self._allow_idle_polls and group[0] in self._quiet and not self._backoff
-                )
-                if is_shared:
-                    as_shared_wait(plan, LONGEST_WAIT_S)
-                elif is_idle_poll:
-                    plan.ack, plan.timeout_s = wire.WATCH_IDLE_POLL, POLL_TIMEOUT_S + wire.IDLE_POLL_MS / 1000
-                self._quiet.discard(group[0])
-                self._polls[group] = _Poll((yield Begin(plan)), shards, now_s, is_idle_poll, is_shared)
+                failures = min(self._backoff.get(shards[0], (0, 0.0))[0], 10)
+                timeout_s = min(POLL_TIMEOUT_S * 2**failures, self._client.timeout_s)
+                plan = watch_plan(self._prefixes_of(shards), tokens, shards, _return_call, timeout_s)
+                pending = yield Begin(plan if group[1] else waiting_watch(self._client, plan))
+                self._polls[group] = _Poll(pending, shards, now_s)
                 self._unpolled.difference_update(shards)
 
     def _max_wait_s(self) -> float:
@@ -282,9 +331,7 @@ class WatchPolls:
             call: Call = poll.pending.call
             if call.done and (failure := call.failure) is not None and failure.kind == DENIED:
                 # Give up all polls, so that no denial of theirs is raised after the right has been granted again.
-                pending = [other.pending for other in self._polls.values()]
-                self._forget_polls()
-                yield Cancel(pending)
+                self.give_up_polls()
                 raise error_of(failure, self._client.manager)
             if poll.is_shared:
                 if call.done:
@@ -295,7 +342,6 @@ class WatchPolls:
                         refusal = failure
                 continue
             if call.done and self._handle_empty_reply(poll, call):
-                self._quiet.add(group[0])
                 self._unpolled.update(poll.shards)
                 del self._polls[group]
                 continue
@@ -345,10 +391,8 @@ class WatchPolls:
             failure = call.failures.get(place)
             reply = replies.get(place)
             if failure is not None or reply is None:
-                if failure is not None and failure.kind == REFUSED:
-                    if not poll.is_idle_poll:
-                        raise error_of(failure, self._client.manager)
-                    self._allow_idle_polls = False  # the cluster's timeout limit is too low for them
+                if failure is not None and self._is_fatal(failure):
+                    raise error_of(failure, self._client.manager)
                 times = self._backoff.get(shard, (0, 0.0))[0]
                 pause_s = min(BACKOFF_S * 2.0 ** min(times, 10), MAX_BACKOFF_S)
                 self._backoff[shard] = times + 1, now_s + pause_s
@@ -361,6 +405,10 @@ class WatchPolls:
                 self._lost_shard = shard
             else:
                 self._enqueue_events(shard, reply.version, reply.value)
+
+    def _is_fatal(self, failure: Failure) -> bool:
+        """Return whether the failure of a poll is raised. Otherwise its shard is polled again."""
+        return failure.kind == REFUSED
 
     def _enqueue_events(self, shard: int, version: int, value: Any) -> None:
         """Queue the events of one shard for delivery and advance its token.
@@ -377,13 +425,13 @@ class WatchPolls:
                     self._delivered_up_to[shard] = version
                 self._tokens[shard] = version
             return
-        events = self._events_of(value)
+        events = self._events_of(shard, value)
         fetched = [_Fetched(shard, at, (kind, key, what)) for at, kind, key, what in events if at > token]
         fetched.append(_Fetched(shard, max(version, token, *(change.version for change in fetched)), None))
         self._ready.extend(fetched)
         self._tokens[shard] = fetched[-1].version
 
-    def _events_of(self, value: Any) -> Sequence[tuple[int, int, Key, Any]]:
+    def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Key, Any]]:
         namespace = self._client.namespace
         events = events_of(value, stored_key(namespace, self._prefix))
         if not is_tuple(self._prefix):

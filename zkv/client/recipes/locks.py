@@ -57,7 +57,7 @@ from zkv.client.recipes.forks import PerProcess
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp, StampReading
-from zkv.client.recipes.waits import POLL_S, checked_wait_s
+from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import Entry
 from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
@@ -68,8 +68,9 @@ if TYPE_CHECKING:
 
     from zkv.runtime.client.cleanups import Cleanups
 
+POLL_S: Final = 0.005
 MAX_POLL_S: Final = 0.1
-"""The longest delay between two attempts to acquire a lock."""
+"""The first and the longest delay between two attempts to acquire a lock."""
 MIN_POLL_S: Final = 0.001
 POLL_SHARE: Final = 0.2
 """The delay is this share of the time for which the lock has not changed, so a lock is idle for little of its time."""

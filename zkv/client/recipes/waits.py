@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from typing import Any, Final
+from collections.abc import Generator, Sequence
+from contextlib import suppress
+from itertools import compress
+from typing import Any, Final, cast
 
 from zkv.client.arguments import checked_keys
-from zkv.client.events import events_of, tokens_plan, watch_plan
-from zkv.client.namespaces import stored_key, user_key
-from zkv.client.plans import FetchMap, Many, Pause, Step, as_shared_wait, operation
+from zkv.client.namespaces import user_key
+from zkv.client.plans import FullClient, Many, Step, operation
+from zkv.client.polling.key_watch import KeyWatch
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error
 from zkv.core import operations
-from zkv.core.client.calls import TIMED_OUT, Call
+from zkv.core.client.calls import TIMED_OUT, Call, Failure
 from zkv.core.durations import Duration, seconds
-from zkv.core.keys import PARTITION_TYPES, is_tuple
-from zkv.core.protocol import wire
-from zkv.core.shardmap import ShardMap, shards_of
-from zkv.errors import TimedOut, UsageError
-from zkv.runtime.clock import now_ms
+from zkv.core.shardmap import ShardMap
+from zkv.errors import TimedOut, UsageError, WatchLost
+from zkv.runtime.clock import now_s
 
-POLL_S: Final = 0.005
-"""The delay between two checks where polling is unavoidable."""
-MIN_LONG_POLL_S: Final = 0.1
-"""With less time than this left, nodes do not hold a long poll, so the keys are checked every `POLL_S`."""
+LEAST_CHECK_S: Final = 0.5
+"""A request gets at least this timeout, even if the wait has less time left."""
 
 
 class WaitOperations:
@@ -32,7 +30,6 @@ class WaitOperations:
     manager: str
     namespace: str | None
     timeout_s: float
-    _shares_waits: Callable[[], bool]
 
     @operation
     def wait(
@@ -56,51 +53,44 @@ class WaitOperations:
         return self._wait_steps(wanted, checked_wait_s(timeout_s, self.timeout_s))
 
     def _wait_steps(self, wanted: Sequence[StoredKey], limit_s: float) -> Generator[Step, Any, None]:
-        deadline = now_ms() / 1000 + limit_s
-        missing = dict.fromkeys(wanted)
-        watched = _KeyWatch()
-        while missing:
-            left_s = deadline - now_ms() / 1000
-            if left_s <= 0:
-                names = ", ".join(repr(user_key(key)) for key in list(missing)[:3]) + (
-                    ", …" if len(missing) > 3 else ""
-                )
-                what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
-                raise TimedOut(f"{what} not exist after {limit_s:g} s: {names}", outcome_unknown=False)
-            try:
-                found = yield from self._find_steps(list(missing), watched, left_s)
-            except TimedOut:
-                continue  # the loop checks whether the overall deadline has passed too
-            for key in found:
-                del missing[key]
+        """Check the keys, and watch the missing ones. Only a check after the deadline shows that they do not exist."""
+        until_s, missing, has_checked = now_s() + limit_s, dict.fromkeys(wanted), False
+        while missing and now_s() < until_s:
+            with suppress(TimedOut, WatchLost):
+                yield from (self._watch_steps if has_checked else self._check_steps)(missing, until_s)
+            has_checked = True
+        if missing:
+            yield from self._check_steps(missing, until_s)
+        if missing:
+            names = ", ".join(repr(user_key(key)) for key in list(missing)[:3]) + (", …" if len(missing) > 3 else "")
+            what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
+            raise TimedOut(f"{what} not exist after {limit_s:g} s: {names}", outcome_unknown=False)
 
-    def _find_steps(
-        self, missing: list[StoredKey], watched: _KeyWatch, left_s: float
-    ) -> Generator[Step, Any, list[StoredKey]]:
-        """Return those of the `missing` keys that exist or are written during one long poll."""
-        timeout_s = min(left_s, self.timeout_s)
-        if watched.tokens is not None:
-            plan = watched.plan(missing, self.manager, timeout_s)
-            is_shared = not watched.is_in_doubt and timeout_s >= MIN_LONG_POLL_S and self._shares_waits()
-            found = yield as_shared_wait(plan, left_s) if is_shared else plan
-            if not found and timeout_s < MIN_LONG_POLL_S:
-                yield Pause(min(timeout_s, POLL_S))  # nodes reply at once to such a short poll
-            return list(found)
-        tokens: dict[StoredKey, int] = {}
-        if watched.has_checked:
-            # Fetch the tokens before checking which keys exist, so that no put in between is missed.
-            shard_map: ShardMap = yield FetchMap(timeout_s)
-            stored = [stored_key(self.namespace, key) for key in missing]
-            watched.shards = dict(zip(missing, shards_of(stored, len(shard_map.shards)), strict=True))
-            shards = sorted(set(watched.shards.values()))
-            now = yield tokens_plan(self.manager, ["\0"] * len(shards), shards, timeout_s)
-            by_shard = dict(zip(shards, now, strict=True))
-            tokens = {key: by_shard[shard] for key, shard in watched.shards.items()}
-        exist = yield Many(operations.EXISTS, missing, self._exists_flags, timeout_s=timeout_s)
-        if watched.has_checked:
-            watched.tokens = tokens
-        watched.has_checked = True  # start a watch only if the first check finds keys missing
-        return [key for key, exists in zip(missing, exist, strict=True) if exists]
+    def _check_steps(self, missing: dict[StoredKey, None], until_s: float) -> Generator[Step, Any, list[StoredKey]]:
+        """Remove the keys that exist from `missing`, and return them."""
+        keys = list(missing)
+        flags = yield Many(operations.EXISTS, keys, self._exists_flags, timeout_s=self._request_timeout_s(until_s))
+        found = list(compress(keys, flags))
+        for key in found:
+            del missing[key]
+        return found
+
+    def _watch_steps(self, missing: dict[StoredKey, None], until_s: float) -> Generator[Step, Any, None]:
+        """Remove the keys from `missing` as they are written, until none is left or the time is over."""
+        watch = _FailingKeyWatch(cast("FullClient", self), missing)
+        try:
+            yield from watch.start_steps(self._request_timeout_s(until_s))
+            watch.discard((yield from self._check_steps(missing, until_s)))  # only now, so that no put is missed
+            while missing and (left_s := until_s - now_s()) > 0:
+                for key, _, value in (yield from watch.changes_steps(left_s)):
+                    if value is not None and key in missing:
+                        del missing[key]
+                        watch.discard([key])
+        finally:
+            watch.give_up_polls()
+
+    def _request_timeout_s(self, until_s: float) -> float:
+        return min(max(until_s - now_s(), LEAST_CHECK_S), self.timeout_s)
 
     def _exists_flags(self, call: Call, _: ShardMap) -> list[Any]:
         if call.failures:
@@ -108,78 +98,11 @@ class WaitOperations:
         return list(call.columns()[1])
 
 
-class _KeyWatch:
-    """The watch state of one `wait` call."""
+class _FailingKeyWatch(KeyWatch):
+    """A watch that raises the errors of an ordinary request, for example if a shard is lost."""
 
-    def __init__(self) -> None:
-        self.has_checked = False
-        """Whether the keys have been checked once."""
-        self.is_in_doubt = False
-        """Whether the last shared wait has asked for an ordinary request."""
-        self.shards: dict[StoredKey, int] = {}
-        self.tokens: dict[StoredKey, int] | None = None
-        """Key -> watch token.
-
-        None if the watch has not started, or if the nodes' history no longer reaches back to it.
-        """
-
-    def plan(self, missing: list[StoredKey], manager: str, timeout_s: float) -> Many[list[StoredKey]]:
-        """Return a plan that polls each shard once for puts of the missing keys.
-
-        A request covers all keys of the shard if they have a common prefix, and otherwise only the first. That is
-        sufficient, because the caller needs all keys: the others are polled once the first exists.
-        """
-        assert self.tokens is not None
-        tokens = self.tokens
-        groups: dict[int, list[StoredKey]] = {}
-        for key in missing:
-            groups.setdefault(self.shards[key], []).append(key)
-        requested: list[tuple[StoredKey, list[StoredKey]]] = []
-        for keys in groups.values():
-            same_type = [key for key in keys if _kind_of(key) == _kind_of(keys[0])]
-            prefix = common_prefix(same_type)
-            requested.append((prefix, same_type) if prefix else (keys[0], keys[:1]))
-        prefixes = [prefix for prefix, _ in requested]
-        since = [min(tokens[key] for key in keys) for _, keys in requested]
-
-        def finish(call: Call, _: ShardMap) -> list[StoredKey]:
-            return self._handle_reply(call, [keys for _, keys in requested], manager)
-
-        return watch_plan(prefixes, since, list(groups), finish, timeout_s)
-
-    def _handle_reply(self, call: Call, requested: list[list[StoredKey]], manager: str) -> list[StoredKey]:
-        """Return the keys that were put, and advance the tokens for the next request."""
-        if any(failure.kind != TIMED_OUT for failure in call.failures.values()):
-            raise call_error(call, manager)
-        created: list[StoredKey] = []
-        gone = False
-        versions, values, statuses, _ = call.columns()
-        self.is_in_doubt = wire.NOT_READY in statuses
-        for index, keys in enumerate(requested):
-            if index in call.failures:
-                continue
-            gone |= statuses[index] == wire.GONE
-            if values[index] is not None:
-                put = {key for _, kind, key, _ in events_of(values[index], call.keys[index]) if kind == wire.PUT_EVENT}
-                created += [key for key in keys if key in put]
-            assert self.tokens is not None
-            self.tokens.update((key, max(self.tokens[key], versions[index])) for key in keys)
-        if gone:
-            self.tokens = None
-        return created
-
-
-def _kind_of(key: StoredKey) -> StoredKey:
-    """Return the shortest prefix that selects `key` in the client's namespace."""
-    return key[: len(PARTITION_TYPES[0]) if is_tuple(key) else 0]
-
-
-def common_prefix(keys: Sequence[Any]) -> StoredKey:
-    """Return the longest common prefix of `keys`, which must all have the same type."""
-    first, last = min(keys), max(keys)
-    pairs = enumerate(zip(first, last, strict=False))
-    prefix: StoredKey = first[: next((index for index, (element, other) in pairs if element != other), len(first))]
-    return prefix
+    def _is_fatal(self, failure: Failure) -> bool:
+        return failure.kind != TIMED_OUT
 
 
 def checked_wait_s(timeout_s: Duration | None, default_s: float) -> float:

@@ -12,26 +12,14 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, cast
 
 from zkv.client.collections.base import checked_wait_s
-from zkv.client.collections.calls import Change, change_plan, versioned_call_plan
-from zkv.client.plans import (
-    Awaiting,
-    Begin,
-    Blocking,
-    Cancel,
-    FetchMap,
-    Invoke,
-    Pause,
-    Procedure,
-    Step,
-    WaitAny,
-    bind_operations,
-    operation,
-)
+from zkv.client.collections.calls import versioned_call_plan
+from zkv.client.plans import Awaiting, Blocking, Pause, Procedure, Step, bind_operations, operation
+from zkv.client.polling.interests import Alarm, Change, wait_for
 from zkv.client.results import StoredKey
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text
 from zkv.core.durations import Duration
@@ -43,12 +31,10 @@ from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
     from zkv.client.collections.base import CollectionOwner
-    from zkv.client.plans import ClientIdentity
+    from zkv.client.plans import WaitingClient
 
 WAIT_S: Final = 120.0
 """The length of one wait. Its end confirms that nothing has changed, which narrows the doubt after a later failover."""
-SHORT_WAIT_S: Final = 0.1
-"""A shorter wait may end before the node has answered, so a read follows it."""
 READ_S: Final = 2.0
 """The timeout of a read after the first, which is repeated through an outage."""
 BACKOFF_S: Final = 0.05
@@ -93,8 +79,7 @@ class FollowerOperations:
         """Whether the next page must be read instead of waited for."""
         self._ready: deque[tuple[bytes, Any]] = deque()
         self._waiter: Callable[[], _Waiter | None] = lambda: None
-        self._pending: list[Any] = []
-        """The wait that `close` must end, if any."""
+        self._alarm = Alarm()
         self._closed = False
 
     def __repr__(self) -> str:
@@ -136,7 +121,8 @@ class FollowerOperations:
         (None, [])
         """
         self._closed = True
-        yield Cancel(self._pending)
+        self._alarm.set()
+        yield from ()
 
     @operation
     def _begin(self) -> Generator[Step, Any, None]:
@@ -205,24 +191,22 @@ class FollowerOperations:
         was_missing = seen is not None and not seen.version and not self._is_in_doubt
         if seen is not None and not self._is_in_doubt and left_s > 0 and (is_continuous or seen.version):
             version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
-            change = yield from self._wait_steps(version, call, min(left_s, WAIT_S))
+            client, wait_s, began_s = cast("WaitingClient", self._owner), min(left_s, WAIT_S), now_s()
+            (change,) = yield from wait_for(client, [Change(self._key, version, call)], wait_s, self._alarm)
             if self._closed:
                 return
-            if change is None and left_s >= SHORT_WAIT_S:
-                self._seen = seen._replace(confirmed_s=now_s())
+            if change is None:
+                self._seen = seen._replace(confirmed_s=began_s + wait_s)
                 return
-            if change is not None and change.is_known:
+            if change.is_known:
                 self._accept(StreamPage(*change.result), change.version, change.observed_s, is_continuous)
                 return
-            was_missing &= change is None
+            was_missing = False
         self._is_in_doubt = True
         plan = versioned_call_plan(self._key, call)
         plan.timeout_s = None if seen is None and left_s == inf else READ_S
         result, version = yield plan
         self._accept(StreamPage(*result), version, now_s(), is_continuous and was_missing)
-
-    def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
-        return self._owner._await_change(self._key, version, call, wait_s)
 
     def _accept(self, page: StreamPage, version: int, observed_s: float, is_continuous: bool) -> None:
         """Take the entries of a page that was read after the position. Raises EntriesLost, and changes nothing then.
@@ -277,28 +261,7 @@ class FollowerOperations:
         return error
 
 
-class _ClosableFollower(FollowerOperations):
-    """A follower whose wait `close` can end from another thread or task."""
-
-    def _wait_steps(self, version: int, call: Sequence[Any], wait_s: float) -> Procedure[Change | None]:
-        shard_map = yield FetchMap(None)
-        plan = change_plan(cast("ClientIdentity", self._owner), self._key, len(shard_map.shards), version, call, wait_s)
-        pending = yield Begin(plan)
-        try:
-            self._pending = [pending]
-            while not (pending.done or self._closed):
-                yield self._step_that_awaits(pending)
-        finally:
-            self._pending = []
-            if not pending.done:
-                pending.connection.give_up((pending,))
-        return None if self._closed else plan.finish(pending.call, shard_map)
-
-    def _step_that_awaits(self, pending: Any) -> Step:
-        return WaitAny([pending], WAIT_S)
-
-
-class Follower(_ClosableFollower, Blocking):
+class Follower(FollowerOperations, Blocking):
     """The entries of a stream as they are added. It is a blocking iterator and a context manager.
 
     It runs in the thread that asks for entries, and only one thread may do so at a time. Any thread may close it.
@@ -324,14 +287,11 @@ class Follower(_ClosableFollower, Blocking):
         self.close()
 
 
-class AsyncFollower(_ClosableFollower, Awaiting):
+class AsyncFollower(FollowerOperations, Awaiting):
     """A `Follower` for `async for`. It starts when it is entered or awaited, or else when it is asked for an entry.
 
     Cancelling a task that waits for an entry loses none.
     """
-
-    def _step_that_awaits(self, pending: Any) -> Step:
-        return Invoke(lambda: pending.call.waiter)  # faster than `WaitAny`, whose timer the call does not need
 
     def __aiter__(self) -> Self:
         return self

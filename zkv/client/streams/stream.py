@@ -10,6 +10,7 @@ from zkv.client.collections.base import CollectionOperations, CollectionOwner, b
 from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
 from zkv.client.collections.elements import checked_count
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
+from zkv.client.polling.interests import Change
 from zkv.client.results import Key
 from zkv.client.streams.followers import AsyncFollower, Follower, FollowerOperations
 from zkv.client.streams.ids import StreamEntry, StreamId, id_text, packed_id, packed_new_id
@@ -148,7 +149,7 @@ class StreamOperations(CollectionOperations):
         result, version = yield versioned_call_plan(self._key, call)
         while not StreamPage(*result).ids and (left_s := until_s - now_s()) > 0:
             evaluated = call if version else None  # for a missing stream, the call would report vanished entries
-            change = yield from self._owner._await_change(self._key, version, evaluated, min(left_s, _WAIT_S))
+            (change,) = yield from self._owner._wait_for([Change(self._key, version, evaluated)], min(left_s, _WAIT_S))
             if change is not None and change.is_known and evaluated:
                 result, version = change.result, change.version
             elif change is not None:

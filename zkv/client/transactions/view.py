@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from zkv.client.namespaces import stored_key, user_key
 from zkv.client.plans import Many, One, PlanRunner, Procedure, Step
+from zkv.client.polling.interests import Interest, Item
 from zkv.client.results import StoredKey
 from zkv.client.transactions.collection_writes import CollectionWrites, binding_write
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
@@ -205,11 +206,9 @@ class TransactionView:
         """Run a pop. It is buffered only when its result has arrived, so a cancellation leaves nothing to undo."""
         return pop
 
-    def _await_item(self, key: StoredKey, wait_s: float) -> Generator[Step, Any, bool]:
-        raise UsageError("a transaction cannot wait for an item: omit timeout_s")
-
-    def _await_change(self, key: StoredKey, version: int, call: object, wait_s: float) -> Procedure[Any]:
-        raise UsageError("a transaction cannot wait for a change: omit timeout_s")
+    def _wait_for(self, interests: Sequence[Interest], wait_s: float) -> Procedure[Any]:
+        awaited = "an item" if isinstance(interests[0], Item) else "a change"
+        raise UsageError(f"a transaction cannot wait for {awaited}: omit timeout_s")
 
     def _run(self, plan: Any) -> Any:
         return self._client._run(self._completeness.tracked(plan))

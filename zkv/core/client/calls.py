@@ -441,6 +441,14 @@ class Batch:
             finished.append(call)
 
 
+def is_prompt_watch(batch: Batch) -> bool:
+    """Return whether a batch starts a watch or lets one catch up, and so does not wait for events.
+
+    It must count against the window. A thousand at once would time out, and wait for the retry budget.
+    """
+    return batch.op == operations.WATCH and (batch.ack == wire.WATCH_NO_WAIT or wire.NOW in (batch.operands or ()))
+
+
 class BatchAttempt:
     """One request that carries a batch, or some of its operations, to one node."""
 
@@ -470,7 +478,7 @@ class BatchAttempt:
         """Number of this attempt among those of its batch, starting at 1."""
         self.kind = kind
         """Set if the operations come from small calls."""
-        self.is_urgent = op in BESIDE_WINDOW or batch.busy_cause == wire.KEY_LOCKED
+        self.is_urgent = (op in BESIDE_WINDOW and not is_prompt_watch(batch)) or batch.busy_cause == wire.KEY_LOCKED
         """Whether it is sent at once and does not count against the window (SAFETY 58).
 
         This holds for the requests that may wait at their node for long, and for those that end such waits.

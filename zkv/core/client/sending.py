@@ -24,7 +24,7 @@ from zkv.core.client.liveness import HELLO_MS, Liveness
 from zkv.core.client.routing import Router
 from zkv.core.client.state import ClientState
 from zkv.core.columns import picker
-from zkv.core.protocol import wire
+from zkv.core.protocol import waits, wire
 from zkv.core.protocol.addresses import MANAGER, DirectPeer
 from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
@@ -62,6 +62,11 @@ DIRECT_OPS: Final = operations.PACKED - {operations.LOCK}
 
 Their replies are usually short and prompt, whereas a LOCK waits for other transactions.
 """
+
+
+def held_ms(op: int | bytes) -> float:
+    """Return for how long a node may hold a request beyond the usual timeout of an attempt."""
+    return waits.HOLD_MS if op in (operations.AWAIT, operations.POLL) else 0.0
 
 
 class Sender:
@@ -249,9 +254,7 @@ class Sender:
         )
         if len(body) + wire.HEADER.size > wire.SMALL_BYTES:
             attempt.large, attempt.timeout_ms = True, ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8)
-        is_idle_watch = attempt.op == operations.WATCH and batch.ack == wire.WATCH_IDLE_POLL and attempt.number == 1
-        if is_idle_watch or attempt.op in (operations.AWAIT, operations.POLL):
-            attempt.timeout_ms += min(wire.IDLE_POLL_MS, deadline_ms - state.now_ms)
+        attempt.timeout_ms += held_ms(attempt.op)
         attempt.timeout_ms += len(body) // 2**20 * MIB_MS
         if direct is None or len(body) + wire.HEADER.size > DIRECT_BYTES:
             state.send_packed(boot, wire.REQUEST, body)

@@ -30,6 +30,8 @@ PREFIX: Final = 2
 FULL: Final = False
 """The result of an interest for which the node has no room."""
 
+HOLD_MS: Final = 1000.0
+"""A client lets a node hold a poll for this long. It notices a lost poll or reply only when the next reply is due."""
 MAX_CHANGES: Final = 1024
 """Maximum number of interests that one request adds, that it removes, and that one reply names."""
 MAX_TOKENS: Final = 2**16

@@ -283,13 +283,14 @@ class _Read:
 
     async def block(self, session: Session, wait_s: float) -> Reply:
         """Read as soon as there is an entry. Every reader gets it, so they form no line."""
-        until_s, reply = now_s() + wait_s, None
+        until_s = now_s() + wait_s
         while not session.peer.ended.done():
             if (outcome := await session.database.execute(self.plan())) is NULL_ARRAY:
                 self._positions = [self._ends.get(at, position) for at, position in enumerate(self._positions)]
             elif not is_transient(outcome) or b"$" in self._positions:  # a later read would skip the entries until then
                 return outcome
-            reply = reply if reply is NULL_ARRAY else outcome
+            if now_s() >= until_s:
+                return outcome
             waiting = asyncio.create_task(self._wait(session) if outcome is NULL_ARRAY else asyncio.sleep(RETRY_S))
             try:
                 await sleep(session, waiting, until_s)
@@ -297,8 +298,6 @@ class _Read:
                     waiting.result()
             finally:
                 waiting.cancel()
-            if now_s() >= until_s:
-                return reply
         return abandon(session)
 
     async def _wait(self, session: Session) -> None:

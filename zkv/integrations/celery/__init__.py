@@ -2,7 +2,6 @@
 
 backend         `ZkvBackend`, which stores results and lets callers wait for them
 result_waits    the states of tasks, as the nodes push them
-key_watch       a watch for a set of keys
 callbacks       runs the callbacks of `AsyncResult.then` under gevent and eventlet
 chords          counts the finished parts of a chord, and sends its callback
 """

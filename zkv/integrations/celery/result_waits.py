@@ -16,10 +16,11 @@ from typing import Any, Final, Self
 
 from celery import states
 
-from zkv.client import Event
+from zkv.client.polling.key_watch import KeyWatch
+from zkv.client.polling.polls import Row
 from zkv.client.recipes.background import RETRY_S
+from zkv.client.translate import listed_values
 from zkv.errors import TimedOut, Unavailable, WatchLost
-from zkv.integrations.celery.key_watch import KeyWatch
 from zkv.runtime.clock import now_s
 
 MAX_OUTAGE_S: Final = 20.0
@@ -58,7 +59,7 @@ class ResultWait:
     def _stop_watch(self) -> None:
         watch, self._watch = self._watch, None
         if watch is not None:
-            watch.stop()
+            watch.give_up_polls()
 
     def next_states(self, wait_s: float) -> Iterator[tuple[str, Meta]]:
         """Wait up to `wait_s`, and yield (key, state) for each new state. There may be none."""
@@ -96,34 +97,36 @@ class ResultWait:
         """Start the watch if it is needed by now, and then read the keys."""
         keys, replays, self._replays = list(self.pending), self._replays, False
         if self._needs_watch:
-            self._watch = KeyWatch(self._kv, keys, from_history=replays)
+            watch = KeyWatch(self._kv, keys)
+            self._kv._run(watch.start_steps(from_history=replays))
+            self._watch = watch
         self._needs_watch = True
         values = self._backend.mget(keys) if len(keys) > 1 else [self._backend.get(keys[0])]
         current = {key: [value] for key, value in zip(keys, values, strict=True)}
         if self._watch is not None and replays:
             try:
-                history = _values_by_key(self._watch.catch_up())
+                self._kv._run(self._watch.catch_up_steps())
             except WatchLost:
                 self._stop_watch()
             else:
+                history = self._values_by_key(self._watch.take_rows())
                 current |= {key: _after(self.pending[key], values) for key, values in history.items()}
         return current
 
     def _await_changes(self, watch: KeyWatch, wait_s: float) -> dict[str, list[Any]]:
         if len(self.pending) > 1:
             time.sleep(min(PAUSE_PER_KEY_S * len(self.pending), MAX_PAUSE_S, wait_s))
-        return _values_by_key(watch.changes(wait_s))
+        return self._values_by_key(self._kv._run(watch.changes_steps(wait_s)))
 
-
-def _values_by_key(events: Sequence[Event]) -> dict[str, list[Any]]:
-    """Return the values of each key since its last removal. The id of a forgotten task can be used again."""
-    values: dict[str, list[Any]] = {}
-    for event in events:
-        if event.kind == "put":
-            values.setdefault(str(event.key), []).append(event.value)
-        else:
-            values[str(event.key)] = []
-    return values
+    def _values_by_key(self, rows: Sequence[Row]) -> dict[str, list[Any]]:
+        """Return the values of each key since its last removal. The id of a forgotten task can be used again."""
+        values: dict[str, list[Any]] = {}
+        for key, _, stored in rows:
+            if stored is None:
+                values[key] = []
+            else:
+                values.setdefault(key, []).extend(listed_values(self._kv._codec, [stored]))
+        return values
 
 
 def _after(value: Any, values: list[Any]) -> list[Any]:

@@ -14,13 +14,13 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from zkv.client import Client
+from zkv.client.polling.interests import Alarm
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues import WorkQueue, wait_for_any
 from zkv.errors import ZkvError
 from zkv.integrations.kombu.keeper import Keeper
 from zkv.integrations.kombu.receiver import Receiver, Source
 from zkv.integrations.kombu.topology import Topology
-from zkv.runtime.client.sync_connection import PendingCall
 
 WAIT_S: Final = 10.0
 
@@ -35,7 +35,7 @@ class Poller:
         self._awaited: frozenset[Source] = frozenset()
         """The sources of the current wait. The thread reads `_sources` again whenever it has reset this."""
         self._changed = threading.Event()
-        self._alarm: PendingCall | None = None
+        self._alarm = Alarm()
         self._closed = threading.Event()
         threading.Thread(target=self._run, name="zkv-kombu-poller", daemon=True).start()
 
@@ -52,8 +52,7 @@ class Poller:
 
     def _interrupt(self) -> None:
         self._changed.set()
-        if (alarm := self._alarm) is not None:
-            alarm.connection.give_up([alarm])
+        self._alarm.set()
 
     def _run(self) -> None:
         while not self._closed.is_set():
@@ -68,7 +67,7 @@ class Poller:
         # The alarm is set up first, so that a change either is seen below or ends the wait.
         self._awaited = frozenset()
         self._changed.clear()
-        self._alarm = self._kv._get_wait_connection().alarm(self._kv._user)
+        self._alarm = Alarm()
         sources = self._awaited = frozenset(source for source in self._sources if not source.is_ready)
         if self._closed.is_set():
             return

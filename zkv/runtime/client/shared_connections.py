@@ -41,8 +41,6 @@ FRESH_MS: Final = 500.0
 """Probe results older than this are ignored."""
 RELEASE_WAIT_MS: Final = 250.0
 """The longest time for which closing a client waits until the nodes confirm the release of its results."""
-UNSUBSCRIBED_POLL_MS: Final = 2000.0
-"""The timeout of shared polls without broadcasts of the map."""
 BLOCKING_PROBE_AFTER_MS: Final = 1000.0
 """How long a peer may be silent before a probe that blocks the client. Most failovers finish sooner."""
 NO_DESCRIPTORS: Final = (
@@ -115,8 +113,6 @@ class BaseConnection:
             sticky=sticky,
         )
         self.for_waits = for_waits
-        if not subscribe:
-            self.core.waits.poll_timeout_ms = UNSUBSCRIBED_POLL_MS
         if is_uwsgi_master():
             self.core.pending_peers.probe_after_ms = BLOCKING_PROBE_AFTER_MS
             self.core.pending_peers.probes_per_step = 1

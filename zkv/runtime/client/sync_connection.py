@@ -74,7 +74,7 @@ class PendingCall:
         self.connection = connection
         self.user = user
         self.call = call
-        """None for an alarm, and for a waiting thread that has no call of its own."""
+        """None for a waiting thread that has no call of its own."""
         self.submitted = False
         """Whether the leader has passed the call to the core."""
         self.abandoned = False
@@ -282,12 +282,6 @@ class Connection(BaseConnection):
         self._inbox.append(pending_call)
         return pending_call
 
-    def alarm(self, user: ConnectionUser) -> PendingCall:
-        """Return a handle that is never done. Another thread can end a `wait_any` for it by calling `give_up`."""
-        alarm = PendingCall(self, user, None)
-        alarm.submitted = True
-        return alarm
-
     def wait_any(self, pending: Sequence[PendingCall], timeout_ms: float, user: ConnectionUser) -> None:
         """Wait until one of the calls is done or abandoned, or the timeout expires. Thread-safe.
 
@@ -396,7 +390,7 @@ class Connection(BaseConnection):
     def _submit(self, pending_call: PendingCall) -> None:
         """Pass a call from the inbox to the core, or remove it from the core if it was abandoned."""
         if (call := pending_call.call) is None:
-            return  # an alarm, which has already done its job of keeping the leader from blocking
+            return
         if pending_call.abandoned:
             if pending_call.submitted:
                 self.core.abandon(call)

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from math import inf
 from typing import Final
 
+from zkv.core import operations
+from zkv.core.client import sending
 from zkv.core.client.waits import results, waits
+from zkv.core.client.waits.subscription import Subscription
 from zkv.core.client.waits.waits import Waits
+from zkv.core.node.collections import job_lines, queues
+from zkv.core.node.collections.collection import Collection
+from zkv.core.node.serving.watch import Watches
 from zkv.core.node.waits import keys
 from zkv.core.node.waits.audiences import Audience
 from zkv.core.node.waits.interests import Round
 from zkv.core.node.waits.keys import KeyInterest
 from zkv.core.node.waits.prefixes import PrefixInterests
 from zkv.core.node.waits.subscriptions import Subscriptions
+from zkv.core.protocol import wire
 from zkv.sim.mutations.catalog import mutation, transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -103,3 +112,49 @@ def rule_55_later_epoch_answered(patch: Patch) -> None:
     """A former primary reports its old state as a change to a client that has read from its successor."""
     version = f"details[0] if details[0] <= {_VERSION} else 1"
     patch.edit(Subscriptions, "_add", "details[0], details[1]), shards[0]", f"{version}, details[1]), shards[0]")
+
+
+@transaction_mutation
+def rule_55_silence_taken_for_an_answer(patch: Patch) -> None:
+    """A wait whose node does not answer ends as if nothing had happened."""
+    patch.set(Waits, "_finish_unanswered", Waits._finish)
+
+
+@transaction_mutation
+def rule_55_lost_poll_noticed_late(patch: Patch) -> None:
+    """A client waits for the reply to a poll for ten seconds, although a node holds it for only one."""
+    patch.set(sending, "held_ms", lambda op: wire.IDLE_POLL_MS * (op in (operations.AWAIT, operations.POLL)))
+
+
+def _overlook_due_jobs(patch: Patch, is_overlooked: Callable[[job_lines.Job], bool]) -> None:
+    def next_due_ms(queue: Collection) -> float:
+        bounds = [job_lines.not_due(line, queue.now_ms) for line in job_lines.TIMED]
+        places = [place for low, high in bounds for place in job_lines.select(queue, low, high, queues.AT_ONCE)]
+        jobs = [job_lines.job_at(queue, place)[1] for place in places]
+        return min((job.due_ms for job in jobs if not is_overlooked(job)), default=inf)
+
+    patch.set(queues, "next_due_ms", next_due_ms)
+
+
+@transaction_mutation
+def rule_55_delayed_job_with_a_priority_wakes_nobody(patch: Patch) -> None:
+    """The timer of a queue's line considers only the delayed jobs without a priority."""
+    _overlook_due_jobs(patch, lambda job: bool(job.priority and not job.tries))
+
+
+@transaction_mutation
+def rule_55_expired_lease_wakes_nobody(patch: Patch) -> None:
+    """The timer of a queue's line does not consider the jobs that have been taken."""
+    _overlook_due_jobs(patch, lambda job: job.line.upper() == job_lines.TAKEN)
+
+
+@transaction_mutation
+def rule_54_late_interest_taken_for_continuous(patch: Patch) -> None:
+    """A follower takes a page for the first change of its stream, although its interest has arrived much later."""
+    patch.set(Subscription, "may_have_arrived_late", lambda self, interest, now_ms: False)
+
+
+@mutation
+def rule_27_catch_up_misses_early_acknowledgement(patch: Patch) -> None:
+    """A mirror is told that it has caught up, although a write that was acknowledged early is not yet an event."""
+    patch.set(Watches, "uncommitted", lambda self, shards: {})

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 from zkv.checkers.serializability import OK
 from zkv.checkers.violations import Violation
 from zkv.client.arguments import checked_key
-from zkv.client.collections.calls import await_plan
 from zkv.client.plans import Pause, Procedure
+from zkv.client.polling.interests import Item, wait_for
 from zkv.core.keys import pack_tuple
 from zkv.core.shardmap import shard_of
 from zkv.errors import LockLost, UsageError, WrongType, ZkvError
@@ -164,7 +164,7 @@ class CollectionActions:
         if names := [name for name in self.names if name.kind in TAKING]:
             name, owner = self._rng.choice(names), self._rng.choice((CLIENT, SHARING_CLIENT))
             try:
-                yield await_plan(owner, checked_key(name.key), self._actions.sim.settings.shards, WAIT_S)
+                yield from wait_for(owner, [Item(checked_key(name.key))], WAIT_S)
             except (*EXPECTED_ERRORS, WrongType):
                 return
             self._counters["waits for an item"] += 1

@@ -26,12 +26,12 @@ from zkv.core.protocol.streams import STREAM_ID_BYTES
 from zkv.core.shardmap import shard_of
 from zkv.errors import EntriesLost, ZkvError
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.scan_watch_clients import lost_poll_ms
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, GaveUp, RecordingTransaction
 from zkv.sim.transactions.model_calls import CLIENT
 
-CATCH_UP_MS: Final = 6000.0
-"""Time limit after healing for a follower to get all entries, unless it has a longer poll in flight."""
+ADD_MS: Final = 6000.0
+CATCH_UP_MS: Final = 3000.0
+"""Time limits after healing to add entries, and for a follower to get them, even if its last poll was lost."""
 POLLS_S: Final = (inf, inf, inf, 0.03, 0.4)
 """How long a follower waits for an entry. One that waits indefinitely never recovers from a lost wake-up."""
 READER_PAUSES_S: Final = (0.002, 0.05, 0.4)
@@ -247,15 +247,11 @@ class StreamFollowers:
                 yield from self._add(stream, 1)
                 added.append(stream)
 
-        is_caught_up = wait(lambda: not lagging(), self._catch_up_ms())
+        is_caught_up = wait(lambda: not lagging(), CATCH_UP_MS)
         self._start(client, add_to_each())
-        wait(lambda: added == self._streams, CATCH_UP_MS)
-        if not (is_caught_up and wait(lambda: not lagging(), self._catch_up_ms())):
+        wait(lambda: added == self._streams, ADD_MS)
+        if not (is_caught_up and wait(lambda: not lagging(), CATCH_UP_MS)):
             raise Violation("no-convergence", f"followers do not catch up after healing: {lagging()}")
-
-    def _catch_up_ms(self) -> float:
-        """Return how long the followers may need from now on, if the polls in flight have been lost."""
-        return max(CATCH_UP_MS, lost_poll_ms(reader.client for reader in self._readers))
 
     def check(self, *, is_complete: bool) -> None:
         """Check the committed entries against what the producers were told. `is_complete`: no shard was lost."""

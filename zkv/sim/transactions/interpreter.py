@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from zkv.client.collections import calls
 from zkv.client.contention.key_queues import Park
-from zkv.client.plans import FetchMap, Many, One, Pause, Procedure
-from zkv.client.streams import followers
+from zkv.client.plans import Begin, Cancel, FetchMap, Many, One, Pause, Procedure, Protected, WaitAny
 from zkv.client.translate import call_of, outcome_of
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.errors import ZkvError
+from zkv.runtime import clock as real_clock
 from zkv.sim.mutations.patch import Patch
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 
@@ -33,6 +33,29 @@ class Watched(NamedTuple):
     max_wait_ms: float | None
 
 
+class PendingCall:
+    """The result of the step `Begin`. It also stands for its own connection."""
+
+    def __init__(self, client: ClientProcess, call: Call) -> None:
+        self.call, self.core, self._client = call, client.core, client
+        self.connection = self
+        self.wake: Callable[[], None] = lambda: None
+        client.start_call(call, ([], lambda: self.wake()))
+
+    @property
+    def done(self) -> bool:
+        return self.call.done
+
+    def give_up(self, _: object) -> None:
+        """Abandon the call. The client's next step ends the wait for it."""
+        if self._client.alive and not self.done:
+            self.core.abandon(self.call)
+            self._client.wake_in(0.0)
+
+    def give_up_soon(self, _: object) -> None:
+        """Do nothing, because a run must not depend on the time of a garbage collection."""
+
+
 class Interpreter:
     """One running procedure. It stands still while its client is paused, and for good when its client dies."""
 
@@ -45,7 +68,9 @@ class Interpreter:
     ) -> None:
         """`before_call` may kill or pause the client before a plan is sent."""
         self.client = client
-        self._procedure = procedure
+        self._procedures = [procedure]
+        """The procedure, and those that it runs as steps."""
+        self._time = SimpleNamespace(clock_gettime=lambda _: client.now_ms() / 1000)
         self._on_done = on_done
         self._before_call = before_call
 
@@ -62,13 +87,12 @@ class Interpreter:
     def _resume(self, outcome: Callable[[], Any]) -> Any:
         """Run the procedure up to its next step, on the clock of its client."""
         patch = Patch()
-        for module in (calls, followers):
-            patch.set(module, "now_s", lambda: self.client.now_ms() / 1000)
+        patch.set(real_clock, "time", self._time)
         try:
             try:
-                result, resume = outcome(), self._procedure.send
+                result, resume = outcome(), self._procedures[-1].send
             except ZkvError as error:
-                result, resume = error, self._procedure.throw
+                result, resume = error, self._procedures[-1].throw
             return resume(result)
         finally:
             patch.undo()
@@ -77,13 +101,18 @@ class Interpreter:
         """Pass the result or the error of a step to the procedure, and begin its next step."""
         try:
             step = self._resume(outcome)
-        except StopIteration:
-            self._on_done()
+        except (StopIteration, ZkvError) as end:
+            self._end_procedure(end)
             return
         if isinstance(step, Pause):
             self.client.sim.clock.after(1000 * step.seconds / self.client.rate, self.start)
         elif isinstance(step, Park):
             self._park(step)
+        elif isinstance(step, Protected):
+            self._procedures.append(step.steps)
+            self._advance(lambda: None)
+        elif isinstance(step, Begin | WaitAny | Cancel):
+            self._run_on_pending_calls(step)
         elif isinstance(step, FetchMap) and self.client.core.map.version:
             self._advance(lambda: self.client.core.map)
         elif isinstance(step, FetchMap):
@@ -95,6 +124,45 @@ class Interpreter:
             assert isinstance(step, One | Many), f"the simulator cannot run the step {step!r}"
             self._before_call(self.client, step)
             self._when_running(partial(self._call, step))
+
+    def _end_procedure(self, end: StopIteration | ZkvError) -> None:
+        def outcome() -> Any:
+            if isinstance(end, ZkvError):
+                raise end
+            return end.value
+
+        self._procedures.pop()
+        if self._procedures:
+            self._advance(outcome)
+        else:
+            outcome()
+            self._on_done()
+
+    def _run_on_pending_calls(self, step: Begin | WaitAny | Cancel) -> None:
+        if isinstance(step, Begin):
+            self._before_call(self.client, step.plan)
+            pending = PendingCall(self.client, self._call_of(step.plan))
+            self._advance(lambda: pending)
+        elif isinstance(step, WaitAny):
+            self._wait_any(step.pending, 1000 * step.seconds)
+        else:
+            for pending in step.pending:
+                pending.give_up(pending)
+            self._advance(lambda: None)
+
+    def _wait_any(self, calls: Sequence[PendingCall], wait_ms: float) -> None:
+        client, is_waiting = self.client, True
+
+        def wake() -> None:
+            nonlocal is_waiting
+            if is_waiting:
+                is_waiting = False
+                self._when_running(partial(self._advance, lambda: client.core.map))
+
+        for pending in calls:
+            pending.wake = wake
+        is_over = any(pending.done for pending in calls)
+        client.sim.clock.after(0.0 if is_over else max(wait_ms / client.rate, MIN_PARK_MS), wake)
 
     def _park(self, step: Park) -> None:
         clock, is_parked = self.client.sim.clock, True
@@ -109,12 +177,13 @@ class Interpreter:
         self.client.sim.counters["waits for a turn"] += 1
         clock.after(max(1000 * step.seconds / self.client.rate, MIN_PARK_MS), wake)
 
-    def _call(self, plan: One[Any] | Many[Any] | FetchMap, watched: Watched | None = None) -> None:
-        client, timeout_s = self.client, plan.timeout_s or DEFAULT_TIMEOUT_S
+    def _call_of(self, plan: One[Any] | Many[Any] | FetchMap) -> Call:
+        timeout_s = plan.timeout_s or DEFAULT_TIMEOUT_S
         assert isinstance(timeout_s, int | float)
-        call = call_of(plan, client.now_ms(), 1000 * timeout_s)
+        return call_of(plan, self.client.now_ms(), 1000 * timeout_s)
 
-        is_waiting = True
+    def _call(self, plan: One[Any] | Many[Any] | FetchMap, watched: Watched | None = None) -> None:
+        client, call, is_waiting = self.client, self._call_of(plan), True
 
         def end_wait(outcome: Callable[[], Any]) -> None:
             nonlocal is_waiting

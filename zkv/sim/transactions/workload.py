@@ -34,6 +34,7 @@ from zkv.sim.transactions.interpreter import Interpreter
 from zkv.sim.transactions.scans import scan_keys
 from zkv.sim.transactions.stopped_jobs import stop_every_worker
 from zkv.sim.transactions.timeline import Timeline
+from zkv.sim.transactions.waiters import Waiters
 
 SETTLE_MS: Final = 8000.0
 """Time limit after healing for calls to end, and then for the nodes to resolve what the clients have left."""
@@ -69,6 +70,7 @@ class TransactionWorkload:
         self._following_clients = rng.choice((0, 1, 2))
         self._mix += [self.streams.produce] * (len(self._mix) // 4 if self._following_clients else 0)
         self.crowds = Crowds(self.actions, self._run)
+        self.waiters = Waiters(self.actions)
         self.pause_ms = rng.choice((15.0, 25.0, 40.0)) * (3 if isinstance(sim.network, ThrottledNetwork) else 1)
         """Mean pause between two actions of one client."""
         self._fault_rate = rng.choice((0.0, 0.01, 0.03, 0.06))
@@ -97,6 +99,7 @@ class TransactionWorkload:
         for _ in range(self.rng.choice((2, 3))):
             self._start_client()
         self.crowds.schedule(self._new_client, self._in_fault_phase)
+        self.waiters.start()
         for _ in range(self._following_clients):
             self.streams.follow(client := self._new_client())
             self.sim.clock.after(self.rng.uniform(0.0, 1000.0), partial(self._pause, client))
@@ -234,6 +237,7 @@ class TransactionWorkload:
             sim.network.heal(cut)
             if self._following_clients:
                 self.streams.check_healed(client, wait)
+            self.waiters.check_healed(wait)
             self.crowds.check_healed(client, wait)
             self._run(client, self.collections.read_all(client))
             wait(lambda: not self._running, SETTLE_MS)

@@ -298,18 +298,18 @@ class DequePopThatWaits(DequePop):
         self.items = ()
 
     async def run(self, kv):
-        def fill_and_await_item(*arguments):
+        def fill_and_wait(*arguments):
             with self.points.skipped():
-                del kv._await_item
+                del kv._wait_for
                 self.items = ("a", "b")
                 self.other.deque(self.key).extend(self.items)
-            return kv._await_item(*arguments)
+            return kv._wait_for(*arguments)
 
-        kv._await_item = fill_and_await_item  # the items arrive after the pop has found none
+        kv._wait_for = fill_and_wait  # the items arrive after the pop has found none
         try:
             self.popped = [await kv.deque(self.key).popleft(timeout_s=None)]
         finally:
-            vars(kv).pop("_await_item", None)
+            vars(kv).pop("_wait_for", None)
 
 
 class HashPop(_Popping):

@@ -66,8 +66,9 @@ def test_wait_returns_when_last_key_is_put(kv: Client, front_end: FrontEnd) -> N
 
 def test_wait_times_out_and_names_missing_keys(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     kv.put("there", 1)
-    readings_ms = iter([0, 0, 30_000])  # the time runs out after the first check
-    monkeypatch.setattr("zkv.client.recipes.waits.now_ms", lambda: next(readings_ms))
+    monkeypatch.setattr("zkv.client.recipes.waits.LEAST_CHECK_S", 30)
+    readings_s = iter([0, 0, 0, 30, 30])  # the time runs out after the first check
+    monkeypatch.setattr("zkv.client.recipes.waits.now_s", lambda: next(readings_s))
     with pytest.raises(TimedOut) as raised:
         kv.wait(["a", "b", "there", "c", "d", "e"], timeout_s=30)
     assert not raised.value.outcome_unknown

@@ -12,6 +12,7 @@ from typing import Any, Final
 from zkv.client.collections.base import parts_of
 from zkv.client.collections.calls import call_plan
 from zkv.client.plans import FullClient, One, Pause, Protected, Step, operation
+from zkv.client.polling.interests import Item, wait_for
 from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues.job import Job, JobStatus, checked_jobs, status_of
 from zkv.client.recipes.queues.layout import QueueKeys, checked_id, named_row, new_rows
@@ -343,7 +344,7 @@ class QueueOperations:
             if migration.is_active and (left_s := min(left_s, migration.progress.due_s - now_s())) <= 0:
                 return True
             try:
-                if (yield from self._client._await_item(self._keys.collection, left_s)):
+                if any((yield from wait_for(self._client, [Item(self._keys.collection)], left_s))):
                     return True
             except Unsupported:
                 migration.record_unsupported()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
+from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.waits.subscription import UNFIRED, Interest
 from zkv.core.protocol import wire
@@ -75,6 +76,13 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
             tokens[at] = max(token, call.operands[at])
         call.operands = tokens
     call.store_columns(versions, values, statuses)
+
+
+def store_doubt(call: Call) -> None:
+    """Make the result of a call say that an ordinary request must find out about all its interests."""
+    versions = call.operands if call.op == operations.WATCH else None
+    call.failures = {}
+    call.store_columns(versions or [1] * call.count, [None] * call.count, [wire.NOT_READY] * call.count)
 
 
 def store_recent(call: Call, position: int, result: Changed) -> None:

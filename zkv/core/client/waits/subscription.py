@@ -10,12 +10,14 @@ from typing import Any, Final, NamedTuple
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.core.protocol.waits import MAX_CHANGES, Poll
+from zkv.core.protocol.waits import HOLD_MS, MAX_CHANGES, Poll
 
 REQUEST_BYTES: Final = 64 * 1024
 """A poll adds no further interest once it has this size."""
 REPLACED_MS: Final = 2000.0
 """A node answers a poll at once when the next arrives. If that takes longer than this, one of them has been lost."""
+ANSWER_MS: Final = 500.0
+"""The time that a node has for a reply which is due."""
 UNFIRED: Final = object()
 
 
@@ -28,13 +30,24 @@ class Marks(NamedTuple):
     """By shard. It is never changed, so that other threads can read it."""
 
 
+class SentPoll(NamedTuple):
+    """A poll in flight."""
+
+    number: int
+    call: Call
+    ending: Sequence[Call]
+    """The calls whose time was over when it was sent. Its reply tells whether they have fired."""
+
+
 class Interest:
     """Something that calls wait for at one node."""
 
-    __slots__ = ("calls", "fields", "id", "identity", "marks", "number", "result", "subscription")
+    __slots__ = ("calls", "created_ms", "fields", "id", "identity", "marks", "number", "result", "subscription")
 
-    def __init__(self, subscription: Subscription, name: int, fields: Sequence[Any], identity: Hashable) -> None:
-        self.subscription, self.id = subscription, name
+    def __init__(
+        self, subscription: Subscription, name: int, fields: Sequence[Any], identity: Hashable, now_ms: float
+    ) -> None:
+        self.subscription, self.id, self.created_ms = subscription, name, now_ms
         self.fields = fields
         """Its kind, its key and their details, as they are sent."""
         self.identity = identity
@@ -57,8 +70,12 @@ class Subscription:
         self._removed: list[int] = []
         """The changes that no poll has carried yet."""
         self._number = 0
-        self.polls: deque[tuple[int, Call]] = deque()
-        """(number, call), oldest first."""
+        self.ending: list[Call] = []
+        """The calls whose time is over, and about which no poll has asked yet."""
+        self.polls: deque[SentPoll] = deque()
+        """Oldest first."""
+        self._late_ms = -inf
+        """When a reply was last read late."""
         self.overdue_ms = inf
         """When the older of two polls must have been answered."""
         self.marks = Marks(0, {})
@@ -75,9 +92,21 @@ class Subscription:
     @property
     def needs_poll(self) -> bool:
         """Whether a poll should be sent now."""
-        return (bool(self._added or self._removed) and len(self.polls) < 2) or bool(self.interests and not self.polls)
+        has_news = bool(self._added or self._removed or self.ending)
+        return (has_news and len(self.polls) < 2) or bool(self.interests and not self.polls)
 
-    def next_poll(self, shard: int, now_ms: float, hold_ms: float, timeout_ms: float) -> Call:
+    def take_answered(self, now_ms: float) -> SentPoll:
+        """Remove and return the oldest poll, which is done."""
+        poll, self.overdue_ms = self.polls.popleft(), inf
+        if now_ms > poll.call.started_ms + HOLD_MS + ANSWER_MS:
+            self._late_ms = now_ms
+        return poll
+
+    def may_have_arrived_late(self, interest: Interest, now_ms: float) -> bool:
+        """Return whether an interest that fires now may have reached the node only just, and long after it began."""
+        return interest.created_ms + HOLD_MS + ANSWER_MS < now_ms < self._late_ms + ANSWER_MS
+
+    def next_poll(self, shard: int, now_ms: float, timeout_ms: float) -> Call:
         """Return the call of the next poll. `shard` routes it to the node."""
         self._number += 1
         added: list[Sequence[Any]] = []
@@ -91,8 +120,10 @@ class Subscription:
         for name, *_ in added:
             del self._added[name]
         removed, self._removed = self._removed[:MAX_CHANGES], self._removed[MAX_CHANGES:]
-        poll = Poll(self.boot, self._epoch, self._number, int(hold_ms) if self.interests else 0, added, removed)
+        hold_ms = int(min(HOLD_MS, timeout_ms / 2)) if self.interests and not self.ending else 0
+        ending, self.ending = ([], self.ending) if self._added else (self.ending, [])
+        poll = Poll(self.boot, self._epoch, self._number, hold_ms, added, removed)
         call = Call(operations.POLL, [""], [wire.pack(poll)], now_ms, now_ms + timeout_ms, shards=[shard])
         self.overdue_ms = now_ms + REPLACED_MS if self.polls else inf
-        self.polls.append((self._number, call))
+        self.polls.append(SentPoll(self._number, call, ending))
         return call

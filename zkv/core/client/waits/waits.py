@@ -1,10 +1,13 @@
 """Serve the calls whose `ack` is `wire.SHARED_WAIT` through one long poll to each node (SAFETY 55).
 
 Such a call is never sent. Its operations become interests at the primaries of their shards, and it finishes when one of
-them fires, or without a failure at its deadline. Each value of an AWAIT is None to wait for an item, or `(version,
-call)` to wait for a change. A WATCH has its usual columns.
+them fires. Each value of an AWAIT is None to wait for an item, or `(version, call)` to wait for a change. A WATCH has
+its usual columns.
 
-Nothing is retried here. After a failover, a lost poll or any other doubt, the call finishes with the status NOT_READY.
+The time of a call is over `ANSWER_MS` before its deadline. Invariant: it finishes without a result only when each of
+its nodes has answered a poll that was sent after that time.
+
+After a failover, a lost reply or any other *doubt*, and at its deadline, the call finishes with the status NOT_READY.
 Its caller then makes an ordinary request, which has the usual retries and errors, and waits again.
 """
 
@@ -20,14 +23,23 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.client.calls import REFUSED, TIMED_OUT, UNAVAILABLE, Call, Failure
 from zkv.core.client.state import ClientState
-from zkv.core.client.waits.results import Changed, RecentResults, Share, silent_tokens, store_recent, store_results
-from zkv.core.client.waits.subscription import UNFIRED, Interest, Marks, Subscription
+from zkv.core.client.waits.results import (
+    Changed,
+    RecentResults,
+    Share,
+    silent_tokens,
+    store_doubt,
+    store_recent,
+    store_results,
+)
+from zkv.core.client.waits.subscription import ANSWER_MS, UNFIRED, Interest, Marks, Subscription
 from zkv.core.limits import WAITS
 from zkv.core.protocol import wire
 from zkv.core.protocol.waits import FULL, ITEM, KEY, PREFIX, Fired
 from zkv.core.shardmap import UP, ShardMap
 
-POLL_TIMEOUT_MS: Final = wire.IDLE_POLL_MS + 2000
+POLL_TIMEOUT_MS: Final = 12_000.0
+"""A poll is retried for this long. The waits at a node that stays silent then end in doubt."""
 LEAST_POLL_TIMEOUT_MS: Final = 180.0
 """The timeout of polls falls to this if the cluster refuses longer ones. Every `timeout_limit_ms` allows it."""
 DOUBT_MS: Final = 50.0
@@ -46,6 +58,8 @@ class Waits:
         self.calls: dict[Call, list[Share]] = {}
         """The unfinished calls, with their interests. One that has its results and only pauses has none."""
         self._new: dict[Call, None] = {}
+        self._unanswered: dict[Call, int] = {}
+        """Each call whose time is over -> the number of its nodes that have not answered since."""
         self._map_call: Call | None = None
         """Fetches the first map for the new calls."""
         self._subscriptions: dict[int, Subscription] = {}
@@ -55,7 +69,6 @@ class Waits:
         """A heap, which may also hold finished calls."""
         self._numbers = count(1)
         self.poll_timeout_ms = POLL_TIMEOUT_MS
-        """A client that gets no broadcasts lowers it, because only a timeout tells it that a node has been replaced."""
 
     @property
     def is_active(self) -> bool:
@@ -67,7 +80,7 @@ class Waits:
     def add(self, call: Call) -> None:
         """Start a call with the next step."""
         self.calls[call], self._new[call] = [], None
-        self._finish_by(call, call.deadline_ms)
+        self._finish_by(call, call.deadline_ms - ANSWER_MS)
 
     def fail(self, calls: Iterable[Call], failure: Failure) -> None:
         """Fail unfinished calls, and remove their interests."""
@@ -109,11 +122,38 @@ class Waits:
         self._detach(call)
         del self.calls[call]
         self._new.pop(call, None)
+        self._unanswered.pop(call, None)
         call.pending = 0
         self.state.finished.append(call)
 
+    def _on_due(self, call: Call) -> None:
+        """Ask the nodes of a call whose time is over, or finish one that has paused or has got no answer."""
+        if call in self._new or call in self._unanswered:
+            self._finish_unanswered(call)
+        elif shares := self.calls[call]:
+            subscriptions = dict.fromkeys(interest.subscription for interest, _ in shares)
+            for subscription in subscriptions:
+                subscription.ending.append(call)
+            self._unanswered[call] = len(subscriptions)
+            self._finish_by(call, call.deadline_ms)
+        else:
+            self._finish(call)
+
+    def _finish_unanswered(self, call: Call) -> None:
+        self._detach(call)
+        store_doubt(call)
+        self._finish(call)
+
+    def _on_answered(self, calls: Iterable[Call]) -> None:
+        """Record that one node has nothing for calls whose time is over."""
+        for call in calls:
+            if call in self._unanswered:
+                self._unanswered[call] -= 1
+                if not self._unanswered[call]:
+                    self._finish(call)
+
     def _conclude(self, fired: Iterable[Interest]) -> None:
-        """Finish the calls of interests that have their results, or let them pause first."""
+        """Finish the calls of interests that have their results, or let them pause first if they have time left."""
         pauses_ms: dict[Call, float] = {}
         for interest in fired:
             self._unshare(interest)
@@ -121,7 +161,7 @@ class Waits:
             for call in interest.calls:
                 pauses_ms[call] = min(pause_ms, pauses_ms.get(call, inf))
         for call, pause_ms in pauses_ms.items():
-            if not pause_ms or self.state.now_ms >= call.started_ms + pause_ms:
+            if not pause_ms or self.state.now_ms >= call.started_ms + pause_ms or call in self._unanswered:
                 self._finish(call)
             else:
                 self._detach(call)
@@ -154,7 +194,7 @@ class Waits:
     def _new_interest(self, boot: int, fields: Sequence[Any], identity: Hashable) -> Interest:
         if boot not in self._subscriptions:
             self._subscriptions[boot] = Subscription(boot, next(self._numbers))
-        interest = Interest(self._subscriptions[boot], next(self._numbers), fields, identity)
+        interest = Interest(self._subscriptions[boot], next(self._numbers), fields, identity, self.state.now_ms)
         interest.subscription.add(interest)
         if identity is not None:
             self._shared[identity] = interest
@@ -188,7 +228,7 @@ class Waits:
         self._start_new_calls()
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             if (call := heappop(self._deadlines)[2]) in self.calls:
-                self._finish(call)
+                self._on_due(call)
         for subscription in list(self._subscriptions.values()):
             if subscription.needs_poll:
                 self._send_poll(subscription)
@@ -201,7 +241,7 @@ class Waits:
         """Return when `step` is next due."""
         due_ms = self._deadlines[0][0] if self._deadlines else inf
         for subscription in self._subscriptions.values():
-            is_due = subscription.needs_poll or not subscription.polls or subscription.polls[0][1].done
+            is_due = subscription.needs_poll or not subscription.polls or subscription.polls[0].call.done
             due_ms = min(due_ms, 0.0 if is_due else subscription.overdue_ms)
         return 0.0 if self._map_call is not None and self._map_call.done else due_ms
 
@@ -226,14 +266,12 @@ class Waits:
         if member is None or member.state != UP or not shards:
             self._end(subscription)
             return
-        hold_ms = max(timeout_ms / 2, timeout_ms - 2000)
-        self._submit(subscription.next_poll(min(shards), self.state.now_ms, hold_ms, timeout_ms))
+        self._submit(subscription.next_poll(min(shards), self.state.now_ms, timeout_ms))
 
     def _read_replies(self, subscription: Subscription) -> None:
         """Handle the replies in the order of their polls, or end the subscription if one is missing."""
-        while subscription.polls and subscription.polls[0][1].done:
-            number, poll = subscription.polls.popleft()
-            subscription.overdue_ms = inf
+        while subscription.polls and subscription.polls[0].call.done:
+            number, poll, ending = subscription.take_answered(self.state.now_ms)
             if poll.failures or (reply := poll.single_result()).status:
                 self._end(subscription, poll)
                 return
@@ -242,6 +280,7 @@ class Waits:
             except wire.UNPARSABLE:
                 self._end(subscription)
                 return
+            self._on_answered(ending)
         if self.state.now_ms >= subscription.overdue_ms:
             self._end(subscription)
 
@@ -255,7 +294,11 @@ class Waits:
                 continue
             interests.append(interest)
             interest.result, interest.marks = result, marks if result else None
-            if result and interest.fields[0] == KEY:
+            if not result or interest.fields[0] != KEY:
+                continue
+            if interest.fields[3] is not None and subscription.may_have_arrived_late(interest, self.state.now_ms):
+                interest.result = None  # a follower would take the result for the first change (SAFETY 54)
+            else:
                 interest.result = Changed(result[0], result[1], self.state.now_ms)
                 if interest.fields[2] and interest.fields[3] is not None:  # a key can be missing more than once
                     self._recent.add(interest.identity, interest.result)
@@ -265,8 +308,8 @@ class Waits:
     def _end(self, subscription: Subscription, failed: Call | None = None) -> None:
         """Drop a subscription. Its calls end in doubt, unless its poll has failed for a reason that would last."""
         del self._subscriptions[subscription.boot]
-        for _, poll in subscription.polls:
-            self._abandon(poll)
+        for poll in subscription.polls:
+            self._abandon(poll.call)
         interests = list(subscription.interests.values())
         failure, timeout_ms = (failed.failure, round(failed.deadline_ms - failed.started_ms)) if failed else (None, 0)
         if failure is not None and failure.kind == REFUSED and timeout_ms > LEAST_POLL_TIMEOUT_MS:

@@ -113,25 +113,22 @@ async def _serve(
     *,
     takes_several: bool = False,
 ) -> Reply:
-    """Repeat the attempts whenever it is their turn. The reply is empty only if one has found all keys empty."""
+    """Repeat the attempts whenever it is their turn. The reply at the timeout is that of a last attempt."""
     until_s, waiter = now_s() + wait_s, Waiter(session.database.client, kind, keys, takes_several=takes_several)
-    reply, is_due = None, True
+    is_due = True
     try:
         if waiter.is_behind():
             waiter.wait_in_line()
             is_due = await _has_other_type(session, kind, keys)
         while not session.peer.ended.done():
             if is_due:
-                if _is_final(outcome := await _attempt(session, attempts)):
-                    return outcome
-                reply = reply if reply is NULL_ARRAY else outcome
+                if _is_final(reply := await _attempt(session, attempts)) or now_s() >= until_s:
+                    return reply
                 waiter.wait_in_line()
-            if reply is not None and now_s() >= until_s:
-                return reply
             await sleep(session, waiter.woken, until_s)
             if waiter.woken.done() and (error := waiter.woken.result()) is not None:
                 raise error
-            is_due = waiter.woken.done() or reply is not NULL_ARRAY
+            is_due = True
         return abandon(session)
     finally:
         waiter.leave()

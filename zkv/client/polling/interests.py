@@ -1,0 +1,189 @@
+"""Wait for some interests. Every operation that waits does so through this module (SAFETY 55).
+
+An operation looks at the present state with an ordinary request, waits, and looks again after a wake-up. It gets a
+wake-up whenever something may have happened, also after a failover or if a node does not answer. Its next request then
+has the usual retries and errors. A wait without a wake-up has been confirmed by the nodes, so silence is never taken
+for an answer.
+
+Normally a wait shares one long poll to each node with all others (`zkv.core.client.waits`). A cluster that still runs
+zkv 0.2 gets a request of its own for each item and each watch instead, and refuses a wait for a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zkv.client.namespaces import stored_key
+from zkv.client.plans import Awaiting, Begin, FetchMap, Invoke, Many, Procedure, WaitAny, WaitingClient
+from zkv.client.results import StoredKey
+from zkv.client.translate import call_error
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.client.waits.subscription import ANSWER_MS
+from zkv.core.protocol import wire
+from zkv.core.protocol.waits import HOLD_MS
+from zkv.core.shardmap import ShardMap, shard_of
+from zkv.errors import TimedOut
+from zkv.runtime.clock import now_s
+
+LONGEST_WAIT_S: Final = 600.0
+"""No wait lasts longer, so that one which its owner has forgotten ends."""
+
+
+class Item(NamedTuple):
+    """The interest in an item of a collection, or in a ready job of a queue. Waiters are woken in turn."""
+
+    key: StoredKey
+
+
+class Change(NamedTuple):
+    """The interest in a key that no longer has `version`, which is 0 if it is missing."""
+
+    key: StoredKey
+    version: int
+    call: Sequence[Any] | None = None
+    """A call that only reads. The primary evaluates it after the change, once for all equal interests."""
+
+
+Interest = Item | Change
+
+
+class WakeUp(NamedTuple):
+    """The end of a wait for one interest."""
+
+    is_known: bool
+    """Whether the primary has reported the item or the change. Otherwise only an ordinary request can tell."""
+    version: int = 0
+    result: Any = None
+    """The version of a changed key, and the result of the interest's call."""
+    observed_s: float = 0.0
+    """When these arrived, by `now_s`."""
+
+
+class Alarm:
+    """Lets another thread or task end the waits that are made with it, one at a time."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self.pending: list[Any] = []
+        """The calls of the present wait."""
+
+    def set(self) -> None:
+        """End the present wait and all later ones."""
+        self.is_set = True
+        give_up(self.pending)
+
+
+def wait_for(
+    client: WaitingClient, interests: Sequence[Interest], wait_s: float, alarm: Alarm | None = None
+) -> Procedure[list[WakeUp | None]]:
+    """Wait until some of the interests have a wake-up, and return that or None for each.
+
+    All are None after `wait_s`, but at most `LONGEST_WAIT_S`, or when the alarm is set.
+    """
+    wait_s = min(wait_s, LONGEST_WAIT_S)
+    shard_map: ShardMap = yield FetchMap(None)
+    shards = [shard_of(stored_key(client.namespace, interest.key), len(shard_map.shards)) for interest in interests]
+    if client._shares_waits() or any(isinstance(interest, Change) for interest in interests):
+        plan = _shared_plan(client, interests, shards, wait_s)
+        (wake_ups,) = [(yield plan)] if alarm is None else (yield from _first_of(client, [plan], shard_map, alarm))
+        return wake_ups or [None] * len(interests)
+    return (yield from _await_separately(client, interests, shards, shard_map, wait_s, alarm or Alarm()))
+
+
+def waiting_watch(client: WaitingClient, watch: Many[Any]) -> Many[Any]:
+    """Make a WATCH wait for its events at the least cost, and return it."""
+    return _as_shared_wait(watch, LONGEST_WAIT_S) if client._shares_waits() else watch
+
+
+def _as_shared_wait(plan: Many[Any], wait_s: float) -> Many[Any]:
+    plan.ack, plan.timeout_s = wire.SHARED_WAIT, wait_s + ANSWER_MS / 1000
+    return plan
+
+
+def _shared_plan(
+    client: WaitingClient, interests: Sequence[Interest], shards: Sequence[int], wait_s: float
+) -> Many[list[WakeUp | None]]:
+    def finish(call: Call, _: ShardMap) -> list[WakeUp | None]:
+        if call.failures:
+            raise call_error(call, client.manager)
+        return list(map(_wake_up, *call.columns()[:3]))
+
+    keys, changes = [interest.key for interest in interests], list(map(_awaited_change, interests))
+    return _as_shared_wait(Many(operations.AWAIT, keys, finish, values=changes, shards=shards), wait_s)
+
+
+def _awaited_change(interest: Interest) -> tuple[int, bytes | None] | None:
+    if isinstance(interest, Item):
+        return None
+    return interest.version, None if interest.call is None else wire.pack(interest.call)
+
+
+def _wake_up(has_fired: int, changed: Any, status: int) -> WakeUp | None:
+    if changed is not None:
+        return WakeUp(True, changed.version, changed.packed and wire.unpack(changed.packed), changed.received_ms / 1000)
+    return WakeUp(status == wire.OK) if has_fired else None
+
+
+def _await_separately(
+    client: WaitingClient,
+    items: Sequence[Interest],
+    shards: Sequence[int],
+    shard_map: ShardMap,
+    wait_s: float,
+    alarm: Alarm,
+) -> Procedure[list[WakeUp | None]]:
+    """Wait with an AWAIT for each item, and repeat them until `wait_s` has passed."""
+
+    def finish(call: Call, _: ShardMap) -> WakeUp | None:
+        if call.failures:
+            with suppress(TimedOut):
+                raise call_error(call, client.manager)
+            return WakeUp(False)
+        return WakeUp(True) if call.columns()[0][0] else None
+
+    until_s = now_s() + wait_s
+    while True:
+        timeout_s = (min(1000 * wait_s, HOLD_MS) + wire.AWAIT_MARGIN_MS) / 1000
+        plans = [
+            Many(operations.AWAIT, [item.key], finish, timeout_s=timeout_s, shards=[shard])
+            for item, shard in zip(items, shards, strict=True)
+        ]
+        wake_ups = yield from _first_of(client, plans, shard_map, alarm)
+        if any(wake_ups) or alarm.is_set or (wait_s := until_s - now_s()) <= 0:
+            return wake_ups
+
+
+def _first_of(
+    client: WaitingClient, plans: Sequence[Many[Any]], shard_map: ShardMap, alarm: Alarm
+) -> Procedure[list[Any]]:
+    """Run plans until one has a result other than None, or all have ended. Return the results so far."""
+    results: list[Any] = [None] * len(plans)
+    left: dict[int, Any] = {}
+    try:
+        for at, plan in enumerate(plans):
+            left[at] = yield Begin(plan)
+        alarm.pending = list(left.values())  # before `is_set` is read, so that the alarm either is seen or ends them
+        while left and not alarm.is_set and not any(results):
+            yield _awaiting(client, list(left.values()))
+            for at in [at for at, pending in left.items() if pending.done and not alarm.is_set]:
+                results[at] = plans[at].finish(left.pop(at).call, shard_map)
+    finally:
+        alarm.pending = []
+        give_up(list(left.values()))
+    return results
+
+
+def _awaiting(client: WaitingClient, pending: Sequence[Any]) -> Invoke | WaitAny:
+    if isinstance(client, Awaiting) and len(pending) == 1:
+        return Invoke(lambda: pending[0].call.waiter)  # faster than `WaitAny`, whose timer the call does not need
+    return WaitAny(pending, LONGEST_WAIT_S)
+
+
+def give_up(calls: Sequence[Any]) -> None:
+    """Cancel pending calls without a step, which a procedure that is being closed cannot yield."""
+    for pending in calls:
+        if not pending.done:
+            pending.connection.give_up((pending,))

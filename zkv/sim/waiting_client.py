@@ -1,0 +1,26 @@
+"""Give the production code that waits what it needs of a client, on a simulated process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zkv.client.collections.calls import CollectionCalls
+from zkv.client.recipes.waits import WaitOperations
+from zkv.core import features
+from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
+from zkv.values import TYPED
+
+
+class WaitingOwner(WaitOperations, CollectionCalls):
+    """A client whose plans the simulator runs. Unless it `shares_waits`, it acts as on a cluster that runs zkv 0.2."""
+
+    namespace: str | None = None
+    manager, timeout_s = MANAGER_PID, DEFAULT_TIMEOUT_S
+    _codec: Any = TYPED
+
+    def __init__(self, process: ClientProcess, *, shares_waits: bool) -> None:
+        self.process, self.may_share_waits = process, shares_waits
+
+    def _shares_waits(self) -> bool:
+        return self.may_share_waits and self.process.core.state.gate.has(features.SHARED_WAITS)
