@@ -16,6 +16,7 @@ from tests.scenario.transaction_calls import (
     primary,
     values,
 )
+from zkv.core.keys import split_internal
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.transactions import room
 from zkv.core.node.transactions.resolver import ABANDONED_MS
@@ -159,6 +160,28 @@ def test_lack_of_room_is_raised_although_a_read_key_changes_after_each_failed_co
     runner.before = change
     with pytest.raises(OutOfMemory):
         runner.transact(extend_both)
+
+
+def test_lack_of_room_is_raised_although_each_attempt_meets_the_intents_of_the_one_before(monkeypatch):
+    admit_intent, lingering = room.admit_intent, set()
+
+    def admit_one_transaction(memory, key, intent, *others):
+        transaction = split_internal(key)[1]
+        if lingering - {transaction}:
+            lingering.clear()
+            raise Failed(wire.CONFLICT)
+        lingering.add(transaction)
+        if intent.written_keys:
+            raise Failed(wire.NO_ROOM, [0, [1, 1]])
+        return admit_intent(memory, key, intent, *others)
+
+    def read_missing_keys_and_write(tx):
+        assert (tx.get(S2), tx.get(T2)) == (None, None)
+        tx.put(S, "new")
+
+    monkeypatch.setattr(room, "admit_intent", admit_one_transaction)
+    with pytest.raises(OutOfMemory):
+        Runner(cluster()).transact(read_missing_keys_and_write)
 
 
 @pytest.mark.parametrize("error", [TimedOut, ShardUnavailable])

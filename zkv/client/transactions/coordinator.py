@@ -180,13 +180,19 @@ class Coordinator:
         If that check ends in a conflict, the next attempt makes it before its commit. Otherwise the check might never
         succeed, because a failed commit gives up its locks on busy keys, and its own intents remain for a moment.
         """
-        is_valid = self._was_refused and bool(footprint.ops)
+        is_valid, began_ms = self._was_refused and bool(footprint.ops), self._clock()
         if is_valid:
             yield from self._commit(footprint, (), attempt, shards)
             yield from attempt.restart(self._new_id)
             self._was_refused = False
         if not is_rejection_in_doubt(footprint, self._rejected_in, shards):
             try:
+                if is_valid:
+                    with suppress(Conflict):
+                        return (yield from self._commit(footprint, footprint.ops, attempt, shards))
+                    # The intents of the check may still fill a full node's reserve. They go within a few round trips.
+                    yield from attempt.restart(self._new_id)
+                    yield Pause(min(2 * (self._clock() - began_ms) / 1000, self.left_s()))
                 return (yield from self._commit(footprint, footprint.ops, attempt, shards))
             except (AccessDenied, OutOfMemory, Unsupported) as error:  # these depend on the run, but on no key
                 if footprint.ops and not (is_valid or error.outcome_unknown):
