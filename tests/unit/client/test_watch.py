@@ -14,7 +14,7 @@ import pytest
 from tests.support.wording import raises
 from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, SentRequest, T, map_of
 from zkv import Event
-from zkv.client.events import tokens_plan
+from zkv.client.events import tokens_plan, watch_plan
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
 from zkv.client.polling import polls
 from zkv.client.recipes.waits import WaitOperations
@@ -22,7 +22,8 @@ from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch, WatchOperations
 from zkv.core import operations
 from zkv.core.client.calls import Call
-from zkv.core.client.sending import WINDOW
+from zkv.core.client.sending import STEP_OPS, WINDOW
+from zkv.core.client.waits.results import store_doubt
 from zkv.core.protocol import wire
 from zkv.errors import ProtocolError, TimedOut, UsageError, WatchLost
 from zkv.values import TYPED
@@ -39,12 +40,14 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 class FakePendingCall:
     """A stand-in for the runtime's pending call."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, core: Any) -> None:
         self.call = call
-        self.connection = self
+        self.connection, self.core = self, core
 
     def give_up(self, pending: Any) -> None:
         """Leave the call in flight."""
+
+    give_up_soon = give_up
 
     @property
     def done(self) -> bool:
@@ -90,7 +93,7 @@ class FakeFrontEnd:
                         left.pop(0)()
                     outcome = outcome_of(step, call, self.harness.core.map, self.manager)
                 elif type(step) is Begin:
-                    outcome = FakePendingCall(self.begin(step.plan))
+                    outcome = FakePendingCall(self.begin(step.plan), self.harness.core)
                 elif type(step) is WaitAny:
                     while not any(pending.done for pending in step.pending) and left:
                         left.pop(0)()
@@ -282,6 +285,34 @@ def test_watches_that_start_at_once_stay_within_the_window() -> None:
     for _ in range(100):
         FakeFrontEnd(harness).begin(tokens_plan("", ["k"], [0]))
     assert len(harness.requests()) == WINDOW
+
+
+def test_polls_that_expire_unsent_do_not_delay_later_ones() -> None:
+    harness = ClientHarness()
+    harness.silent.add(A)
+    for timeout_ms in [50.0] * 2 * STEP_OPS + [2000.0]:
+        harness.core.submit(call_of(watch_plan(["k"], [100], [0], None, None), harness.now_ms, timeout_ms))
+    harness.step()
+    harness.wait(100.0)
+    harness.step(A, wire.encode(wire.HELLO_ACK, CLUSTER, A, 0, 1, [harness.now_ms, int(harness.node_ms(A)), "name"]))
+    assert len(harness.requests()) == 1
+
+
+def test_shared_wait_in_doubt_is_repeated_before_an_ordinary_poll_and_again_under_a_new_map(
+    watched: WatchHarness,
+) -> None:
+    def is_shared_after_doubt() -> bool:
+        for poll in watched.watch._polls.values():
+            watched.harness.core.abandon(poll.pending.call)
+            store_doubt(poll.pending.call)
+        watched.next(), watched.next()
+        return all(poll.is_shared for poll in watched.watch._polls.values())
+
+    watched.front_end._shares_waits = lambda: True
+    watched.next()
+    assert [is_shared_after_doubt() for _ in range(2)] == [True, True]
+    watched.harness.send_map(map_of((A, C), (B, C), version=2))
+    assert [is_shared_after_doubt() for _ in range(3)] == [True, True, False]
 
 
 def test_watch_resumes_from_position_of_same_cluster_only() -> None:

@@ -2,8 +2,8 @@
 
 A watch keeps a *token* for each shard: the version up to which it has fetched all events. It polls each primary for the
 events after the tokens of that node's shards. Normally such a poll is a shared wait, which costs nothing while it is
-silent. A shard whose wait has ended without an answer goes into *backoff*, and gets an ordinary WATCH. A node answers
-that when it has events, or after a third of a second without any.
+silent. A shard whose waits keep ending in doubt goes into *backoff*, and gets an ordinary WATCH. A node answers that
+when it has events, or after a third of a second without any.
 """
 
 from __future__ import annotations
@@ -38,7 +38,13 @@ BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 0.25
 """The delay before a shard that did not reply is polled again. It doubles from `BACKOFF_S` up to this limit."""
 CHECK_S: Final = 0.05
-"""The interval at which polls are checked for partial replies."""
+"""The least interval at which polls are checked for partial replies. It grows with their age, because the checks of
+many watches would otherwise leave their process no time to send the polls.
+"""
+SHARED_RETRIES: Final = 2
+"""How often a shared wait that ends in doubt is repeated under one map, before its shards go into backoff. A failover
+ends the waits of all watches at once, and an ordinary request for each costs much more.
+"""
 COMPLETE_REPLY_BYTES: Final = 60_000
 """A reply for a shard that is shorter than this was not truncated."""
 MAX_CATCH_UP_ROUNDS: Final = 64
@@ -100,6 +106,8 @@ class WatchPolls:
         """The shards without a poll in flight."""
         self._backoff: dict[int, tuple[int, float]] = {}
         """Shard -> (number of consecutive failed polls, earliest time of the next poll)."""
+        self._doubts: dict[int, tuple[int, int]] = {}
+        """The first shard of a shared wait -> (a map version, the number of consecutive doubts under that map)."""
         self._map: ShardMap | None = None
         self._lost_shard: int | None = None
         """A shard whose history no longer has its token, if any."""
@@ -286,11 +294,12 @@ class WatchPolls:
 
     def _max_wait_s(self) -> float:
         """Return how long the watch may sleep if no reply arrives."""
-        if not self._backoff:
-            return LONGEST_WAIT_S if self._only_shares_waits() else CHECK_S
+        if not self._backoff and self._only_shares_waits():
+            return LONGEST_WAIT_S
         now_s = now_ms() / 1000
+        age_s = min((now_s - poll.started_s for poll in self._polls.values() if not poll.is_shared), default=0.0)
         delays = [self._backoff[shard][1] - now_s for shard in self._unpolled if shard in self._backoff]
-        return max(0.001, min(delays, default=CHECK_S))
+        return max(0.001, min(delays, default=max(CHECK_S, age_s / 2)))
 
     def _only_shares_waits(self) -> bool:
         """Return whether every shard has a shared wait, which never has a partial reply."""
@@ -356,16 +365,25 @@ class WatchPolls:
             raise error_of(refusal, self._client.manager)  # last, so that a later call tries again
 
     def _handle_shared_reply(self, poll: _Poll, call: Call) -> None:
-        """Queue the events of a shared wait, and put the shards about which it is in doubt into backoff."""
+        """Queue the events of a shared wait, and put the shards into backoff about which it stays in doubt."""
         versions, values, statuses, _ = call.columns()
+        is_retried = self._count_doubts(min(poll.shards), statuses) <= SHARED_RETRIES
         rows = zip(poll.shards, call.operands or (), versions, values, statuses, strict=True)
         for shard, before, version, events, status in rows:
             if events is not None:
                 self._enqueue_events(shard, before, None)  # the token may be minutes old, and outside the history
             if events is not None or version > self._tokens[shard]:
                 self._enqueue_events(shard, version, events)
-            if status or call.failures:
+            if (status and not is_retried) or call.failures:
                 self._backoff[shard] = 0, 0.0
+
+    def _count_doubts(self, first_shard: int, statuses: Sequence[int]) -> int:
+        """Return how many consecutive shared waits have ended in doubt under the present map, including this one."""
+        version, doubts = self._doubts.pop(first_shard, (0, 0))
+        if self._map is None or not any(statuses):
+            return 0
+        self._doubts[first_shard] = self._map.version, doubts + 1 if version == self._map.version else 1
+        return self._doubts[first_shard][1]
 
     def _handle_empty_reply(self, poll: _Poll, call: Call) -> bool:
         """Process a reply without events, which is the common case. Return False if the reply needs `_handle_reply`."""

@@ -127,7 +127,7 @@ class Sender:
             if link is None or link.broken or state_of(self.state.map, boot) == DEAD or not self._may_send_queued(link):
                 continue  # the link has changed since an earlier step gave it a turn
             attempt = link.queue.pop(0)
-            sent += len(attempt.indices)
+            sent += 0 if attempt.batch.done else len(attempt.indices)  # that of an expired call is only dropped
             self._send_attempt(boot, link, attempt)
             if self._may_send_queued(link):
                 self._turns[boot] = None

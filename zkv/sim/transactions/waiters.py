@@ -88,7 +88,7 @@ class _Case:
     needs_preparation = False
     """Whether its waiters can begin only after `prepare`, and so after healing."""
     reports_silence = True
-    """Whether the result of `wait` at its timeout says that nothing has happened."""
+    """Whether the result of `wait` at its timeout says that the cause has not happened."""
 
     def __init__(self, key: bytes, rng: random.Random, actions: Actions) -> None:
         self.key, self.rng, self.actions = key, rng, actions
@@ -183,6 +183,8 @@ class _AnyJob(_NewJob):
 class _ExpiredLease(_NewJob):
     """One job passes from worker to worker, because none completes it."""
 
+    reports_silence = False  # another worker may hold the job at that moment
+
     def wait(self, owner: _Owner, timeout_s: float) -> Procedure[Any]:
         return _Queue(owner, self.key, HIDE_S)._take_steps(1, timeout_s)
 
@@ -263,7 +265,7 @@ class _Write(_Case):
     needs_preparation = True
 
     def choose(self) -> tuple[Any, ...]:
-        self.reports_silence = self.rng.random() < 0.5
+        self.reports_silence = self.rng.random() < 0.5 or self.actions.sim.settings.history_bytes < 2**20
         changes = ("put", "delete", "expire") if any(self.actions.ttls_ms) else ("put", "delete")
         return "wait_for_change" if self.reports_silence else "watch", self.rng.choice(changes)
 
@@ -282,9 +284,10 @@ class _Write(_Case):
         watch = WatchOperations(owner, self.key, self._position)
         try:
             return self._has_expired or (yield from watch._poll_steps(timeout_s))
-        except WatchLost:
-            self.is_caused = True  # the history is short in some runs
-            return True
+        except WatchLost as error:
+            raise Violation(
+                "wrong-watch", f"a watch is lost after healing, in spite of a long history: {self}"
+            ) from error
         finally:
             watch.give_up_polls()
 
@@ -300,7 +303,20 @@ def _is_some(steps: Procedure[Any]) -> Procedure[bool]:
 
 
 _AFFIXES: Final = list(product((b"a", b"b"), (b"", b"x", b"y")))
-_KINDS: Final = (_Pop, _Pop, _NewJob, _NewJob, _NewJob, _AnyJob, _ExpiredLease, _ReturnedJob, _Entry, _Keys, _Write)
+_KINDS: Final = (
+    _Pop,
+    _Pop,
+    _NewJob,
+    _NewJob,
+    _NewJob,
+    _AnyJob,
+    _ExpiredLease,
+    _ExpiredLease,
+    _ReturnedJob,
+    _Entry,
+    _Keys,
+    _Write,
+)
 
 
 class Waiters:
@@ -316,6 +332,7 @@ class Waiters:
         self._numbers = count(1)
         self._owners: list[_Owner] = []
         self._uncaused = 0
+        """The number of cases whose waiters have begun, and whose causes have not been written."""
 
     def start(self) -> None:
         """Start the waiters that go through the faults."""
@@ -350,7 +367,9 @@ class Waiters:
             try:
                 if (yield from case.wait(owner, timeout_s)):
                     break
-            except EXPECTED_ERRORS:
+            except EXPECTED_ERRORS as error:
+                if error.outcome_unknown and case.is_caused:
+                    break  # it may have taken its item
                 yield Pause(RETRY_S)
                 continue
             if ends_ms == inf or ends_ms > case.due_ms + self._prompt_ms():
@@ -395,8 +414,9 @@ class Waiters:
             self._run(writer, self._surely(case, self._play(case, writer, owners, doomed)))
         wait(lambda: self._uncaused == len(self._cases), CAUSE_MS)
         sim.run(sim.clock.now_ms + self._rng.choice((0.0, self._prompt_ms())))
+        calls = doomed.process.core.calls
+        wait(lambda: all(call.op not in operations.WRITES for call in calls), CAUSE_MS)  # it must take no item
         doomed.process.kill()
-        sim.run(sim.clock.now_ms + 2 * sim.network.latency_ms[1])
         hidden = self._isolate(owners) if self._has_outage else []
         for case in self._cases:
             self._run(writer, self._surely(case, self._cause(case, writer)))
