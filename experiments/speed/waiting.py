@@ -263,13 +263,14 @@ def outage(rounds: int) -> None:
         with kv.watch("key") as events, ThreadPoolExecutor(1) as pool:
             kv.put("key", VALUE, ttl_s=0.8)  # no client can write during the partition, but the key expires in it
             events.poll(TIMEOUT_S)
-            arrived_s = pool.submit(lambda: events.poll(TIMEOUT_S) and time.perf_counter())
+            event = pool.submit(events.poll, TIMEOUT_S)
             time.sleep(0.3)
             cluster.partition("server1", apart_from="clients")
             time.sleep(seconds)
             cluster.reconnect()
             healed_s = time.perf_counter()
-            return 1000 * (arrived_s.result() - healed_s)
+            event.result()
+            return 1000 * (time.perf_counter() - healed_s)
 
     with LocalCluster(1, shards=4) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
         for seconds in OUTAGES_S:

@@ -28,8 +28,11 @@ from zkv.client.streams.followers import FollowerOperations
 from zkv.client.streams.stream import StreamOperations
 from zkv.client.watch import WatchOperations
 from zkv.core import operations
+from zkv.core.client.client import RESULT_LOST
 from zkv.core.client.liveness import HELLO_MS
 from zkv.core.client.waits.subscription import ANSWER_MS
+from zkv.core.node.serving import sessions
+from zkv.core.protocol import wire
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.protocol.waits import HOLD_MS
 from zkv.errors import WatchLost, ZkvError
@@ -73,7 +76,7 @@ class _Owner(WaitingOwner, FirstOperations):
 class _Queue(QueueOperations):
     """A queue under a bytes key, which has never had jobs of zkv 0.1. Its worker raises errors instead of warnings."""
 
-    _has_connected = property(lambda self: False, lambda self, value: None)  # type: ignore[assignment]
+    _has_connected = property(lambda self: False, lambda self, value: None)
 
     def __init__(self, owner: Any, key: bytes, hide_s: float = NEVER_S, tries: int | None = None) -> None:
         super().__init__(owner, key.decode(), hide_s, tries)
@@ -94,7 +97,7 @@ class _Case:
         self.key, self.rng, self.actions = key, rng, actions
         self.waiters = rng.choice((1, 1, 2, 3))
         self.returned = 0
-        self.is_caused = False
+        self.has_begun = self.is_caused = False
         self.due_ms = inf
         """The true time from which the conditions of all its waiters hold."""
         self.variant = self.choose()
@@ -331,8 +334,6 @@ class Waiters:
         self._has_outage = rng.random() < OUTAGE_SHARE
         self._numbers = count(1)
         self._owners: list[_Owner] = []
-        self._uncaused = 0
-        """The number of cases whose waiters have begun, and whose causes have not been written."""
 
     def start(self) -> None:
         """Start the waiters that go through the faults."""
@@ -388,19 +389,20 @@ class Waiters:
                 yield Pause(self._rng.uniform(0.0, 0.02))
             is_timed = case.reports_silence and self._rng.random() < (0.6 if self._has_outage else 0.1)
             self._begin(case, owners, 4 * self._prompt_ms() / 1000 if is_timed else inf)
-        self._uncaused += 1
+        case.has_begun = True
 
     def _cause(self, case: _Case, writer: _Owner) -> Procedure[None]:
         case.is_caused = True
         delay_s = yield from case.cause(writer)
         case.due_ms = self._sim.clock.now_ms + 1000 * delay_s / self._sim.clock_rates[0]
-        self._uncaused -= 1
 
     def _surely(self, case: _Case, procedure: Procedure[None]) -> Procedure[None]:
         try:
             yield from procedure
         except ZkvError as error:
-            raise Violation("unavailable", f"a write fails after healing, for {case}: {error!r}") from error
+            if sessions.RESULTS_BYTES >= 1024 or RESULT_LOST[wire.OVERTAKEN] not in str(error):
+                raise Violation("unavailable", f"a write fails after healing, for {case}: {error!r}") from error
+            self._cases.remove(case)  # this run keeps no results for retries
 
     # --- The check ----------------------------------------------------------------------------------------------------
 
@@ -412,7 +414,7 @@ class Waiters:
         writer, doomed, *owners = (self._new_owner() for _ in range(4))
         for case in self._cases:
             self._run(writer, self._surely(case, self._play(case, writer, owners, doomed)))
-        wait(lambda: self._uncaused == len(self._cases), CAUSE_MS)
+        wait(lambda: all(case.has_begun for case in self._cases), CAUSE_MS)
         sim.run(sim.clock.now_ms + self._rng.choice((0.0, self._prompt_ms())))
         calls = doomed.process.core.calls
         wait(lambda: all(call.op not in operations.WRITES for call in calls), CAUSE_MS)  # it must take no item
@@ -420,7 +422,7 @@ class Waiters:
         hidden = self._isolate(owners) if self._has_outage else []
         for case in self._cases:
             self._run(writer, self._surely(case, self._cause(case, writer)))
-        if not wait(lambda: not self._uncaused, CAUSE_MS):
+        if not wait(lambda: all(case.due_ms < inf for case in self._cases), CAUSE_MS):
             raise Violation("stuck-call", f"the causes of some waits are not written: {self._cases}")
         reachable_ms = self._end_outage(hidden) if hidden else -inf
         for case in self._cases:
