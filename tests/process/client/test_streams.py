@@ -184,7 +184,7 @@ def test_close_ends_the_wait_of_another_thread(kv):
     follower = kv.stream("log").follow()
     with ThreadPoolExecutor(1) as pool:
         entries = pool.submit(list, follower)
-        while not follower._pending:
+        while not follower._alarm.pending:
             assert not entries.done()
             kv.get("other")
         with pytest.raises(UsageError):
@@ -229,7 +229,7 @@ def test_close_ends_the_wait_of_another_task(cluster, kv):
         async with AsyncClient(cluster.manager, namespace=kv.namespace) as client:
             follower = await client.stream("s").follow()
             waiting = asyncio.ensure_future(anext(follower, "ended"))
-            while not follower._pending:
+            while not follower._alarm.pending:
                 await asyncio.sleep(0.01)
             await follower.close()
             return await asyncio.wait_for(waiting, 60)
