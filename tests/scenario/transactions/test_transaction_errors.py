@@ -16,15 +16,17 @@ from tests.scenario.transaction_calls import (
     primary,
     values,
 )
+from zkv.client.plans import One
+from zkv.client.transactions.coordinator import Expectation, execute_atomically
 from zkv.core.keys import split_internal
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.transactions import room
 from zkv.core.node.transactions.resolver import ABANDONED_MS
 from zkv.core.node.transactions.staging import Failed
 from zkv.core.node.wal.buffer import DiskStatus
-from zkv.core.operations import ABORT, ATOMIC, COMMIT, GET, LOCK, PREPARE
+from zkv.core.operations import ABORT, ATOMIC, COMMIT, GET, INCR, LOCK, PREPARE
 from zkv.core.protocol import wire
-from zkv.errors import OutOfMemory, ShardUnavailable, TimedOut, UsageError, WrongType
+from zkv.errors import ConditionFailed, OutOfMemory, ShardUnavailable, TimedOut, UsageError, WrongType
 
 either_home = pytest.mark.parametrize(
     ("flag", "data"), [(("s", S2), ("t", T2)), (("t", T2), ("s", S2))], ids=["participant rejects", "home rejects"]
@@ -119,6 +121,15 @@ def test_rejection_is_raised_although_another_client_keeps_changing_a_read_key(f
     layout.runner.after = lambda op: op in (GET, ABORT) and layout.bench.put(at, busy, "other", timeout_ms=10)
     assert outcome_of(layout.runner, lambda tx: (tx.get(busy), tx.deque(layout.data).append(1))) == "wrong type"
     assert LOCK in layout.runner.sent
+
+
+@pytest.mark.parametrize(("expected", "incremented"), [(S2, T), (T2, S)], ids=["participant rejects", "home rejects"])
+@pytest.mark.parametrize(("version", "error"), [(0, WrongType), (1, ConditionFailed)])
+def test_atomic_pipeline_reports_an_unmet_expectation_before_a_rejection(expected, incremented, version, error):
+    runner = Runner(cluster())
+    plans = [Expectation(expected, version), One(INCR, incremented, lambda *_: None, value=1)]
+    with pytest.raises(error):
+        runner._run(execute_atomically(runner, plans, 5000.0))
 
 
 def test_rejection_needs_no_further_step_if_its_shard_has_all_reads():
