@@ -151,6 +151,8 @@ class Actions:
         self.transactions: list[Action] = [*map(self._transaction_of, functions), self._pipeline]
         self.transactions += [self._transaction_of(self._swap_by_version), self._expecting_pipeline]
         self.transfer = self._transaction_of(self._transfer)
+        self.drain = self._transaction_of(self._drain)
+        self.transactions.append(self.drain)
         self.reads: list[Action] = [self._get, self._get_any, self._range]
         self.plain: list[Action] = [*self.reads, self._write, self._write, self._scan]
 
@@ -327,6 +329,15 @@ class Actions:
         for key in (yield from tx.range(*self._bounds()))[: self.rng.randrange(3)]:
             tx.delete(key)
         tx.put(self.rng.choice(self.items), self._new_value(), self._ttl_ms())
+
+    def _drain(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Delete a range page by page, so that each read must skip the deleted keys. Fill it when it is empty."""
+        rng, bounds = self.rng, self._bounds()
+        for _ in range(rng.choice((2, 3))):
+            for key in (page := (yield from tx.range(*bounds[:4], rng.choice((1, 2))))):
+                tx.delete(key)
+        for key in rng.sample(self.items, 1 if page else len(self.items) - 1):
+            tx.put(key, self._new_value())
 
     def _swap(self, tx: RecordingTransaction) -> Procedure[None]:
         """Read some cells, delete one and write another, which invites write skew."""

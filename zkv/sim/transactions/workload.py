@@ -28,7 +28,7 @@ from zkv.sim.transactions.collection_actions import CollectionActions
 from zkv.sim.transactions.crowds import Crowds
 from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 from zkv.sim.transactions.followers import StreamFollowers
-from zkv.sim.transactions.functions import Actions
+from zkv.sim.transactions.functions import Action, Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
 from zkv.sim.transactions.scans import scan_keys
@@ -39,6 +39,8 @@ from zkv.sim.transactions.waiters import Waiters
 SETTLE_MS: Final = 8000.0
 """Time limit after healing for calls to end, and then for the nodes to resolve what the clients have left."""
 FINAL_TIMEOUT_S: Final = 3.9
+EXERCISE_MS: Final = 1000.0
+"""The time after healing during which one client begins further actions."""
 PAUSES_MS: Final = (30.0, 300.0, 950.0, 1050.0, 1300.0)
 """Durations of a client's pause. Some are close to the age at which nodes abort a transaction."""
 HESITATION_MS: Final = 150.0
@@ -241,7 +243,7 @@ class TransactionWorkload:
             self.crowds.check_healed(client, wait)
             self._run(client, self.collections.read_all(client))
             wait(lambda: not self._running, SETTLE_MS)
-            for procedure in self.collections.exercise(client):
+            for procedure in (*self.collections.exercise(client), self._exercise(client)):
                 self._run(client, procedure)
             self._run(client, stop_every_worker(self.actions))
             wait(lambda: not self._running and not any(self._leftovers()), SETTLE_MS)
@@ -265,6 +267,15 @@ class TransactionWorkload:
                     sim.network.partition(link, hold=False)
                 return links
         return []
+
+    def _exercise(self, client: ClientProcess) -> Procedure[None]:
+        """Run every action, and ranges and scans more often. Few of them succeed in a run that has many faults."""
+        actions, until_ms = self.actions, self.sim.clock.now_ms + EXERCISE_MS
+        repeated: list[Action] = [actions.drain, partial(scan_keys, actions)]
+        mix = actions.transactions + actions.plain + 4 * repeated
+        for action in self.rng.sample(mix, len(mix)):
+            if self.sim.clock.now_ms < until_ms:
+                yield from action(client)
 
     def _writable_shards(self) -> set[int]:
         """Return the shards that are not lost, and have the replicas that a write needs."""
