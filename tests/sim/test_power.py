@@ -72,11 +72,50 @@ def run_power_failure(seed: int, durability: str) -> int:
     return len({key for _, key, number in written if (found[key] or 0) < number})
 
 
-@pytest.mark.parametrize("seeds", [8, pytest.param(300, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seeds",
+    [range(8), *(pytest.param(range(first, first + 50), marks=pytest.mark.slow) for first in range(0, 300, 50))],
+    ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}",
+)
 @pytest.mark.parametrize("durability", UNSYNCED_MS)
-def test_power_failure_loses_only_unsynced_writes(durability: str, seeds: int) -> None:
-    lost = sum(run_power_failure(seed, durability) for seed in range(seeds))
+def test_power_failure_loses_only_unsynced_writes(durability: str, seeds: range) -> None:
+    lost = sum(run_power_failure(seed, durability) for seed in seeds)
     assert bool(lost) == (durability == "process")
+
+
+@pytest.mark.parametrize("shards", [2, 8])
+def test_rule_35_new_replica_keeps_its_copy_if_its_promotion_was_not_synced(shards: int) -> None:
+    managed = ClusterWithDisks(nodes=1, replicas=1, shards=shards, scatter_width=0)
+    managed.form()
+    items = {f"key{number}": number for number in range(40)}
+    managed.put(managed.client(), items)
+    managed.start_node("server2")
+    new = managed.nodes["server2"]
+    while not any(new.boot in entry.replicas for entry in managed.map.shards):
+        drive = copy.deepcopy(managed.drives["server2"])
+        managed.advance(0.1)
+    assert managed.until(lambda: sum(entry.replicas == (new.boot,) for entry in managed.map.shards) == shards // 2)
+    assert len(drive) >= new.synced
+
+    managed.crash_node("server2")
+    managed.drives["server2"] = drive
+    managed.torn.add("server2")
+    managed.start_node("server2")
+    managed.advance(6000.0)
+    assert managed.get(managed.client("reader"), list(items)) == items
+
+
+def test_rule_35_learner_clears_its_copy_if_the_end_of_the_backfill_is_missing() -> None:
+    managed = ClusterWithDisks(nodes=1, replicas=1, shards=2, scatter_width=0, fill_bytes_per_s=1 << 20)
+    managed.form()
+    managed.put(managed.client(), {f"key{number}": "x" * 20_000 for number in range(100)})
+    managed.start_node("server2")
+    assert managed.until(lambda: managed.nodes["server2"].core.state.storage.store.count_keys())
+
+    managed.crash_node("server2")
+    managed.torn.add("server2")
+    managed.start_node("server2")
+    assert managed.nodes["server2"].core.wal.recovered_entries() == 0
 
 
 @pytest.mark.parametrize("first_back", ["primary", "backup", "primary only fails"])

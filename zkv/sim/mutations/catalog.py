@@ -68,6 +68,7 @@ from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.node.storage.tombstone_gc import TombstoneCollector
 from zkv.core.node.transactions.dump_barrier import DumpBarrier
 from zkv.core.node.wal.port import WalPort
+from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump import load_batches
@@ -995,6 +996,12 @@ def rule_34_replies_before_wal_records(patch: Patch) -> None:
 def rule_35_shard_restored_from_out_of_sync_node(patch: Patch) -> None:
     """The manager restores a shard from any node that once held it, even one that was no longer in sync."""
     patch.edit(DiskRejoin, "restore", " and not replicas.isdisjoint(claim.formers)", "")
+
+
+@disk_mutation
+def rule_35_synced_backfill_discarded(patch: Patch) -> None:
+    """After a power failure, a node clears a copy whose backfill was synced, if the map that promoted it was not."""
+    patch.set(RecoveredShards, "has_all_chunks", lambda self, shard, entry: False)
 
 
 @disk_mutation

@@ -119,7 +119,7 @@ class Backfill:
         self.remaining_keys = 0
         """Approximate number of entries that remain to be sent in this round."""
         self.sealed = True
-        """Whether the chunk that ends this round was sent. It makes the learner sync its WAL (SAFETY 34)."""
+        """Whether the batch that ends this round was sent. It makes the learner sync its WAL (SAFETY 34)."""
         self.all_sent = False
         """Whether the last attempt to build a chunk found nothing left to send."""
         self.in_flight: deque[tuple[int, float]] = deque()
@@ -275,10 +275,10 @@ class Backfills:
                 return None if backfill.sealed else self._seal(backfill)
 
     def _seal(self, backfill: Backfill) -> bytes:
-        """Return the chunk without entries that marks the end of a round."""
+        """Return the batch that ends a round, in which a chunk without entries marks each copy as complete."""
         backfill.sealed = True
-        shard = min(backfill.group.shards)
-        return packed_parts([BackfillPart(shard, self.state.map.shards[shard].epoch, (), (), (), ())])
+        entries, shards = self.state.map.shards, sorted(backfill.group.shards)
+        return packed_parts([BackfillPart(shard, entries[shard].epoch, (), (), (), ()) for shard in shards])
 
     def _next_shard(self, backfill: Backfill) -> bool:
         """Move to the next shard of the round, or start a round with new shards. Return False if there are none."""

@@ -97,17 +97,17 @@ class WalPort:
                 elif isinstance(record, CopiesDiscarded):
                     self.recovered.discarded.update(zip(*record, strict=True))
                 else:
+                    self.recovered.on_record(record)
                     try:
                         replay(self.state, record, read, is_old=segment < last)
                     except wire.UNPARSABLE:
                         if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
                             raise
             self.state.storage.overflow.record_locations(records, body, segment, begin)
-        self.recovered.is_restored = is_restored
+        self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
         if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:
             raise Malformed(f"the WAL has appends to {len(broken)} keys but lacks the values that they extend")
-        self.recovered.is_incomplete = is_incomplete
         self.state.wal.is_recording = True
         self.recovered.advertise(self.state, self._manager_link)
 

@@ -62,6 +62,20 @@ class RecoveredShards:
         """Whether the data may lack acknowledged writes. If so, the manager prefers any complete copy."""
         self.discarded: set[tuple[int, int]] = set()
         """(shard, former boot) of the copies that were cleared because part of them was lost."""
+        self._sealed: dict[int, int] = {}
+        """Shard -> the epoch of the backfill whose end has been replayed."""
+
+    def on_record(self, record: WalRecord) -> None:
+        """Note which backfills a replayed record ends or undoes."""
+        if isinstance(record, BackfillPart) and not record.keys:
+            self._sealed[record.shard] = record.epoch
+        elif isinstance(record, ShardsCleared):
+            for shard in record.shards:
+                self._sealed.pop(shard, None)
+
+    def has_all_chunks(self, shard: int, entry: Shard) -> bool:
+        """Return whether the WAL holds the whole backfill of a shard's entry, whatever is missing at its end."""
+        return not self.is_incomplete and self._sealed.get(shard) == entry.epoch
 
     def is_assigned(self, entry: Shard) -> bool:
         """Return whether a shard's map entry names one of the former boots."""
@@ -78,9 +92,13 @@ class RecoveredShards:
         self.is_copy = is_copy
         if not whole and starts:
             # A learner has its position from the start of the backfill, but some chunks may be in the lost part of the
-            # WAL.
+            # WAL. If none is, the lost part may hold the map that made this the only replica (SAFETY 35).
             last = starts[-1]
-            self.discarded |= {(number, last) for number, entry in enumerate(shards) if last in entry.learners}
+            self.discarded |= {
+                (number, last)
+                for number, entry in enumerate(shards)
+                if last in entry.learners and not self.has_all_chunks(number, entry)
+            }
         self.discarded = {
             (number, boot)
             for number, boot in self.discarded
