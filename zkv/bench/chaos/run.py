@@ -68,6 +68,7 @@ CACHE_KINDS: Final = {"plain": 300, "ttl": 100}
 TELLER_SHARE: Final = 0.1
 CLERK_SHARE: Final = 0.15
 """The rates of each teller and each clerk, as fractions of the rate of calls."""
+CROWD: Final = "crowd"
 REPORTED_WAITS: Final = 5
 """How many of the slowest calls the report lists."""
 
@@ -137,12 +138,7 @@ class ChaosTest:
             for crew in crews:
                 crew.resume_members()
             for nemesis in nemeses:
-                try:
-                    nemesis.heal()
-                except ZkvError as error:
-                    self.run_violations.append(
-                        Violation("no-convergence", f"cluster {nemesis.name} did not become healthy: {error}")
-                    )
+                self._heal(nemesis)
                 self.fault_log += nemesis.log
             began_ms = self.began_ns / 1e6
             self.faults = [fault._replace(at_ms=fault.at_ms - began_ms) for fault in nemeses[0].faults]
@@ -152,12 +148,24 @@ class ChaosTest:
             for crew in crews:
                 self.run_violations += crew.close()
                 self.fault_log += crew.log
+            # The crowd's last calls must all succeed, so it stops last. On a machine with too little processor time,
+            # the load of the other workers can itself get nodes marked down.
+            self._heal(nemeses[0])
+            self._merge_report(*processes.stop([CROWD]))
             self.run_violations += bank.check_final_state()  # first, because it waits for all open transactions
             self.run_violations += warehouse.record_final_state()
             self.teller_faults, self.clerk_faults = bank.counts, warehouse.counts
             for name, cluster in (("main", main), ("cache", cache)):
                 for report in processes.stop([watching[name]], self._read_everything(name, cluster)):
                     self._merge_report(report)
+
+    def _heal(self, nemesis: Nemesis) -> None:
+        try:
+            nemesis.heal()
+        except ZkvError as error:
+            self.run_violations.append(
+                Violation("no-convergence", f"cluster {nemesis.name} did not become healthy: {error}")
+            )
 
     def _clusters(self, stack: ExitStack) -> list[LocalCluster]:
         access: dict[str, Any] = {"secret": stack.enter_context(_shared_secret(self.directory))} if self.secure else {}
@@ -211,10 +219,9 @@ class ChaosTest:
             (Loader, job("cache", "cache", 0.1)),
             (BulkLoader, job("bulk", "main")),
             (StreamWorker, job("streams", "main", 0.05)),
-            (CrowdWorker, job("crowd", "main", 0.05)),
         ]
         watching = [(WatchWorker, job("watcher", "main")), (WatchWorker, job("cache-watcher", "cache"))]
-        for kind, plan in [*watching, *busy]:
+        for kind, plan in [*watching, *busy, (CrowdWorker, job(CROWD, "main", 0.05))]:
             processes.start(kind, plan)
         return [plan.name for _, plan in busy], {"main": "watcher", "cache": "cache-watcher"}
 
