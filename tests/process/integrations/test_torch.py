@@ -146,7 +146,16 @@ def test_job_survives_crash_of_rank_0_and_a_node(
     if "ZKVTEST_ISOLATED" not in os.environ:  # torch's workers listen on all interfaces
         if not (isolated := own_network()):
             pytest.skip("needs a network namespace")
-        again = [sys.executable, "-m", "pytest", "-q", "-m", "slow", request.node.nodeid]
+        again = [
+            sys.executable,
+            "-m",
+            "pytest",
+            "-q",
+            "-m",
+            "slow",
+            f"--basetemp={tmp_path / 'again'}",
+            request.node.nodeid,
+        ]
         subprocess.run([*isolated, *again], env=os.environ | {"ZKVTEST_ISOLATED": "1"}, check=True)
         return
     cluster = local_cluster(3, replicas=2, shards=16)
