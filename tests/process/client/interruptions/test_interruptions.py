@@ -89,9 +89,15 @@ def throw(error):
 
 
 @each_procedure
-@pytest.mark.parametrize("errors", [in_turn(*ERRORS), *each_alone(*ERRORS)])
 @pytest.mark.parametrize(
-    "is_point", [is_signal_point, pytest.param(is_signal_point_in_any_layer, marks=pytest.mark.slow)]
+    ("is_point", "errors"),
+    [
+        pytest.param(is_signal_point, ERRORS, id="is_signal_point-SoftTimeLimit+KeyboardInterrupt"),
+        *(
+            pytest.param(is_point, [error], id=f"{is_point.__name__}-{error.__name__}", marks=pytest.mark.slow)
+            for is_point, error in itertools.product([is_signal_point, is_signal_point_in_any_layer], ERRORS)
+        ),
+    ],
 )
 def test_procedure_keeps_its_promise_after_an_exception_at_any_point(cluster, other, procedure, errors, is_point):
     points, runs = Points(is_point), []
