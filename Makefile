@@ -21,6 +21,8 @@ LOWEST := --no-print-directory VENV=$(LOWEST_VENV) CONSTRAINTS=.ci/constraints-l
 LOWEST_TESTS = $(sort $(shell grep -o '"tests/[^"]*"' .ci/lowest-tests.toml | tr -d '"'))
 ADAPTER_TESTS := tests/process/integrations/%
 FULL ?=
+# The first 32 bits of the commit's hash choose the tenth. An sdist has no commit, and gets tenth 0.
+TENTH ?= $(shell commit=$$(git rev-parse --verify HEAD 2> /dev/null || echo 0); echo $$((16#$${commit:0:8} % 10)))
 SEEDS ?=
 MUTATIONS ?=
 MINUTES ?= 10
@@ -29,11 +31,12 @@ JOBS ?= 2
 # Tests with real processes spend much of their time waiting, so pytest gets more processes than there are cores.
 WORKERS ?= $(shell echo $$(($(JOBS) * 3 / 2)))
 ONLY ?=
+TORCH ?= torch==2.13.0
 PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv again, which doubles its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-extended pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
+.PHONY: help demo test test-extended test-slow test-tenth pytest test-lowest traces prove fuzz lock audit release bench soak figures report site pdf screenshots format ruff lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -50,8 +53,15 @@ test: ruff ## Run ruff, mypy and the default tests (about four minutes on two co
 test-extended: ## Run the longer tests that `make test` leaves out (about twelve minutes)
 	@ZKVTEST_TIERS=extended $(MAKE) --no-print-directory pytest
 
+test-slow: ## Run all slow tests (about an hour)
+	@ZKVTEST_TIERS=slow $(MAKE) --no-print-directory pytest
+
+test-tenth: ## Run the tenth of the slow tests that CI runs for this commit (TENTH=0 to 9 chooses another)
+	@echo "running tenth $(TENTH) of the slow tests; to repeat: make test-tenth TENTH=$(TENTH)"
+	@$(MAKE) --no-print-directory test-slow PYTEST_TENTH="--tenth $(TENTH)"
+
 pytest: $(STAMP) ## Run the default and extended tests, or those in TESTS
-	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST) $(TESTS)
+	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(WORKERS) --dist loadfile $(PYTEST_TENTH) $(PYTEST) $(TESTS)
 
 test-lowest: $(LOWEST_VENV)/.extras ## Run the tests that can depend on a version, with the lowest that setup.cfg allows
 	@$(MAKE) $(LOWEST) pytest TESTS="$(filter-out $(ADAPTER_TESTS),$(LOWEST_TESTS))"
@@ -81,7 +91,14 @@ audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.o
 	@$(INSTALL) pip-audit
 	@$(PY) -m pip_audit --strict --no-deps --disable-pip --requirement constraints.txt
 
-release: $(STAMP) ## Build dist/, and try it in empty environments (PYTHONS="3.11 3.14"; else all that are here)
+# No test may skip for lack of a program, a package or the commit of an earlier release.
+release: export ZKVTEST_CI := 1
+release: $(VENV)/.docs ## Run all tests, also with the lowest versions; then build dist/ and try it (PYTHONS="3.11 3.14")
+	@test "$$(git rev-parse --is-shallow-repository)" = false \
+	    || { echo "a release needs a clone with all of its history: git fetch --unshallow" >&2; exit 1; }
+	@$(INSTALL) uwsgi $(TORCH)
+	@$(MAKE) --no-print-directory test FULL=1
+	@$(MAKE) --no-print-directory test-lowest
 	@$(PY) launch/release.py $(PYTHONS)
 
 bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (90 minutes; ONLY=compare)

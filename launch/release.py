@@ -1,19 +1,20 @@
 """Build the release artifacts and test them in empty virtual environments, away from the sources.
 
-`make release` builds the last commit into `dist/`. It prints each check that passes with its duration, and stops at the
-first failure. PYTHONS="3.12 3.14" selects the Python versions to test; the default is every version that the package
-metadata lists and this machine has.
+This is the last step of `make release`. It builds the last commit into `dist/`, prints each check that passes with its
+duration, and stops at the first failure. PYTHONS="3.12 3.14" selects the Python versions to test; the default is every
+version that the package metadata lists and this machine has.
 
 To make a release:
 
 1. Set `__version__` in `zkv/__init__.py`, and add the date to the version's section in CHANGELOG.md.
-2. Commit, and run `make test test-extended`.
-3. Run `make release`. It builds `dist/` reproducibly, and tries it in an empty environment for each installed version
-   of Python, or for those in `PYTHONS`.
+2. Commit, and run `.ci/run` as root, which installs the system programs that the tests need.
+3. Run `make release` as root. It installs torch, uWSGI and the tools for the manual, and runs the tests of all tiers
+   and those with the lowest versions. It then builds `dist/` reproducibly, and tries it in an empty environment for
+   each installed version of Python, or for those in `PYTHONS`.
 4. Upload `dist/*` with twine, and tag the commit. Before the first upload, check that the name is free on PyPI, set
    `project_urls` in `setup.cfg`, and change the README's install command.
 5. Run `python -m tests.compat.write_fixtures COMMIT`, add the commit to `RELEASES` and `UPGRADABLE` in
-   `tests/compat/releases.py`, and commit both.
+   `tests/compat/releases.py`, empty `CORRECTIONS` in `tests/compat/test_manual_of_release.py`, and commit.
 """
 
 from __future__ import annotations

@@ -19,7 +19,13 @@ for variable in [name for name in os.environ if name.startswith("ZKV_")]:
     del os.environ[variable]
 
 # pytest allows this line only in the top conftest.py. pytester runs the tests of our own plugin.
-pytest_plugins = ["pytester", "tests.support.mutations", "tests.support.signal_state", "tests.support.stalls"]
+pytest_plugins = [
+    "pytester",
+    "tests.support.mutations",
+    "tests.support.signal_state",
+    "tests.support.stalls",
+    "tests.support.tenths",
+]
 
 EXTENDED = (
     "tests/compat/test_collections_with_release.py",

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 PYTHON = """#!/bin/sh
 echo "$*" >> calls
 if [ "$2" = venv ]; then mkdir -p "$4/bin" && cp "$0" "$4/bin/python"; fi
+if [ "$2" = pytest ]; then echo "${0%%/*}:${ZKVTEST_FULL:+all}" >> tiers; fi
 if [ -e "$2-fails" ]; then echo "$2 found an error"; exit 1; fi
 """
 
@@ -26,11 +28,12 @@ def make(tmp_path):
         os.utime(tmp_path / name, (100, 100))
     (tmp_path / "python").write_text(PYTHON)
     (tmp_path / "python").chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "GIT_CEILING_DIRECTORIES": str(tmp_path.parent)}
 
-    def make(target):
+    def make(target, *variables):
         (tmp_path / "calls").write_text("")
-        command = ["make", target, "PYTHON=./python"]
-        subprocess.run(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
+        command = ["make", target, "PYTHON=./python", *variables]
+        subprocess.run(command, cwd=tmp_path, env=environment, check=True)
         calls = map(str.split, (tmp_path / "calls").read_text().splitlines())
         return [call[-1] for call in calls if call[:2] in (["-m", "venv"], ["-m", "pip"])]
 
@@ -71,3 +74,55 @@ def test_make_test_fails_and_shows_the_report_if_a_tool_fails(make, tmp_path, ca
     with pytest.raises(subprocess.CalledProcessError):
         make("test")
     assert f"{tool} found an error" in capfd.readouterr().out
+
+
+def pytest_calls(directory):
+    return [call for call in (directory / "calls").read_text().splitlines() if call.startswith("-m pytest")]
+
+
+def test_tenth_is_chosen_by_the_commit_and_printed(make, tmp_path, capfd):
+    for commit, tenth in [("00000009", 9), ("0000000a", 0), ("ffffffff", 5)]:
+        (tmp_path / "git").write_text(f"#!/bin/sh\necho {commit}{'f' * 32}\n")
+        (tmp_path / "git").chmod(0o755)
+        make("test-tenth")
+        assert [f" --tenth {tenth} " in call for call in pytest_calls(tmp_path)] == [True]
+        assert f"make test-tenth TENTH={tenth}\n" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize(("variables", "tenth"), [([], 0), (["TENTH=7", "PYTEST=-x"], 7)])
+def test_tenth_outside_a_repository_is_the_first_or_the_given_one(make, tmp_path, variables, tenth):
+    make("test-tenth", *variables)
+    assert [f" --tenth {tenth} " in call for call in pytest_calls(tmp_path)] == [True]
+
+
+@pytest.fixture
+def release(make, tmp_path):
+    """Return a function that makes a release in a clone, and returns whether it was built."""
+    (tmp_path / ".ci").mkdir()
+    for name in ("lowest-tests.toml", "constraints-lowest.txt", "constraints-lowest-extras.txt"):
+        shutil.copy(ROOT / ".ci" / name, tmp_path / ".ci")
+
+    def release(is_shallow="false"):
+        (tmp_path / "git").write_text(f"#!/bin/sh\necho {is_shallow}\n")
+        (tmp_path / "git").chmod(0o755)
+        with suppress(subprocess.CalledProcessError):
+            make("release")
+        return "launch/release.py" in (tmp_path / "calls").read_text()
+
+    return release
+
+
+def test_release_runs_all_tiers_and_the_lowest_versions_before_it_builds(release, tmp_path):
+    assert release()
+    assert (tmp_path / "tiers").read_text().split() == [".venv:all", ".venv-lowest:", ".venv-lowest:"]
+    assert (tmp_path / "calls").read_text().splitlines()[-1] == "launch/release.py"
+
+
+@pytest.mark.parametrize("tool", ["ruff", "mypy", "pytest"])
+def test_release_is_not_built_if_a_tool_fails(release, tmp_path, tool):
+    (tmp_path / f"{tool}-fails").touch()
+    assert not release()
+
+
+def test_release_is_not_built_from_a_shallow_clone(release):
+    assert not release(is_shallow="true")
