@@ -12,7 +12,7 @@ from zkv.checkers.linearizability import OK, Operation, Scan, WatchEvent, WatchS
 from zkv.checkers.violations import Violation
 from zkv.client.events import KINDS, Event
 from zkv.client.plans import Pause, Procedure
-from zkv.client.polling.polls import COMPLETE_REPLY_BYTES
+from zkv.client.polling.polls import COMPLETE_REPLY_BYTES, RowWatch
 from zkv.client.watch import WatchOperations
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -172,7 +172,7 @@ def start_watchers(sim: SimCluster, client: ClientProcess) -> list[Watcher]:
     return [Watcher(sim, owner, prefix, rng) for prefix in prefixes]
 
 
-class _Watch(WatchOperations):
+class _Watch(WatchOperations, RowWatch):
     """The production watch of some shards, which also checks the replies that it gets."""
 
     def __init__(self, sim: SimCluster, owner: Any, prefix: str, shards: list[int]) -> None:

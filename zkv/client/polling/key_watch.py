@@ -12,7 +12,7 @@ from typing import Any, Final
 from zkv.client.events import events_of, oldest_tokens_plan, tokens_plan
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import FetchMap, FullClient, Procedure
-from zkv.client.polling.polls import Row, WatchPolls
+from zkv.client.polling.polls import Row, RowWatch
 from zkv.client.results import StoredKey
 from zkv.core.keys import PARTITION_TYPES, is_tuple
 from zkv.core.shardmap import ShardMap, shards_of
@@ -21,7 +21,7 @@ NO_KEYS: Final = "\0"
 """The prefix for a shard whose events are not needed."""
 
 
-class KeyWatch(WatchPolls):
+class KeyWatch(RowWatch):
     """The changes of some checked keys. Its procedures raise WatchLost if changes have been missed."""
 
     def __init__(self, client: FullClient, keys: Iterable[StoredKey]) -> None:
@@ -55,7 +55,7 @@ class KeyWatch(WatchPolls):
             watched = set(alike if _common_prefix(alike) else keys[:1])
             self._watched[shard], self._later[shard] = watched, [key for key in keys if key not in watched]
             if any(shard in poll.shards for poll in self._polls.values()):  # it has the prefix of other keys
-                self.give_up_polls()
+                self._give_up_polls()
             self._tokens[shard] = self._first_tokens[shard]
             self._unpolled.add(shard)
 

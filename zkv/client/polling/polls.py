@@ -173,48 +173,7 @@ class WatchPolls:
 
     # --- fetching --------------------------------------------------------------------------------------------------
 
-    def wait_steps(self, wait_s: float) -> Generator[Step, Any, None]:
-        """Wait up to `wait_s` for a reply, unless there are events already."""
-        if not self._ready:
-            yield from self._fetch_steps(wait_s)
-
-    def catch_up_steps(self) -> Generator[Step, Any, None]:
-        """Fetch the events of all writes that were acknowledged before this call, or raise WatchLost."""
-        for poll in list(self._polls.values()):
-            self._advance_silently(poll)
-        shards = list(self._watched_shards(len(self._tokens)))
-        for _ in range(MAX_CATCH_UP_ROUNDS):
-            if (yield FetchMap(None)).cluster != self._cluster:
-                break
-            tokens = [self._tokens[shard] for shard in shards]
-            plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None)
-            plan.ack = wire.WATCH_NO_WAIT
-            cluster, (versions, values, statuses, _) = yield plan
-            if wire.GONE in statuses or cluster != self._cluster:
-                break
-            for reply in zip(shards, versions, values, strict=True):
-                self._enqueue_events(*reply)
-            shards = [
-                shard
-                for shard, events in zip(shards, values, strict=True)
-                if events and len(wire.pack(events)) > COMPLETE_REPLY_BYTES
-            ]
-            if not shards:
-                return
-        raise WatchLost("the keys change faster than the watch can follow: raise --watch-history")
-
-    def _columns(self, call: Call, shard_map: ShardMap) -> tuple[int, Any]:
-        if call.failures:
-            raise call_error(call, self._client.manager)
-        return shard_map.cluster, call.columns()
-
-    def take_rows(self) -> list[Row]:
-        """Remove and return the events that have been fetched."""
-        rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
-        self._ready.clear()
-        return rows
-
-    def give_up_polls(self) -> None:
+    def _give_up_polls(self) -> None:
         """End the polls in flight. The next fetch sends new ones."""
         pending = [poll.pending for poll in self._polls.values()]
         self._forget_polls()
@@ -340,7 +299,7 @@ class WatchPolls:
             call: Call = poll.pending.call
             if call.done and (failure := call.failure) is not None and failure.kind == DENIED:
                 # Give up all polls, so that no denial of theirs is raised after the right has been granted again.
-                self.give_up_polls()
+                self._give_up_polls()
                 raise error_of(failure, self._client.manager)
             if poll.is_shared:
                 if call.done:
@@ -457,6 +416,55 @@ class WatchPolls:
         if self._only_shard is None:  # the nodes send the events of the tuple keys of all namespaces
             events = [event for event in events if split(event[2])[0] == namespace]
         return [(version, kind, user_key(key), what) for version, kind, key, what in events]
+
+
+class RowWatch(WatchPolls):
+    """A watch whose owner is a part of zkv, and takes all fetched events at once."""
+
+    def wait_steps(self, wait_s: float) -> Generator[Step, Any, None]:
+        """Wait up to `wait_s` for a reply, unless there are events already."""
+        if not self._ready:
+            yield from self._fetch_steps(wait_s)
+
+    def catch_up_steps(self) -> Generator[Step, Any, None]:
+        """Fetch the events of all writes that were acknowledged before this call, or raise WatchLost."""
+        for poll in list(self._polls.values()):
+            self._advance_silently(poll)
+        shards = list(self._watched_shards(len(self._tokens)))
+        for _ in range(MAX_CATCH_UP_ROUNDS):
+            if (yield FetchMap(None)).cluster != self._cluster:
+                break
+            tokens = [self._tokens[shard] for shard in shards]
+            plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None)
+            plan.ack = wire.WATCH_NO_WAIT
+            cluster, (versions, values, statuses, _) = yield plan
+            if wire.GONE in statuses or cluster != self._cluster:
+                break
+            for reply in zip(shards, versions, values, strict=True):
+                self._enqueue_events(*reply)
+            shards = [
+                shard
+                for shard, events in zip(shards, values, strict=True)
+                if events and len(wire.pack(events)) > COMPLETE_REPLY_BYTES
+            ]
+            if not shards:
+                return
+        raise WatchLost("the keys change faster than the watch can follow: raise --watch-history")
+
+    def _columns(self, call: Call, shard_map: ShardMap) -> tuple[int, Any]:
+        if call.failures:
+            raise call_error(call, self._client.manager)
+        return shard_map.cluster, call.columns()
+
+    def take_rows(self) -> list[Row]:
+        """Remove and return the events that have been fetched."""
+        rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
+        self._ready.clear()
+        return rows
+
+    def stop(self) -> None:
+        """End the polls in flight. This takes no step, so that a procedure can do it while it is being closed."""
+        self._give_up_polls()
 
 
 def _shard_replies(call: Call) -> dict[int, _ShardReply]:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv.client.plans import FullClient, Pause, Step
-from zkv.client.polling.polls import Row, WatchPolls
+from zkv.client.polling.polls import Row, RowWatch
 from zkv.client.scan import Scan
 from zkv.core.protocol import wire
 from zkv.errors import WatchLost
@@ -28,7 +28,7 @@ class Changes(NamedTuple):
     rows: list[Row]
 
 
-class FeedWatch(WatchPolls):
+class FeedWatch(RowWatch):
     """A watch that starts with a scan."""
 
     def scan_steps(self) -> Generator[Step, Any, list[Row]]:

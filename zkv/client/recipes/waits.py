@@ -87,7 +87,7 @@ class WaitOperations:
                         del missing[key]
                         watch.discard([key])
         finally:
-            watch.give_up_polls()
+            watch.stop()
 
     def _request_timeout_s(self, until_s: float) -> float:
         return min(max(until_s - now_s(), LEAST_CHECK_S), self.timeout_s)

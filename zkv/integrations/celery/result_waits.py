@@ -59,7 +59,7 @@ class ResultWait:
     def _stop_watch(self) -> None:
         watch, self._watch = self._watch, None
         if watch is not None:
-            watch.give_up_polls()
+            watch.stop()
 
     def next_states(self, wait_s: float) -> Iterator[tuple[str, Meta]]:
         """Wait up to `wait_s`, and yield (key, state) for each new state. There may be none."""

@@ -292,7 +292,7 @@ class _Write(_Case):
                 "wrong-watch", f"a watch is lost after healing, in spite of a long history: {self}"
             ) from error
         finally:
-            watch.give_up_polls()
+            watch._give_up_polls()
 
     def cause(self, owner: _Owner) -> Procedure[float]:
         if self.variant[1] == "expire":
@@ -329,7 +329,7 @@ class Waiters:
         self._sim = actions.sim
         rng = self._rng = random.Random(f"{self._sim.seed} waiters")
         kinds = () if self._sim.settings.memory_limit_bytes else rng.choices(_KINDS, k=CASES)
-        self._cases = [kind(b"awaited%d." % number, rng, actions) for number, kind in enumerate(kinds)]
+        self._cases: list[_Case] = [kind(b"awaited%d." % number, rng, actions) for number, kind in enumerate(kinds)]
         self._early = [case for case in self._cases if not case.needs_preparation and rng.random() < 0.3]
         self._has_outage = rng.random() < OUTAGE_SHARE
         self._numbers = count(1)
