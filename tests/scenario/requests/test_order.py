@@ -89,10 +89,33 @@ def test_other_keys_and_other_clients_pass_a_held_write(bench, holder):
     assert write.status == "UNANSWERED"
 
 
-def test_request_is_refused_if_the_write_before_it_stays_held(bench):
+@pytest.mark.parametrize("read", ["get", "atomic"])
+def test_request_keeps_its_place_behind_a_slow_write(bench, read):
+    _, release = held_by_disk(bench)
+    later = READS[read](bench)
+    bench.advance(5 * deferred.MAX_WAIT_MS)
+    assert later.status == "UNANSWERED", "after a refusal, it would return behind newer writes"
+    release()
+    bench.advance(1)
+    assert "abandoned" in repr(later.results)
+
+
+def test_request_does_not_stay_behind_a_write_that_goes_on_to_wait_for_a_lock(bench):
+    _, release = held_by_disk(bench)
+    assert Steps(bench).prepare("t", put(T)).status == "OK"
+    second = bench.put("P", [S, T], ["second", "other"])
+    later = bench.get("P", S)
+    assert (second.status, later.status) == ("UNANSWERED", "UNANSWERED")
+    release()
+    bench.advance(1)
+    assert later.value == "second"
+
+
+def test_request_is_refused_if_the_write_before_it_stays_held(bench, monkeypatch):
+    monkeypatch.setattr("zkv.core.node.serving.admission.MAX_ORDER_WAIT_MS", 200.0)
     write, read = held_by_disk(bench)
     later = bench.put("P", S, "later")
-    bench.advance(deferred.MAX_WAIT_MS + 1)
+    bench.advance(201)
     assert (write.status, later.status) == ("UNANSWERED", "BUSY")
     read()
     assert bench.get("P", S).value == "abandoned"

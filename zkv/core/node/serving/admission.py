@@ -14,7 +14,7 @@ from zkv.core import operations
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.serving.deduplication import Deduplicator
-from zkv.core.node.serving.deferred import DeferredRequests
+from zkv.core.node.serving.deferred import MAX_ORDER_WAIT_MS, DeferredRequests
 from zkv.core.node.serving.order import RequestOrder
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
@@ -60,12 +60,12 @@ class Admission:
             return False
 
         def waits(_: Sequence[int]) -> bool:
-            while earlier and not self.order.holds(earlier[-1]):
+            while earlier and not self.order.delays_others(earlier[-1]):
                 earlier.pop()
             return bool(earlier)
 
         self.state.counters["requests behind an earlier write"] += 1
-        if not (request.may_wait and self.deferred.defer(request.shards, request.arrival, waits)):
+        if not (request.may_wait and self.deferred.defer(request.shards, request.arrival, waits, MAX_ORDER_WAIT_MS)):
             self.refuse_attempt(request, reply, wire.BUSY)
         return True
 

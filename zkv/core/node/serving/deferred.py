@@ -24,9 +24,11 @@ SCAN_MS: Final = 8.0
 BUSY_MS: Final = 1000.0
 """How long a node counts as busy after a request. It is long enough that slowed-down clients still count as active."""
 MAX_WAIT_MS: Final = 100.0
-"""Maximum wait for a takeover or an earlier write, after which the request is refused, or for a lease recall, after
-which the write is acknowledged only on commit.
+"""Maximum wait for a takeover, after which the request is refused, or for a lease recall, after which the write is
+acknowledged only on commit.
 """
+MAX_ORDER_WAIT_MS: Final = 5000.0
+"""Maximum wait for earlier writes. It is long, because a refused request returns behind its client's newer writes."""
 MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
 
 
@@ -67,7 +69,7 @@ class DeferredRequests:
         due_ms = float("inf")
         self.serve(work_queue)
         if self.waiting:
-            due_ms = self.waiting[0].until_ms if work_queue.has_time else self.state.now_ms
+            due_ms = min(request.until_ms for request in self.waiting) if work_queue.has_time else self.state.now_ms
         if self._scans:
             if self.state.now_ms >= self._scan_ms:
                 self._release(self._scans.popleft())
@@ -92,13 +94,17 @@ class DeferredRequests:
         self._execute(request.arrival)
 
     def defer(
-        self, shards: Sequence[int], arrival: QueuedFrame, waits: Callable[[Sequence[int]], bool] | None = None
+        self,
+        shards: Sequence[int],
+        arrival: QueuedFrame,
+        waits: Callable[[Sequence[int]], bool] | None = None,
+        wait_ms: float = MAX_WAIT_MS,
     ) -> bool:
         """Defer a request while `waits` is true, by default during a takeover. Return whether it was deferred."""
         waits = waits or self.primary.is_activating
         if not waits(shards):
             return False
-        request = DeferredRequest(self.state.now_ms + MAX_WAIT_MS, waits, shards, arrival)
+        request = DeferredRequest(self.state.now_ms + wait_ms, waits, shards, arrival)
         return self._enqueue(self.waiting, request, "requests deferred")
 
     def throttle_scan(self, shards: Sequence[int], arrival: QueuedFrame) -> bool:

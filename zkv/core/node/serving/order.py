@@ -65,9 +65,10 @@ class RequestOrder:
             if not requests:
                 del self.by_client[arrival.header.sender]
 
-    def holds(self, arrival: QueuedFrame) -> bool:
-        """Return whether a request is still held."""
-        return arrival.number in self.by_client.get(arrival.header.sender, ())
+    def delays_others(self, arrival: QueuedFrame) -> bool:
+        """Return whether a request is still held, and not by a wait for a lock, which a later request can end."""
+        held = self.by_client.get(arrival.header.sender, {}).get(arrival.number)
+        return held is not None and held.end_wait is None
 
     def holds_any(self, client: int) -> bool:
         """Return whether a request of this client is held."""
