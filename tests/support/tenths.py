@@ -10,6 +10,7 @@ import pytest
 TENTHS = range(10)
 SECONDS = {
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*ThatLocksFirst*": 150,
+    "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*LockAcquire*": 70,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*Transaction*": 35,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*": 15,
     "tests/compat/test_upgrade.py::*": 25,
@@ -29,7 +30,7 @@ SECONDS = {
     "tests/process/runtime/test_standbys.py::*": 15,
     "tests/scenario/memory/test_full_node.py::*": 20,
     "tests/sim/test_power.py::*": 25,
-    "tests/unit/transfer/test_csv_dialects.py::*": 20,
+    "tests/unit/transfer/test_csv_dialects.py::*": 60,
 }
 """Roughly how long each test that matches a pattern takes on two idle cores. The first match counts."""
 USUAL_SECONDS = 1
