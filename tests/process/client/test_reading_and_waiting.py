@@ -89,3 +89,28 @@ def test_rule_55_no_wait_reports_that_nothing_has_come_if_its_node_is_silent():
         cluster.resume("server1")
     assert {name: error for name, error in errors.items() if not isinstance(error, TimedOut)} == {}
     assert "not exist" not in str(errors["wait"])
+
+
+def test_waits_with_time_left_outlast_an_outage_longer_than_the_timeout_of_the_client():
+    waits = {
+        "deque": lambda kv: kv.deque("d").popleft(timeout_s=None) == 1,
+        "stream": lambda kv: len(kv.stream("s").read(timeout_s=None)) == 1,
+        "wait_any": lambda kv: kv.wait_any([kv.stream("s")]) is not None,
+        "wait_for_change": lambda kv: kv.wait_for_change("k", 0),
+    }
+    with (
+        LocalCluster(1, shards=2, **STEADY) as cluster,
+        ThreadPoolExecutor(len(waits)) as pool,
+        cluster.client(timeout_s=3) as kv,
+        cluster.client(timeout_s=WAIT_S) as writer,
+    ):
+        writer.get("k")
+        results = {name: pool.submit(start, kv) for name, start in waits.items()}
+        eventually(lambda: kv._waiting and len(kv._waiting[1].core.waits.calls) == len(waits), "all have begun")
+        cluster.pause("server1")
+        wait(results.values(), timeout=8)  # a call that gives up on the silent node has done so by then
+        cluster.resume("server1")
+        writer.deque("d").append(1)
+        writer.stream("s").add(1)
+        writer.put("k", 1)
+        assert [name for name, result in results.items() if not result.result(WAIT_S)] == []

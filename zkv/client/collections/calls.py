@@ -8,7 +8,7 @@ from typing import Any
 from msgpack import ExtType
 
 from zkv.client.plans import One, Procedure, Protected, Step
-from zkv.client.polling.interests import Interest, WakeUp, wait_for
+from zkv.client.polling.interests import Interest, WakeUp, wait_through_outage
 from zkv.client.results import StoredKey
 from zkv.client.translate import rejection_of
 from zkv.core import operations
@@ -129,5 +129,5 @@ class CollectionCalls:
         return (yield Protected(pop, undo))
 
     def _wait_for(self, interests: Sequence[Interest], wait_s: float) -> Procedure[list[WakeUp | None]]:
-        """Run `zkv.client.polling.interests.wait_for`, which a transaction refuses."""
-        return wait_for(self, interests, wait_s)
+        """Run `zkv.client.polling.interests.wait_through_outage`, which a transaction refuses."""
+        return wait_through_outage(self, interests, wait_s)

@@ -93,6 +93,25 @@ def wait_for(
     return (yield from _await_separately(client, interests, shards, shard_map, wait_s, alarm or Alarm()))
 
 
+def wait_through_outage(
+    client: WaitingClient, interests: Sequence[Interest], wait_s: float
+) -> Procedure[list[WakeUp | None]]:
+    """Like `wait_for`, but after a wake-up in doubt, also wait until the nodes answer or `wait_s` has passed.
+
+    The caller's next request would otherwise time out although it has time left, and a pop cannot be repeated then.
+    """
+    until_s = now_s() + wait_s
+    wake_ups = yield from wait_for(client, interests, wait_s)
+    keys = [interest.key for interest, wake_up in zip(interests, wake_ups, strict=True) if wake_up]
+    is_in_doubt = bool(keys) and not any(wake_up and wake_up.is_known for wake_up in wake_ups)
+    while is_in_doubt and (left_s := until_s - now_s()) > 0:
+        timeout_s = min(left_s, client.timeout_s)
+        expiry_s = now_s() + timeout_s
+        has_failed = yield Many(operations.EXISTS, keys, lambda call, _: bool(call.failures), timeout_s=timeout_s)
+        is_in_doubt = has_failed and now_s() >= expiry_s  # an earlier failure is certain, such as that of a lost shard
+    return wake_ups
+
+
 def waiting_watch(client: WaitingClient, watch: Many[Any]) -> Many[Any]:
     """Make a WATCH wait for its events at the least cost, and return it."""
     return _as_shared_wait(watch, LONGEST_WAIT_S) if client._shares_waits() else watch
