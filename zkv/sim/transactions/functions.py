@@ -153,7 +153,7 @@ class Actions:
         self.transfer = self._transaction_of(self._transfer)
         self.drain = self._transaction_of(self._drain)
         self.transactions.append(self.drain)
-        self.reads: list[Action] = [self._get, self._get_any, self._range]
+        self.reads: list[Action] = [self._get, self._get_any, self.read_range]
         self.plain: list[Action] = [*self.reads, self._write, self._write, self._scan]
 
     # --- Keys and values ----------------------------------------------------------------------------------------------
@@ -371,6 +371,19 @@ class Actions:
             if key in self.cells:
                 tx.put(key, self._new_value())
 
+    def fill_partitions(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Put all tuple keys in a random order, without reading any."""
+        for key in self.rng.sample(self.items, len(self.items)):
+            tx.put(key, self._new_value())
+        yield from ()
+
+    def depend_on_range(self, tx: RecordingTransaction) -> Procedure[None]:
+        """Read a range of one key, and write all cells, which are mostly in other shards."""
+        start = self.rng.randrange(2 * self.size)
+        yield from tx.range(self.rng.choice(PARTITIONS), start, start + 1, False, None)
+        for key in self.cells:
+            tx.put(key, self._new_value())
+
     def _pipeline(self, client: ClientProcess) -> Procedure[None]:
         """Run an atomic pipeline that reads lists, appends to them, and sometimes has a condition."""
         rng = self.rng
@@ -460,7 +473,8 @@ class Actions:
         self.end(seen, OK)
         return reply
 
-    def _range(self, client: ClientProcess) -> Procedure[None]:
+    def read_range(self, client: ClientProcess) -> Procedure[None]:
+        """Read a random range."""
         seen, (partition, start, stop, reverse, limit) = self.begin(client), self._bounds()
         interval = checked_interval((partition,), start, stop)
         try:

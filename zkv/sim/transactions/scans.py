@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from zkv.checkers.serializability import OK
@@ -43,10 +43,22 @@ _CLIENT: Final = _Client()
 
 def scan_keys(actions: Actions, client: ClientProcess) -> Procedure[None]:
     """List, count or delete the keys that have a prefix, while other actions change them."""
-    rng, seen = actions.rng, actions.begin(client)
-    method = rng.choice((_keys, _count, _entries, _entries, _pages, _pages) * 3 + (_flush,))
+    method = actions.rng.choice((_keys, _count, _entries, _entries, _pages, _pages) * 3 + (_flush,))
+    yield from _scan(actions, client, method)
+
+
+def scan_in_every_way(actions: Actions, client: ClientProcess) -> Procedure[None]:
+    """Make each kind of scan that only reads."""
+    for method in (_keys, _count, _entries, _pages, _pages, _pages):
+        yield from _scan(actions, client, method)
+
+
+def _scan(
+    actions: Actions, client: ClientProcess, method: Callable[[random.Random], Procedure[SeenScan]]
+) -> Procedure[None]:
+    seen = actions.begin(client)
     try:
-        seen.scan = yield from _run(actions, method(rng))
+        seen.scan = yield from _run(actions, method(actions.rng))
     except ZkvError as error:
         actions.fail(seen, error)
         return

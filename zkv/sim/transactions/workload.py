@@ -31,7 +31,7 @@ from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Action, Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
-from zkv.sim.transactions.scans import scan_keys
+from zkv.sim.transactions.scans import scan_in_every_way, scan_keys
 from zkv.sim.transactions.stopped_jobs import stop_every_worker
 from zkv.sim.transactions.timeline import Timeline
 from zkv.sim.transactions.waiters import Waiters
@@ -47,6 +47,8 @@ HESITATION_MS: Final = 150.0
 """The longest of the short pauses before COMMIT and FINISH, during which others meet prepared writes."""
 MAX_RUNNING: Final = 5
 """The most actions that one client runs at a time."""
+CALM_RANGES: Final = 6
+"""The number of ranges that are read after healing."""
 DERIVED_INTERVAL: Final = 20
 """The derived state of a node is checked after one step in so many."""
 
@@ -246,6 +248,8 @@ class TransactionWorkload:
             for procedure in (*self.collections.exercise(client), self._exercise(client)):
                 self._run(client, procedure)
             self._run(client, stop_every_worker(self.actions))
+            wait(lambda: not self._running, SETTLE_MS)
+            self._check_listings(client, wait)
             wait(lambda: not self._running and not any(self._leftovers()), SETTLE_MS)
         if not wait(lambda: not any(self._garbage()), SETTLE_MS):
             raise Violation("no-convergence", f"members are left over or missing: {', '.join(self._garbage())}")
@@ -255,6 +259,35 @@ class TransactionWorkload:
         for client_process in self._clients:
             sim.counters.update(client_process.core.counts)
             client_process.kill()
+
+    def _check_listings(self, client: ClientProcess, wait: Wait) -> None:
+        """Fill the partitions while a prepared transaction has locked a range, and then read ranges and scan.
+
+        During the faults, the partitions are often too empty for a second page, and many runs make few such reads.
+        """
+        actions, holder, ended = self.actions, self._new_client(), list[None]()
+
+        def fill_and_read() -> Procedure[None]:
+            yield from actions.transact(client, actions.fill_partitions, FINAL_TIMEOUT_S)
+            for _ in range(CALM_RANGES):
+                yield from actions.read_range(client)
+            yield from scan_in_every_way(actions, client)
+            ended.append(None)
+
+        def hold() -> Procedure[None]:
+            yield from actions.transact(holder, actions.depend_on_range, FINAL_TIMEOUT_S)
+            ended.append(None)
+
+        def hesitate(_: ClientProcess, plan: One[Any] | Many[Any]) -> None:
+            if plan.op == operations.COMMIT:
+                holder.pause()
+                self.sim.clock.after(HESITATION_MS, holder.resume)
+
+        Interpreter(holder, hold(), lambda: None, hesitate).start()
+        wait(lambda: holder.paused or bool(ended), SETTLE_MS)
+        self._run(client, fill_and_read())
+        if not wait(lambda: len(ended) == 2, 3 * SETTLE_MS):
+            raise Violation("stuck-call", "a range or a scan does not end after healing")
 
     def _cut_unrelated_primaries(self) -> list[tuple[str, str]]:
         """Partition two primaries that share no shard, if there are any, and return the links. No failover follows."""
