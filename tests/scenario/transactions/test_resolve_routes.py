@@ -15,6 +15,7 @@ from tests.scenario.transaction_calls import (
     leftovers,
     live_nodes,
     put,
+    read,
     values,
     write_both,
 )
@@ -113,3 +114,12 @@ def test_transaction_is_aborted_once_its_waiting_step_is_no_longer_repeated(monk
     assert steps.prepare("t", put(T)).status == "BUSY"
     bench.advance(RESOLVED_MS)
     assert values(bench) == OLD
+
+
+@pytest.mark.parametrize(("holder", "status"), [("t", "NO_ROOM"), ("u", "CONFLICT")])
+def test_rule_47_step_does_not_wait_for_the_eviction_of_locked_entries(holder, status):
+    bench = cluster("P", "P", memory_limit_bytes=10_000, eviction="lru")
+    bench.delete("P", T)
+    assert bench.put("P", S, "x" * 7000).status == "OK"
+    assert Steps(bench, holder).prepare("s", reads=[read(bench, S)]).status == "OK"
+    assert Steps(bench).prepare("t", put(T, "x" * 4000)).status == status

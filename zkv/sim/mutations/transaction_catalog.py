@@ -16,6 +16,7 @@ from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.serving.order import RequestOrder
 from zkv.core.node.storage.expiration import Expiration
 from zkv.core.node.storage.locks import Claim, Locks
+from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.storage.store import Store
 from zkv.core.node.transactions.lock_queue import LockQueue
 from zkv.core.node.transactions.resolve_routes import ResolveRoutes
@@ -403,6 +404,12 @@ def rule_47_outcomes_not_relayed(patch: Patch) -> None:
 def rule_47_aborted_while_waiting_for_room(patch: Patch) -> None:
     """A home takes a transaction for abandoned while its client repeats a step at a full node."""
     patch.set(Resolver, "keep_alive", lambda *_: None)
+
+
+@transaction_mutation
+def rule_47_step_waits_for_its_own_locks(patch: Patch) -> None:
+    """A step waits for the eviction of entries that its own transaction has locked."""
+    patch.set(MemoryLimit, "waits_for_locks", lambda *_: False)
 
 
 @transaction_mutation

@@ -41,6 +41,8 @@ class Evictor:
         self._recent = KeyFilter()
         self._former = KeyFilter()
         """The keys accessed during the previous sweep. `_recent` holds those of the current sweep."""
+        self.has_only_pinned = False
+        """Whether the last search for a waiting write has seen all entries, and could evict only locked ones."""
 
     @property
     def has_victims(self) -> bool:
@@ -65,15 +67,19 @@ class Evictor:
         state, store, open_shards = self.state, self.state.storage.store, self._open_shards()
         victims: dict[tuple[int, Key], None] = {}
         examined, is_lru = limit * CANDIDATES_PER_VICTIM, state.settings.eviction == "lru"
+        has_pinned = has_others = False
         for shard, key in self._least_used(examined, include_recent) if is_lru else self._soonest_due(examined):
-            if shard not in open_shards or key in spared or (shard, key) in victims:
-                continue
             if store.locks.is_pinned(shard, key):
+                has_pinned = True
+                continue
+            has_others = True
+            if shard not in open_shards or key in spared or (shard, key) in victims:
                 continue
             victims[shard, key] = None
             excess_bytes -= store.size_of_key(shard, key)
             if excess_bytes <= 0 or len(victims) >= limit:
                 break
+        self.has_only_pinned = include_recent and has_pinned and not has_others and examined >= 3 * store.count()
         if victims:
             self.sweep.restart()
             self.primary.remove(list(victims), wire.EVICT_EVENT)

@@ -144,6 +144,10 @@ class MemoryLimit:
         will_evict = self.evictor.has_victims and self._may_evict_for(growth)
         return will_evict or self._lasting_excess(self.max_bytes - growth - unapplied) <= 0
 
+    def waits_for_locks(self, growth: int) -> bool:
+        """Return whether a write that was just told to wait can get room only once a transaction has ended."""
+        return growth > 0 and self.evictor.has_only_pinned and self._lasting_excess(self.max_bytes - growth) > 0
+
     def _may_evict_for(self, growth: int) -> bool:
         """Return False for a write so large that it would probably not fit even if this node evicted all its keys."""
         evictable = self.max_bytes - self.state.storage.store.collections.queue_bytes

@@ -49,6 +49,11 @@ def admit_intent(
         if failure.status == wire.BUSY and memory.has_room(growth):
             # Transactions that wait for the reserve while they hold a part of it would wait for each other.
             raise Failed(wire.CONFLICT) from None
+        if failure.status == wire.BUSY and memory.waits_for_locks(growth):
+            # So would those that have locked each other's victims, and one that has locked its own would never go on.
+            if memory.state.storage.store.locks.size > own_intents:
+                raise Failed(wire.CONFLICT) from None
+            raise Failed(wire.NO_ROOM, [0, memory.limit_details]) from None
         raise
     return is_postponed
 
