@@ -182,6 +182,7 @@ TRANSACTION_COUNTERS: Final = (
     "stream entries added by transactions",
     "followers resumed",
     "shared waits for an item",
+    "waiters woken",
     "plain pipelines on collections",
     "pipelines of several requests",
     "failed operations in series",

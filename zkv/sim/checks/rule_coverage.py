@@ -65,12 +65,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     52: ("items popped", "retries found"),
     53: ("claims lost",),
     54: ("ids of streams compared", "stream entries delivered", "followers behind the trimmed entries", "takeovers"),
-    55: (
-        "watch events delivered by shared waits",
-        "tokens advanced by marks",
-        "shared waits that ended in doubt",
-        "waiters woken",
-    ),
+    55: ("watch events delivered by shared waits", "tokens advanced by marks", "shared waits that ended in doubt"),
     56: ("calls of users served", "calls of users refused"),
     57: ("user-remove commands confirmed", "user-revoke commands confirmed", "tables of users recovered from nodes"),
     58: ("waits for a turn", "crowds checked", "requests that waited for a lock"),
