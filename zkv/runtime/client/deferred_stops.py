@@ -73,7 +73,10 @@ def run_deferring_stops(work: Callable[[], T], undo: Callable[[T], object] | Non
     try:
         deferral.end()
     except BaseException:
-        if undo is not None:
-            undo(result)
+        try:
+            deferral.end()  # the handler of another signal may have interrupted it
+        finally:
+            if undo is not None:
+                undo(result)
         raise
     return result
