@@ -305,6 +305,9 @@ class DequePopThatWaits(DequePop):
                 self.other.deque(self.key).extend(self.items)
             return kv._wait_for(*arguments)
 
+        if self.is_blocking:
+            with self.points.skipped():  # like the main connection, that for waits is opened before the procedure
+                await kv.wait_for_change(self.key, timeout_s=0.005)
         kv._wait_for = fill_and_wait  # the items arrive after the pop has found none
         try:
             self.popped = [await kv.deque(self.key).popleft(timeout_s=None)]
