@@ -39,7 +39,7 @@ DISK_SEEDS = (1, 2, 3, 4, 6)
 DISK_RULES = (34, 35, 36, 37, 41)
 """The safety rules that are fully exercised only when nodes restart from disk."""
 STANDBY_RULES = (39, 40)
-TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41)
+TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41, 2612291099)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
 TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58)
 DUMP_RULES = (49,)
