@@ -11,6 +11,7 @@ TENTHS = range(10)
 SECONDS = {
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*ThatLocksFirst*": 150,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*LockAcquire*": 70,
+    "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*CachedCall*": 70,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*Transaction*": 35,
     "tests/process/client/interruptions/test_interruptions.py::test_procedure_keeps*any_layer*": 15,
     "tests/compat/test_upgrade.py::*": 25,
