@@ -6,6 +6,7 @@ The text of the page is in benchmarks_page.txt, where `$name` stands for the val
 from __future__ import annotations
 
 import re
+import statistics
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -292,10 +293,15 @@ def waiting() -> str:
         for line in lines_of("waiting", part="delivery")
         for side, figures in line["medians"].items()
     ]
+    outages = [
+        [number(line["case"]), number(statistics.median(line["late_ms"]))]
+        for line in lines_of("waiting", part="outage")
+    ]
     return "\n\n".join(
         (
             table(["silent, in one process", "client, % of a core", "three nodes, %", "time of a put, factor"], silent),
             table(["store, followers", "add to delivery, ms", "in puts", "requests", "entries per second"], delivery),
+            table(["partition, s", "event after its end, ms"], outages),
         )
     )
 
