@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zkv.core.node.collections import garbage, item_waits
-from zkv.core.node.eviction import evictor
+from zkv.core.node.eviction import evictor, sweep
 from zkv.core.node.replication import backfill
 from zkv.core.node.serving import watch
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
@@ -58,6 +58,7 @@ def work_shard_backfilled_at_once(patch: Patch) -> None:
 def work_eviction_examines_everything(patch: Patch) -> None:
     """A search for entries to evict ends only when it has enough, or has swept all tables."""
     patch.set(evictor, "CANDIDATES_PER_VICTIM", UNLIMITED)
+    patch.set(sweep, "MAX_MISSES", UNLIMITED)
 
 
 @bulk_mutation

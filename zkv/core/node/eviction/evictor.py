@@ -19,7 +19,7 @@ from typing import Final
 from zkv.core.keys import is_internal
 from zkv.core.node.eviction.key_filter import KeyFilter
 from zkv.core.node.eviction.protected import ProtectedKeys
-from zkv.core.node.eviction.sweep import Sweep
+from zkv.core.node.eviction.sweep import MAX_MISSES, Sweep
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.entries import expires_ms_of, is_tombstone
 from zkv.core.node.storage.locks import Key
@@ -79,7 +79,9 @@ class Evictor:
             excess_bytes -= store.size_of_key(shard, key)
             if excess_bytes <= 0 or len(victims) >= limit:
                 break
-        self.has_only_pinned = include_recent and has_pinned and not has_others and examined >= 3 * store.count()
+        if has_only_pinned := include_recent and has_pinned and not has_others:
+            has_only_pinned = store.count() < min(examined // 3, MAX_MISSES)  # the hand has been around
+        self.has_only_pinned = has_only_pinned
         if victims:
             self.sweep.restart()
             self.primary.remove(list(victims), wire.EVICT_EVENT)

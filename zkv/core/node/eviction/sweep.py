@@ -24,6 +24,8 @@ SLICES: Final = 64
 MAX_SLICE_KEYS: Final = 128
 ENTRIES_PER_KEY: Final = 32
 """Entries of a table that a sweep looks at, for each that is neither a member nor the key of a collection."""
+MAX_MISSES: Final = 4096
+"""Unwanted entries in a row after which a call of `advance` ends. The next call continues there."""
 MAX_NEW_SWEEPS: Final = 2
 """Sweeps that one call of `advance` may begin. After two, LRU regards no key as recently used."""
 
@@ -44,8 +46,10 @@ class Sweep:
 
     def advance(self, limit: int) -> Iterator[tuple[int, Key]]:
         """Look at the next `limit` entries, and yield the (shard, key) of the wanted ones."""
-        begun = 0
-        for _ in range(limit):
+        begun, end = 0, MAX_MISSES
+        for looked_at in range(limit):
+            if looked_at >= end:
+                return
             under_hand = next(self._hand, None)
             if under_hand is None:
                 self.is_exhausted = self._is_complete and not self._has_found
@@ -56,6 +60,7 @@ class Sweep:
                 self._has_found, self._is_complete = False, True
             elif self._is_wanted(*under_hand):
                 self.restart()
+                end = looked_at + 1 + MAX_MISSES
                 yield under_hand
 
     def restart(self) -> None:
