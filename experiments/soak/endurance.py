@@ -17,7 +17,6 @@ from __future__ import annotations
 import json
 import random
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -30,6 +29,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from tests.support.processes import free_ports
 from zkv import LocalCluster, ZkvError
 
 APPLICATION: Final = Path(__file__).with_name("endurance_application.py")
@@ -94,8 +94,7 @@ def live(minutes: float, programs: int, rng: random.Random) -> tuple[Counter[str
     counts: Counter[str] = Counter()
     wrong: list[str] = []
     slowest_s = 0.0
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    (port,) = free_ports(1)
     end_s = time.monotonic() + 60 * minutes
     running: list[Program] = []
     with ExitStack() as stack:

@@ -56,9 +56,18 @@ class Closing(ABC):
 
 
 def free_ports(count: int) -> list[int]:
-    """Return distinct TCP ports that are not in use."""
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]
+    """Return distinct TCP ports that are not in use, and that the kernel gives to no other socket for a minute.
+
+    Otherwise any process that binds port 0 could get one before the server for which it is meant, and the server's
+    clients would talk to that process. Each port is left with a connection in the state TIME_WAIT. A server can still
+    bind it with SO_REUSEADDR, as all servers here do.
+    """
+    ports = []
+    for _ in range(count):
+        with socket.create_server((HOST, 0)) as listener, socket.create_connection(listener.getsockname()):
+            listener.accept()[0].close()  # the end that closes first keeps its port
+            ports.append(listener.getsockname()[1])
+    return ports
 
 
 def die_with_parent() -> None:

@@ -3,12 +3,12 @@
 import json
 import os
 import shutil
-import socket
 import subprocess
 
 import pytest
 
 from tests.process.support import eventually, run, succeed
+from tests.support.processes import free_ports
 from zkv import Client, LaunchError, LocalCluster
 from zkv.errors import SettingError
 from zkv.launcher.control.channel import call
@@ -116,8 +116,7 @@ def test_start_keeps_options_until_they_are_turned_off(launch, tmp_path):
 
 
 def test_local_cluster_keeps_port_unless_it_is_a_copy(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     stored_cluster(tmp_path / "a", port=port)
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     with LocalCluster(data_dir=tmp_path / "a") as original:
