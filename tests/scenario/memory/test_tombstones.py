@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.harness import Bench, S, T
+from tests.scenario.harness import Bench, S, T, enable_wal
+from zkv.core.node.node import Node
 from zkv.core.node.storage.tombstone_gc import CHECKED_PER_STEP, MAX_RECHECK_MS, REMOVED_AT_BACKUP_MS, REMOVED_MS
 from zkv.core.node.storage.tombstones import BATCH_TOMBSTONES, PRESSURE_MS
+from zkv.core.node.wal import replayed_tombstones
 from zkv.core.node.wal.records import Entries
 from zkv.core.protocol import wire
 
@@ -160,3 +162,30 @@ def test_step_drops_a_bounded_number_of_tombstones(cause: str, is_postponed: boo
         seen += counts(bench, "P")
     assert seen[-1] == 1
     assert max(map(int.__sub__, [total + 1, *seen], seen)) < CHECKED_PER_STEP + BATCH_TOMBSTONES
+
+
+@pytest.mark.parametrize(("kept_bytes", "limit_bytes"), [(100_000, 0), (10**9, 100_000)])
+def test_replay_keeps_only_the_newest_tombstones_that_fit(monkeypatch, kept_bytes: int, limit_bytes: int) -> None:
+    monkeypatch.setattr(replayed_tombstones, "KEPT_BYTES", kept_bytes)
+    bench = Bench(s="P", t="P", tombstone_ms=HOUR_MS)
+    wal = bench.node("P").wal
+    enable_wal(bench.node("P"))
+    appends = [wal.segment_header()]
+    for batch in range(50):
+        keys = [f"{batch}:{number}" for number in range(100)]
+        bench.put("P", keys, [0] * 100)
+        bench.delete("P", keys[1:])
+        appends.append(wal.take_records())
+    restarted, sizes = Node("R", 2**40, "tcp://r:1", disk=True, memory_limit_bytes=limit_bytes), []
+
+    def written():
+        for offset, body in enumerate(appends):
+            yield 1, offset, body
+            sizes.append(restarted.state.storage.used_bytes)
+
+    restarted.wal.recover(written(), 0.0)
+    store = restarted.state.storage.store
+    entries = store.unpacked(0) | store.unpacked(1)
+    assert max(sizes) < 200_000 < bench.node("P").state.storage.used_bytes / 3
+    assert {key for key, entry in entries.items() if entry[1] is not None} == {f"{batch}:0" for batch in range(50)}
+    assert ("0:1" in entries, "49:1" in entries) == (False, True)

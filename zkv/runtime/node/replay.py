@@ -11,6 +11,7 @@ from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import encode
 from zkv.core.protocol.wire import Malformed
 from zkv.runtime.clock import now_ms
+from zkv.runtime.node.resident_memory import Reclaimer
 from zkv.runtime.parent_process import INCOMPLETE_DATA, WITHOUT_DATA
 from zkv.runtime.signals import Termination
 from zkv.runtime.transport.links import Links
@@ -23,15 +24,22 @@ REPLAY_REPORT_MS: Final = 300.0
 """Interval at which a starting node reports the progress of its WAL replay to the manager."""
 
 
-def replay_wal(wal: WalWriter, new_core: Callable[[], Node], links: Links, termination: Termination | None) -> Node:
+def replay_wal(
+    wal: WalWriter,
+    new_core: Callable[[], Node],
+    links: Links,
+    termination: Termination | None,
+    reclaimer: Reclaimer | None,
+) -> Node:
     """Return a core with the data of the WAL, and open a new segment for writing. A damaged WAL is moved aside.
 
-    Raises Terminated if `termination` receives a signal meanwhile, which leaves the WAL unchanged.
+    `reclaimer` releases the memory that replaced entries leave behind, as it did when they were written. Raises
+    Terminated if `termination` receives a signal meanwhile, which leaves the WAL unchanged.
     """
     core, began_ms = new_core(), now_ms()
     try:
         core.wal.recover(
-            _records_with_progress(wal, core, links, termination),
+            _records_with_progress(wal, core, links, termination, reclaimer),
             began_ms,
             newest=wal.newest_header(),
             is_copy=wal.is_copy,
@@ -68,7 +76,7 @@ def replay_wal(wal: WalWriter, new_core: Callable[[], Node], links: Links, termi
 
 
 def _records_with_progress(
-    wal: WalWriter, core: Node, links: Links, termination: Termination | None
+    wal: WalWriter, core: Node, links: Links, termination: Termination | None, reclaimer: Reclaimer | None
 ) -> Iterator[tuple[int, int, bytes]]:
     """Yield the WAL's records, and periodically report the progress to the manager."""
     total, done, reported_ms = max(1, wal.size()), 0, now_ms()
@@ -77,8 +85,11 @@ def _records_with_progress(
             termination.check()
         yield record
         done += len(record[2])
-        if now_ms() - reported_ms >= REPLAY_REPORT_MS:
-            reported_ms = now_ms()
+        time_ms = now_ms()
+        if reclaimer is not None:
+            reclaimer.step(core.heap, time_ms)
+        if time_ms - reported_ms >= REPLAY_REPORT_MS:
+            reported_ms = time_ms
             hello = core.manager_link.join_template._replace(reading=min(1.0, done / total))
             # Flush the queued frames. Incoming frames are discarded, because the core is not stepped during replay.
             links.drain(links.poller.poll(0), [])

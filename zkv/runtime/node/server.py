@@ -79,7 +79,12 @@ class NodeServer:
     """The sockets, WAL and core of one node process."""
 
     def __init__(
-        self, config: NodeConfig, address: NodeAddress, context: Context, termination: Termination | None = None
+        self,
+        config: NodeConfig,
+        address: NodeAddress,
+        context: Context,
+        termination: Termination | None = None,
+        reclaimer: Reclaimer | None = None,
     ) -> None:
         """Bind the node's port and replay its WAL.
 
@@ -91,13 +96,13 @@ class NodeServer:
         self.router = sockets.node_router(context)
         self._cleanup = ExitStack()
         try:
-            self._open(config, address)
+            self._open(config, address, reclaimer)
         except BaseException:
             self._cleanup.close()
             self._listeners.close()
             raise
 
-    def _open(self, config: NodeConfig, address: NodeAddress) -> None:
+    def _open(self, config: NodeConfig, address: NodeAddress, reclaimer: Reclaimer | None) -> None:
         try:
             bound = self._listeners.bind(self.router, address.bind)
         except zmq.ZMQError as error:
@@ -132,7 +137,7 @@ class NodeServer:
             self.core = new_core()
         else:
             try:
-                self.core = replay_wal(self.wal, new_core, self.links, self._termination)
+                self.core = replay_wal(self.wal, new_core, self.links, self._termination, reclaimer)
             except Terminated:
                 self.wal.close()
                 raise
@@ -538,7 +543,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
     gc_tuning.configure()
     reclaimer, warning = Reclaimer(), CgroupWarning(Cgroup())
     try:
-        server = NodeServer(config, address, context, termination)
+        server = NodeServer(config, address, context, termination, reclaimer)
         try:
             logger.info("%s (boot %016x) listening on %s", config.name, server.core.boot, server.endpoint)
             if config.ready_fd is not None:

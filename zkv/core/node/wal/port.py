@@ -23,6 +23,7 @@ from zkv.core.node.storage.entries import WalLocation, is_tombstone
 from zkv.core.node.wal.disk_health import DiskHealth
 from zkv.core.node.wal.records import CopiesDiscarded, EntryRow, NodeStarted, WalRecord, pack_records, unpack_records
 from zkv.core.node.wal.recovery import ReadValue, RecoveredShards, WalAppend, read_appends, replay
+from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
 from zkv.core.node.wal.rewrite import compact, rewrite, segment_header
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
@@ -79,6 +80,7 @@ class WalPort:
         last, latest = (newest[0], unpack_records(newest[1])[0]) if newest else (0, None)
         if is_incomplete and isinstance(latest, NodeStarted):  # the first segment header may be unreadable
             self._reset(ClusterSettings.from_wire(latest.settings), latest.cluster)
+        lowest_bytes = 0  # of the entries, since the last drop of tombstones
         for records, (segment, begin, body) in read_appends(written, last):
             for record in records:
                 if isinstance(record, NodeStarted):
@@ -104,6 +106,11 @@ class WalPort:
                         if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
                             raise
             self.state.storage.overflow.record_locations(records, body, segment, begin)
+            if self.state.storage.store.bytes > lowest_bytes + DROP_AFTER_BYTES:
+                drop_replayed_tombstones(self.state.storage)
+                lowest_bytes = self.state.storage.store.bytes
+            lowest_bytes = min(lowest_bytes, self.state.storage.store.bytes)
+        drop_replayed_tombstones(self.state.storage)
         self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
         if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:

@@ -1,0 +1,43 @@
+"""Drop tombstones while the WAL is replayed, so that a node starts within the memory in which it ran (SAFETY 10).
+
+The WAL records deletes, but not the drops of their tombstones. Replay would bring back every tombstone at once,
+although the node never held more than a few of them.
+
+A replayed tombstone is not needed for safety. No read waits for its version, because a recovered copy serves only after
+an activation, which commits all of it (SAFETY 17, 37). No older entry can replace it, because the WAL has the writes
+and chunks of a key in the order of their versions (SAFETY 20). Only a conditional write can refer to it, and that is
+refused if the tombstone is gone. The newest tombstones of client deletes are therefore kept while there is room.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core.node.storage.storage import Storage
+from zkv.core.node.storage.store import Store
+from zkv.core.node.storage.tombstones import TombstoneBatch
+from zkv.core.protocol import wire
+
+KEPT_BYTES: Final = 8 * 1024 * 1024
+"""The most memory that replayed tombstones keep."""
+DROP_AFTER_BYTES: Final = 64 * 1024
+"""Replay drops tombstones whenever the entries have grown by this much."""
+
+
+def drop_replayed_tombstones(storage: Storage) -> None:
+    """Drop the tombstones to which no condition can refer, and the oldest of the others if there is no room."""
+    store, tombstones = storage.store, storage.tombstones
+    for queue in (tombstones.removed, tombstones.removed_at_backup):
+        while queue:
+            _drop(store, queue.popleft())
+    excess_bytes = sum(store.tombstone_bytes.values()) - KEPT_BYTES
+    while tombstones.deleted and (excess_bytes > 0 or storage.is_under_pressure):
+        excess_bytes -= _drop(store, tombstones.deleted.popleft())
+
+
+def _drop(store: Store, batch: TombstoneBatch) -> int:
+    """Drop the tombstones of a batch that still exist, and return the memory that this has freed."""
+    before = store.bytes
+    for shard, version, key in zip(*wire.unpack(batch.columns), strict=True):
+        store.drop_tombstone(shard, key, version)
+    return before - store.bytes
