@@ -46,6 +46,11 @@ def batches(prefix: str, size: int, total_bytes: float) -> Iterator[list[str]]:
         yield [f"{prefix}:{batch * count + number:09d}" for number in range(count)]
 
 
+def peak_of(cluster: LocalCluster) -> int:
+    """Return the highest resident memory that any running node of a cluster has had."""
+    return max(peak_bytes(node["pid"]) for node in cluster.status()["nodes"] if node["state"] == "up")
+
+
 def peak_bytes(pid: int) -> int:
     """Return the highest resident memory that a process has had."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()

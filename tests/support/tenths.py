@@ -27,6 +27,7 @@ SECONDS = {
     "tests/process/launcher/test_local_cluster.py::test_cluster_serves_without_manager*": 60,
     "tests/process/launcher/test_machines.py::*": 25,
     "tests/process/launcher/test_pytest_plugin.py::*": 25,
+    "tests/process/runtime/test_restart_memory.py::*": 8,
     "tests/process/runtime/test_slow_networks.py::*": 20,
     "tests/process/runtime/test_standbys.py::*": 15,
     "tests/scenario/memory/test_full_node.py::*": 20,

@@ -117,8 +117,9 @@ class MapInstaller:
                 state.storage.history.begin(
                     shard, state.storage.incarnation_floor(shard)
                 )  # history before the reset is unknown
+            reusable, limit_bytes = state.storage.reusable, state.storage.limit_bytes
             if shard not in self.recovered.shards and (
-                offer := state.storage.reusable.on_shard_changed(shard, after, boot, state.now_ms)
+                offer := reusable.on_shard_changed(shard, after, boot, state.now_ms, limit_bytes)
             ):
                 state.outbox.send(after.primary, offer)
             was_primary = before is not None and before.primary == boot and not before.withheld

@@ -759,7 +759,7 @@ class DropPart(NamedTuple):
 
 
 class BackfillPart(NamedTuple):
-    """A chunk of a shard's entries, sent to a learner."""
+    """A chunk of a shard's entries, sent to a learner. A chunk without entries says that the shard is complete."""
 
     shard: Number
     epoch: Number

@@ -268,8 +268,12 @@ class Backfills:
                 return sessions
             if past := next(backfill.history_batches, None):
                 return past
-            if backfill.shard in backfill.group.shards and (chunk := self._next_entries_batch(backfill)) is not None:
-                return chunk
+            if backfill.shard in backfill.group.shards:
+                if (chunk := self._next_entries_batch(backfill)) is not None:
+                    return chunk
+                if self._offers:  # a learner keeps the values that it has offered until their shard ends
+                    ended, backfill.shard = backfill.shard, -1
+                    return self._empty_chunks([ended])
             if not self._next_shard(backfill):
                 backfill.remaining_keys, backfill.all_sent = 0, True
                 return None if backfill.sealed else self._seal(backfill)
@@ -277,7 +281,10 @@ class Backfills:
     def _seal(self, backfill: Backfill) -> bytes:
         """Return the batch that ends a round, in which a chunk without entries marks each copy as complete."""
         backfill.sealed = True
-        entries, shards = self.state.map.shards, sorted(backfill.group.shards)
+        return self._empty_chunks(sorted(backfill.group.shards))
+
+    def _empty_chunks(self, shards: Iterable[int]) -> bytes:
+        entries = self.state.map.shards
         return packed_parts([BackfillPart(shard, entries[shard].epoch, (), (), (), ()) for shard in shards])
 
     def _next_shard(self, backfill: Backfill) -> bool:

@@ -282,6 +282,8 @@ class Backup:
             state.storage.apply_chunk(whole)
             if not part.keys:
                 state.peers.seal_backfill(stream)
+            for offer in state.storage.reusable.on_chunk(part, state.map.shards[shard], state.storage.limit_bytes):
+                state.outbox.send(sender, offer)
             state.counters["chunks received"] += 1
         else:
             self._refuse(stream, shard, seq)
