@@ -10,11 +10,11 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
+from zkv.cli.commands.env import env
 from zkv.cli.commands.start import start
 from zkv.cli.commands.upgrade import upgrade
 from zkv.cli.common.launcher_context import (
     call_launcher,
-    export_lines,
     launcher_secret,
     process_table,
     resolve_run_dir,
@@ -71,6 +71,7 @@ def main() -> None:
 
 main.add_command(start)
 main.add_command(upgrade)
+main.add_command(env)
 
 
 @main.command(
@@ -98,16 +99,6 @@ def status(json_: bool, run_dir: Path | None) -> None:
     if reply["phase"] != "running":
         echo(f"The cluster is {reply['phase']}.\n")
     echo(process_table(reply["status"], with_state=True))
-
-
-@main.command(epilog='Example:\n\n  (eval "$(zkv-launch env)"; srun python train.py)\n')
-@run_dir_option
-def env(run_dir: Path | None) -> None:
-    """Print the clients' environment variables as shell commands."""
-    found = call_launcher(run_dir, do="status")["status"]
-    if not found["manager"]["endpoint"]:
-        raise CommandFailure("the cluster is still waiting for its machines", 3)
-    echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or launcher_secret(run_dir))))
 
 
 @main.command(

@@ -83,7 +83,9 @@ def main(
         )
     listener = listen(host, port, "--host or --port") if listen_fd is None else socket.socket(fileno=listen_fd)
     address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
-    echo(f"Serving the page of the cluster at {manager} on {address}")
+    # The launcher, which passes `ready_fd`, sends this output to a log that other accounts may read.
+    shown = address if ready_fd is None else address.partition("?")[0]
+    echo(f"Serving the page of the cluster at {manager} on {shown}")
     if location.namespace is not None:
         echo(
             f"Only keys and queues of the namespace {location.namespace} are listed; the rest shows the whole cluster."

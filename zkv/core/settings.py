@@ -435,6 +435,11 @@ class ClusterSettings:
 
 LIVE: Final = ("memory_limit_bytes", "eviction", "oldest_client")
 """Settings that `zkv admin set` changes while the cluster runs."""
+RESET_WARNING: Final = (
+    "--on-loss reset is kept from an earlier start: if all nodes of a shard are away for longer than --loss-grace, the "
+    "shard is emptied although their disks have its data. Start with --on-loss keep unless this cluster is a cache"
+)
+"""The warning for a cluster that inherits this setting, which did nothing in 0.2 if the nodes had a WAL."""
 CHANGEABLE: Final = frozenset((*LIVE, "replicas", "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))
 """Settings that can be changed when the manager restarts, because it is safe for members to disagree on them."""
 MIN_MEMORY_BYTES: Final = 16 * 1024

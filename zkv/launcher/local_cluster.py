@@ -180,7 +180,8 @@ class LocalCluster:
         self.gateway_url: str | None = launcher.status.get("gateway", {}).get("address")
         """URL for Redis clients; None without `gateway`."""
         self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
-        notes = [*built.notes, *(f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items())]
+        notes = [*built.warnings, *built.notes]
+        notes += [f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items()]
         try:
             for note in notes:
                 warnings.warn(note, RuntimeWarning, stacklevel=2)

@@ -20,6 +20,7 @@ zkv-launch:
     start            start
     remote_options   the options of `start` for ssh and Slurm
     upgrade          upgrade
+    env              env
 
 zkv-bench:
     chaos            campaign

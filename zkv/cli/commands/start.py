@@ -354,6 +354,7 @@ def start(
 def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
     """Return the lines that say which options of the last start are kept, and which are not."""
     notes = [f"Kept from the last start: {' '.join(built.kept)}"] if built.kept else []
+    notes += [f"Warning: {warning}." for warning in built.warnings]
     notes += [f"Note: {note}." for note in built.notes]
     previous = built.previous or {}
     if options.port is None and previous.get("options", {}).get("port") == 0 and built.spec.port:

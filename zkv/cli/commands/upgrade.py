@@ -12,6 +12,7 @@ from zkv.cli.common.launcher_context import call_launcher, launcher_secret, reso
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
+from zkv.core.settings import RESET_WARNING
 from zkv.errors import ZkvError
 from zkv.text.render import as_json
 
@@ -48,6 +49,7 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
     from zkv.runtime.client.admin_link import AdminLink
 
     manager = call_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
+    resolve_run_dir(run_dir).hide_old_tokens()
     with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link:
         rolling = RollingUpgrade(
             resolve_run_dir(run_dir), link, timeout_s=timeout_s, announce=(lambda _: None) if json_ else echo
@@ -67,6 +69,8 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
             raise CommandFailure(
                 f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)
             ) from None
+    if status["on_loss"] == "reset" and any(node["disk"] for node in status["nodes"]):
+        echo(f"Warning: {RESET_WARNING}.", err=True)
     if json_:
         echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
     else:

@@ -5,12 +5,13 @@
     control.sock    the control socket (mode 0600)
     data/           the default data directory (`zkv.launcher.files.datadir`)
     cuts.json       the simulated partitions, if any (`zkv.runtime.partition_file`; mode 0600)
+    user-NAME.secret the secret of a user, written by `zkv launch env --user NAME` (mode 0600)
     last-start.json the --data-dir of the last `zkv-launch start`, if that was not data/
     state/          the manager's state, if the cluster has no data directory
     launcher.log    manager.log    server1.log …    and the previous cluster's logs: server1.log.old …
 
 Only `lock` shows whether a cluster is running here, because a killed launcher leaves the other files behind. A new
-start removes them, except for `data/`.
+start removes them, except for `data/` and the secrets of users.
 """
 
 from __future__ import annotations
@@ -69,6 +70,10 @@ class RunDir:
         """Return the path of a process's log, such as `manager.log`, `server1.log` or `launcher.log`."""
         return self.path / f"{name}.log"
 
+    def user_secret(self, name: str) -> Path:
+        """Return the path to which `zkv launch env --user` writes the secret of a user."""
+        return self.path / f"user-{name}.secret"
+
     def acquire(self) -> None:
         """Create the directory, lock it, and clean up after an earlier cluster.
 
@@ -99,6 +104,14 @@ class RunDir:
             ) from None
         self._kill_leftovers()
         self._clear(logs=True)
+        self.hide_old_tokens()
+
+    def hide_old_tokens(self) -> None:
+        """Let only the owner read the logs of the web page that have its token, which releases before 0.4 logged."""
+        for log in self.path.glob("web.log*"):
+            with contextlib.suppress(OSError), log.open("rb") as lines:
+                if any(b"?token=" in line for line in lines):
+                    log.chmod(0o600)
 
     def _is_usable(self) -> bool:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zkv.core.settings import ClusterSettings
+from zkv.core.settings import RESET_WARNING, ClusterSettings
 from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
 from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
@@ -23,6 +23,8 @@ class BuiltSpec(NamedTuple):
     """The flags that were inherited."""
     notes: list[str]
     """Messages about the options that could not be inherited."""
+    warnings: list[str]
+    """Messages about inherited options that can destroy data."""
 
 
 def build_spec(
@@ -79,7 +81,8 @@ def build_spec(
         **resumed.fields,
         **launcher_fields,
     )
-    return BuiltSpec(spec, previous, resumed.kept, resumed.notes)
+    inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
+    return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
 
 
 def _with_current_limit(previous: dict[str, Any], data_dir: str) -> dict[str, Any]:

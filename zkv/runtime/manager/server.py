@@ -22,7 +22,7 @@ from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
 from zkv.core.manager.effects import Effect, OperatorEvent, Probe, Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.pages import StatePages
-from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
+from zkv.core.settings import RESET_WARNING, WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
@@ -117,6 +117,8 @@ class _ManagerServer:
         self._placement_file = PlacementFile(config.shard_map) if config.shard_map else None
         if self._placement_file is not None and pages.stored is None:
             settings = self._placement_file.settings(settings)
+        if pages.stored is not None and pages.stored.settings.on_loss == "reset" != settings.on_loss:
+            logger.warning("%s; a manager also needs --amend for that", RESET_WARNING)
         elected = self._ownership if isinstance(self._ownership, ElectedOwnership) else None
         return Manager(
             settings,

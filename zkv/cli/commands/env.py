@@ -1,0 +1,67 @@
+"""`zkv-launch env`: print the environment variables with which clients reach the launcher's cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import click
+
+from zkv.cli.common.launcher_context import (
+    call_launcher,
+    export_lines,
+    launcher_secret,
+    resolve_run_dir,
+    run_dir_option,
+)
+from zkv.cli.common.options import Command, CommandFailure
+from zkv.cli.common.output import echo
+from zkv.cli.common.spelling import as_typed
+
+EPILOG: Final = """\
+If the cluster has a secret, the variables name a file with it. For a cluster on this machine, that is the member
+secret, which allows everything. For one on other machines, it is a client secret that opens every namespace. Give an
+application only the secret of its user.
+
+Examples:
+
+  (eval "$(zkv-launch env)"; srun python train.py)
+  (eval "$(zkv-launch env --user shop)"; python shop.py)
+"""
+# These are comments, so that a script may evaluate standard error together with the variables.
+_MEMBER_NOTE: Final = (
+    "# This is the member secret, which allows everything, including the administration of the cluster."
+)
+_CLIENT_NOTE: Final = "# This is a shared client secret, which may read and write every namespace."
+_ADVICE: Final = "# For an application, add a user with `zkv admin user add`, and run `zkv launch env --user NAME`."
+
+
+@click.command(cls=Command, epilog=EPILOG)
+@click.option("--user", metavar="NAME", help="Use the secret of this user, which is written to the run directory.")
+@run_dir_option
+def env(user: str | None, run_dir: Path | None) -> None:
+    """Print the clients' environment variables as shell commands."""
+    found = call_launcher(run_dir, do="status")["status"]
+    if not (manager := found["manager"]["endpoint"]):
+        raise CommandFailure("the cluster is still waiting for its machines", 3)
+    if user is not None:
+        echo("\n".join(export_lines(manager, _write_user_secret(manager, user, run_dir))))
+        return
+    secret = found.get("client_secret") or launcher_secret(run_dir)
+    echo("\n".join(export_lines(manager, secret)))
+    if secret:
+        echo(f"{_CLIENT_NOTE if found.get('client_secret') else _MEMBER_NOTE}\n{as_typed(_ADVICE)}", err=True)
+
+
+def _write_user_secret(manager: str, name: str, run_dir: Path | None) -> str:
+    """Write the current secret of a user to the run directory, and return the file's path."""
+    from zkv.runtime.client.admin_link import AdminLink
+    from zkv.runtime.client.admin_users import UserAdmin
+    from zkv.runtime.transport.secret import write_secrets
+
+    with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link:
+        users = UserAdmin(link)
+        secrets = users.secrets_of(users.find(name))
+    file = resolve_run_dir(run_dir).user_secret(name)
+    write_secrets(str(file), secrets, replace=file.exists())
+    return str(file)
