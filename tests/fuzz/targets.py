@@ -42,6 +42,7 @@ RARE_MESSAGES: Final = (
     messages.Admin("drain", {"name": "server2", "force": True}),
     messages.Admin("reset", {"shards": [0]}),
     messages.Admin("events", {"after": 0, "limit": 5}),
+    messages.Admin("record", {"action": "flush", "keys": 1, "request": 1, "account": "a@b", "detail": "all keys"}),
     messages.Admin("declare-dead", {"boots": [2**40]}),
     *(messages.Admin(verb, {}) for verb in ("plan", "rebalance", "advise")),
 )

@@ -73,7 +73,9 @@ class Summarizer:
         text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
         entry = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
         self.counts[kind] += 1
-        if kind == "suspect":
+        if kind in ("flush", "load"):
+            entry = entry._replace(text=event["text"])  # it quotes keys and files, which must not be reformatted
+        elif kind == "suspect":
             self._last_heard_ms[node] = time_ms - event["silence_ms"]
             entry = entry._replace(write_impact="writes to it may have been delayed")
         elif kind in _FAILURES and node not in self._failures:

@@ -11,7 +11,7 @@ from zkv.core.manager.admin.health import GracefulMoves, HealthReport, assess_he
 from zkv.core.manager.admin.preview import PlanPreview
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import StoredState, count_resets
-from zkv.core.manager.event_log import EventLog
+from zkv.core.manager.event_log import CLIENT_EVENT_EVERY_MS, CLIENT_EVENTS_BURST, EventLog
 from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import LivenessVerdict, Roster
@@ -29,6 +29,7 @@ from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol.messages import Active
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Delta
+from zkv.core.transport.token_bucket import TokenBuckets
 
 
 class ClusterState:
@@ -57,6 +58,8 @@ class ClusterState:
         self.map = stored.map
         self.resets = stored.resets
         self.log = log
+        self.client_events = TokenBuckets(CLIENT_EVENTS_BURST, CLIENT_EVENT_EVERY_MS)
+        """For each user, how many more events it may add."""
         self.now_ms = now_ms
         """The time of the current step."""
         self.clock = ClusterClock(settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=clock_id)

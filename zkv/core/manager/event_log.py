@@ -45,10 +45,15 @@ KINDS: Final = frozenset(
         "users",
         "protocol",  # a peer with another protocol version was refused
         "disk",
+        "flush",  # reported by the command, as is "load"
+        "load",
     )
 )
 EVENTS_KEPT: Final = 10_000
 """Number of events kept, both in memory and in the state store."""
+CLIENT_EVENTS_BURST: Final = 100
+CLIENT_EVENT_EVERY_MS: Final = 60_000.0
+"""A client may add a burst of events and then one in each such interval, so that it cannot soon displace the others."""
 LIST_LIMIT: Final = 1000
 """Maximum number of events in one reply."""
 NAMES_SHOWN: Final = 20

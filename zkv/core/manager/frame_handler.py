@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core.epochs import COUNTER_RENEW_AT
+from zkv.core.manager.admin.bulk_changes import RECORD
 from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import Send
@@ -115,7 +116,8 @@ class FrameHandler:
 
     def _receive_from_client(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Serve a peer that has only a client's CURVE key, ignoring its map version and its reports (SAFETY 38)."""
-        check_client(header, CLIENT_TO_MANAGER, state.roster.members)
+        is_record = header.kind == wire.ADMIN and read(Admin, frame).verb == RECORD
+        check_client(header, (wire.ADMIN,) if is_record else CLIENT_TO_MANAGER, state.roster.members)
         if header.cluster not in (0, state.map.cluster):
             self._adoption.receive_foreign(state, route, header, frame)
         elif header.kind != wire.ACCUSE:
@@ -173,7 +175,7 @@ class FrameHandler:
             case wire.REST:
                 pass  # the node has clients; `record_activity` above ends idle mode
             case wire.ADMIN:
-                outbox.reply(route, boot, execute(state, read(Admin, frame)))
+                outbox.reply(route, boot, execute(state, read(Admin, frame), route))
             case _:
                 name = wire.KIND_NAMES.get(header.kind, str(header.kind))
                 raise Malformed(f"a manager does not accept {name} messages")

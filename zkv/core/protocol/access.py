@@ -1,9 +1,10 @@
 """Decide which peer may send which message, and count the frames that are rejected (SAFETY 38).
 
 The runtime knows which CURVE key authenticated a connection, and conveys it in the type of the route. A frame from a
-client connection is accepted only if it requests data or the map and does not claim to come from a member. A frame
-between nodes is accepted only if it names this cluster and comes from a boot id in the map; a reply must also arrive on
-the connection to that member.
+client connection is accepted only if it requests data or the map and does not claim to come from a member. The
+manager also accepts its report of a flush or load (`zkv.core.manager.admin.bulk_changes`). A frame between nodes is
+accepted only if it names this cluster and comes from a boot id in the map; a reply must also arrive on the connection
+to that member.
 """
 
 from __future__ import annotations

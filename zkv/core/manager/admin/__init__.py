@@ -2,6 +2,7 @@
 
 - `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
 - `user_commands`: those that read and change the table of users.
+- `bulk_changes`: the events that a flush and a load leave.
 - `refusal`: the error with which a command is refused.
 - `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from zkv.core.epochs import RAISED_EPOCH_LIMIT
+from zkv.core.manager.admin.bulk_changes import RECORD, record
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.refusal import CommandRefused
@@ -34,14 +35,20 @@ MOVES_SHOWN: Final = 1000
 """Maximum number of moves listed in a preview (its totals count all moves), and of events in one reply."""
 
 
-def execute(state: ClusterState, command: Admin) -> AdminReply:
-    """Execute a command and return the reply. Raises `Malformed` if an argument has the wrong type."""
+def execute(state: ClusterState, command: Admin, route: bytes = b"") -> AdminReply:
+    """Execute a command that came by `route`, and return the reply. Raises `Malformed` for an invalid argument."""
+    if command.verb == RECORD:
+        return _reply(lambda: record(state, route, command.arguments))
     verb = VERBS.get(command.verb)
     if verb is None:
         known = ", ".join(sorted(VERBS))
         return AdminReply(ok=False, result=f"unknown command {command.verb[:40]!r}; the commands are {known}")
+    return _reply(lambda: verb(state, command.arguments))
+
+
+def _reply(run: Callable[[], dict[str, Any]]) -> AdminReply:
     try:
-        return AdminReply(ok=True, result=verb(state, command.arguments))
+        return AdminReply(ok=True, result=run())
     except CommandRefused as refused:
         return AdminReply(ok=False, result=str(refused))
 
