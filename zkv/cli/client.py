@@ -14,6 +14,7 @@ import click
 from zkv import __version__
 from zkv.cli.commands.client import collections, scans, transfer
 from zkv.cli.commands.client import keys as key_commands
+from zkv.cli.commands.client.flush import flush
 from zkv.cli.commands.client.queue import queue
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
@@ -179,7 +180,8 @@ def lock(
 
 
 main.params[:0] = common_options()
-for _command in (*key_commands.COMMANDS, *collections.COMMANDS, *scans.COMMANDS, *transfer.COMMANDS, wait, lock, queue):
+_ON_PREFIXES: Final = scans.keys, scans.scan, scans.range_, scans.count, flush, scans.watch
+for _command in (*key_commands.COMMANDS, *collections.COMMANDS, *_ON_PREFIXES, *transfer.COMMANDS, wait, lock, queue):
     main.add_command(_command)
 
 if __name__ == "__main__":

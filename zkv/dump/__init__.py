@@ -5,9 +5,11 @@ snapshots      decides which pages a dump fetches, and writes them (pure)
 barrier        finds a moment at which no transaction is partly applied (pure)
 ephemeral      lists the ephemeral keys of a cluster (pure)
 dumping        runs `barrier` and `snapshots` through a client
+saving         dumps the keys of a flush, and deletes those that have not changed since
 selection      decides which keys a load writes, and into which namespace (pure)
 fencing        keeps fencing tokens increasing across a load
 load_batches   verifies a dump and splits it into batches of puts (pure)
+preview        finds out what a load would do to a running cluster
 loading        sends those batches through a client
 sorting        assembles the collections of a dump from their members
 rebuilding     writes collections through their calls

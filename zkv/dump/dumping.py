@@ -13,7 +13,7 @@ from zkv.core.durations import Duration
 from zkv.core.namespaces import prefix_of, split
 from zkv.dump.barrier import Barrier
 from zkv.dump.ephemeral import list_ephemeral
-from zkv.dump.format import Head, Sink
+from zkv.dump.format import Entries, Head, Sink
 from zkv.dump.snapshots import ATTEMPTS, CONCURRENT_SHARDS, Dumped, SnapshotWriter
 from zkv.runtime.clock import now_ms
 
@@ -32,17 +32,21 @@ def dump(
     cluster_ms: int = 0,
     timeout_s: Duration | None = None,
     show: Callable[[Dumped], object] = lambda _: None,
+    narrow: Callable[[Entries], Entries] | None = None,
 ) -> Dumped:
     """Write the keys of the cluster to `sink`, which is only appended to and is not closed.
 
     `namespace` selects one namespace, or if empty the keys outside namespaces. The caller must have checked that the
     cluster has the feature `NAMESPACE_DUMPS` for that.
 
+    `narrow` returns the part of a page that is written.
+
     `cluster_ms` is the cluster time, recorded for information. `timeout_s` applies to each request. `show` is called
     with the progress after each round of pages. Raises ZkvError, or any exception of `sink`; the output is then
     unusable.
     """
-    done: Dumped = kv._run(dump_procedure(kv.manager, sink, cluster_ms, show, namespace=namespace, timeout_s=timeout_s))
+    steps = dump_procedure(kv.manager, sink, cluster_ms, show, namespace=namespace, timeout_s=timeout_s, narrow=narrow)
+    done: Dumped = kv._run(steps)
     return done
 
 
@@ -57,6 +61,7 @@ def dump_procedure(
     clock: Callable[[], float] = now_ms,
     new_scan_id: Callable[[int], int] = random.getrandbits,
     concurrency: int = CONCURRENT_SHARDS,
+    narrow: Callable[[Entries], Entries] | None = None,
 ) -> Generator[Step, Any, Dumped]:
     """Do what `dump` does, as a procedure (`zkv.client.plans`) that the simulator can run too."""
     shard_map: ShardMap = yield FetchMap(timeout_s)
@@ -64,7 +69,9 @@ def dump_procedure(
     barrier = Barrier(manager, shard_map, timeout_s, clock, "" if namespace is None else prefix_of(namespace))
     try:
         cut = yield from barrier.find_cut(ATTEMPTS)
-        snapshots = SnapshotWriter(sink, head, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency)
+        snapshots = SnapshotWriter(
+            sink, head, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency, narrow=narrow
+        )
         show(snapshots.state)
         while not snapshots.done:
             if snapshots.has_lost_cut:

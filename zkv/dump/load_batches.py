@@ -134,6 +134,15 @@ class _AttemptCounts:
         self.namespaces.update(split(key)[0] or NO_NAMESPACE for key in entries.keys)
 
 
+def missing_keys(source: ByteSource, contents: DumpSummary, selection: Selection) -> set[Key]:
+    """Return those of `selection.keys` that a verified dump does not have."""
+    missing, target_of = set(selection.keys), selection.mapper()
+    for _, block in Reader(source):
+        if isinstance(block, Entries) and contents.attempts.get(block.shard) == block.attempt:
+            missing.difference_update(split(key)[1] for key in block.keys if target_of(key) is not None)
+    return missing
+
+
 class LoadBatch(NamedTuple):
     """The entries for one call, as columns."""
 

@@ -63,21 +63,23 @@ class Selection(NamedTuple):
     """Whether the dump's coordination keys are written where the cluster has no such key."""
     in_use: frozenset[Key] = frozenset()
     """The ephemeral keys that the cluster has now. They are never written."""
+    keys: frozenset[Key] = frozenset()
+    """If there are any, only these keys of `namespace`, or else outside namespaces, are selected. Tuples are packed."""
 
     @property
     def is_partial(self) -> bool:
         """Whether any key may be outside the selection."""
-        return bool(self.prefix) or self.namespace is not None
+        return bool(self.prefix or self.keys) or self.namespace is not None
 
     def mapper(self) -> Callable[[Key], Key | None]:
         """Return a function from a key of the dump to its key in the cluster, or to None if it is not selected."""
-        prefix, namespace, into = self.prefix, self.namespace, self.into
+        prefix, namespace, into, keys = self.prefix, self.namespace, self.into, self.keys
         encoded = prefix.encode() if isinstance(prefix, str) else prefix
         starts = (encoded,) if is_tuple(prefix) else (encoded, *map(partitions_starting_with, (prefix, encoded)))
 
         def target_of(key: Key) -> Key | None:
             name, rest = (None, key) if namespace is None else split(key)
-            if (name or NO_NAMESPACE) != (namespace or NO_NAMESPACE):
+            if (name or NO_NAMESPACE) != (namespace or NO_NAMESPACE) or (keys and rest not in keys):
                 return None
             if isinstance(rest, bytes):
                 has_prefix = rest.startswith(starts)

@@ -85,7 +85,7 @@ class SnapshotWriter:
     """Writes a dump. Until it is `done`, call `next_request`, fetch the pages, and pass them to `write_pages`.
 
     Then call `finish`. If any of these steps fails, the dump has failed. `new_scan_id(bits)` must return an id that the
-    client has not used before.
+    client has not used before. `narrow` returns the part of a page that is written.
     """
 
     def __init__(
@@ -97,7 +97,9 @@ class SnapshotWriter:
         *,
         attempts: int = ATTEMPTS,
         concurrency: int = CONCURRENT_SHARDS,
+        narrow: Callable[[Entries], Entries] | None = None,
     ) -> None:
+        self._narrow = narrow
         self._new_scan_id = new_scan_id
         self._attempts = attempts
         self._max_concurrency = self._concurrency = concurrency
@@ -185,7 +187,8 @@ class SnapshotWriter:
         elif shard.position != version:
             return False
         if keys:
-            self._writer.entries(Entries(shard.number, shard.attempt, keys, versions, values, expiries))
+            entries = Entries(shard.number, shard.attempt, keys, versions, values, expiries)
+            self._writer.entries(self._narrow(entries) if self._narrow else entries)
         if cursor is not None:
             shard.cursor = cursor
         return True

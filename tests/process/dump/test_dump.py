@@ -200,7 +200,7 @@ def test_dump_and_load_print_text_summaries(cluster: LocalCluster, kv: Client, t
     kv.mput({"a": 1, "b": 2})
     dump_text = succeed("admin", "dump", str(file), "--manager", cluster.manager)
     load_text = succeed("admin", "load", str(file), "--if-absent", "--prefix", "a", "--manager", cluster.manager)
-    dry_run_text = succeed("admin", "load", str(file), "--dry-run")
+    dry_run_text = succeed("admin", "load", str(file), "--dry-run", ZKV_RUN_DIR=str(tmp_path))
     path = re.escape(str(file))
     assert re.match(rf"2\D+{SHARDS}\D+{path}: ", dump_text)
     assert re.fullmatch(rf"0\D+{path} .*;\D+1\D+1\D+", load_text)

@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
 from zkv.cli.common.admin_context import slow_admin_options
+from zkv.cli.common.change_events import leaving_event
 from zkv.cli.common.client_context import decode_argument, decode_tuple, tuple_option
 from zkv.cli.common.dump_context import (
+    MANAGER_TIMEOUT_S,
     STDIO,
     describe_namespaces,
     dump_fields,
@@ -24,16 +26,28 @@ from zkv.cli.common.dump_context import (
     read_cluster_ms,
     resolve_managers_for,
 )
-from zkv.cli.common.options import CONTEXT, Command, UserPath, confirm_or_exit, describe_key_count, yes_option
+from zkv.cli.common.load_text import describe_effect, preview_fields, rewound_lines
+from zkv.cli.common.options import (
+    CONTEXT,
+    Command,
+    CommandFailure,
+    UserPath,
+    confirm_or_exit,
+    describe_key_count,
+    yes_option,
+)
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
+from zkv.core.key_names import name_of
 from zkv.dump.tally import WriteTally
-from zkv.errors import AccessDenied, Unavailable, UsageError
+from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_ms
+from zkv.text.key_lines import Key, is_quoted, parse_key
 from zkv.text.render import as_json, byte_count, counted
 
 if TYPE_CHECKING:
     from zkv.dump.loading import DumpSummary, Loaded
+    from zkv.dump.preview import Preview
     from zkv.dump.selection import Selection
 
 
@@ -45,8 +59,12 @@ The whole file is verified first, and nothing is loaded from a damaged or trunca
 spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits before the
 first write.
 
-Keys in the dump overwrite existing keys; other keys are kept. On a terminal, the command asks for confirmation if
-the cluster is not empty. Expiry times are preserved, so keys that have expired since the dump are skipped.
+Keys in the dump overwrite existing keys; other keys are kept. A queue or stream is one key, so loading it deletes
+its newer jobs or entries. The command counts the keys that it creates and overwrites, and names such queues and
+streams. On a terminal, it first asks for confirmation if the cluster is not empty. The load is recorded in the
+cluster's event log.
+
+Expiry times are preserved, so keys that have expired since the dump are skipped.
 
 Locks and ephemeral keys belong to running programs, so they are not loaded and not overwritten. Fencing tokens are
 higher after the load than they were in the dumped cluster.
@@ -57,7 +75,8 @@ many keys were loaded, were not loaded, or have an unknown outcome.
 Examples:
 
   zkv-admin load backup.zkv                          load all keys
-  zkv-admin load backup.zkv --dry-run                verify and summarize the file; needs no cluster
+  zkv-admin load backup.zkv --key order:7            load one key, and leave all others alone
+  zkv-admin load backup.zkv --dry-run                verify the file, and show what a load would change
   zkv-admin load backup.zkv --if-absent              load only keys that do not exist
   zkv-admin load backup.zkv --prefix user:           load only keys that start with user:
   zkv-admin load backup.zkv --tuple --prefix cart:7  load only the tuple keys of the partition cart:7
@@ -74,17 +93,29 @@ Examples:
     metavar="PREFIX",
     help="Load only the keys and partitions with this prefix, in --namespace or else outside namespaces.",
 )
+@click.option(
+    "--key",
+    "keys",
+    multiple=True,
+    metavar="KEY",
+    help="Load only this key or collection, in --namespace or else outside namespaces. May be repeated.",
+)
+@click.option("--queue", "queues", multiple=True, metavar="NAME", help="Like --key, for the key of a work queue.")
+@click.option("--bytes", "of_bytes", is_flag=True, help="Use bytes keys instead of string keys.")
 @tuple_option
 @namespace_option("--namespace", "Load only this namespace of the dump; '' means the keys outside namespaces.")
 @namespace_option("--into", "Write the keys into this namespace. Needs --namespace if the dump has several.")
 @click.option("--with-locks", is_flag=True, help="Also load the locks and ephemeral keys that do not exist.")
-@click.option("--dry-run", is_flag=True, help="Verify the file and count its keys, without loading them.")
+@click.option("--dry-run", is_flag=True, help="Only verify the file, and compare it with the cluster if one runs.")
 @yes_option
 @slow_admin_options
 def load(
     file: str,
     if_absent: bool,
     prefix: str,
+    keys: tuple[str, ...],
+    queues: tuple[str, ...],
+    of_bytes: bool,
     of_tuples: bool,
     namespace: str | None,
     into: str | None,
@@ -96,67 +127,145 @@ def load(
     json_: bool,
 ) -> None:
     """Load the keys from FILE, or from standard input (-)."""
-    from zkv.client import Client
-    from zkv.client.arguments import checked_prefix, warn_if_pattern
-    from zkv.dump.loading import Spool, check_limits, count, verify
-    from zkv.dump.selection import Selection
+    from zkv.dump.loading import count
 
     started_s = time.monotonic()
     tally = WriteTally()
     report = partial(describe_tally, tally, "key", "loaded", "repeat the command to load the rest")
-    start = checked_prefix(decode_tuple(prefix)) if of_tuples else decode_argument(prefix)
-    if not of_tuples:
-        warn_if_pattern(start)
+    selection = _parse_selection(prefix, keys, queues, of_tuples=of_tuples, of_bytes=of_bytes)
     with ExitStack() as stack:
         stack.enter_context(report_on_failure(report, json=json_, about=[{"file": file, "dry_run": dry_run}]))
-        to = "" if dry_run else resolve_managers_for(manager, namespace if into is None else into, changes_keys=True)
-        stream = sys.stdin.buffer if file == STDIO else stack.enter_context(_open_dump(file))
-        spool = None if stream.seekable() else stack.enter_context(Spool(stream))
-        begin = 0 if spool else stream.tell()
-        size = 0 if spool else max(0, os.fstat(stream.fileno()).st_size - begin)
-        with progress_bar("checked", json_) as bar:
-            contents = verify(
-                spool or stream,
-                size=size,
-                show=lambda done, total: bar(done, total, f"of {byte_count(total)}" if total else byte_count(done)),
-            )
-        source = spool.rewind() if spool else stream
-        selection = Selection(start, _source_namespace(file, contents, namespace, into), into, with_locks)
-        if not dry_run:
+        find_cluster = partial(resolve_managers_for, manager, namespace if into is None else into, changes_keys=True)
+        to = "" if dry_run else find_cluster()
+        dump = _open_verified(stack, file, json_)
+        contents = dump.contents
+        namespace = _source_namespace(file, contents, namespace, into)
+        selection = selection._replace(namespace=namespace, into=into, with_locks=with_locks)
+        _require_keys(dump, selection)
+        compare = partial(_preview, dump, selection, timeout_s=timeout, if_absent=if_absent, quiet=json_)
+        preview, obstacle = None, ""
+        if dry_run:
+            try:
+                preview = compare(_responding(find_cluster(), timeout))
+                done = preview.outcome
+            except (ZkvError, CommandFailure) as error:  # a dry run needs no cluster
+                obstacle = "none can be reached" if isinstance(error, ManagerUnreachable) else str(error)
+                with _key_bar("counted", json_) as show:
+                    done = count(dump.rewind(), contents, selection=selection, show=show)
+        else:
             tally.total = None if selection.is_partial else contents.keys
-            with manager_link(to, timeout) as link:
-                settings = link.settings()
-            cluster_ms = _wait_for_cluster_time(to, timeout, contents)
-            source.seek(begin)
-            with _key_bar("checked against the limits", json_) as show:
-                open_client = partial(Client, to, timeout_s=timeout)
-                tally.total = check_limits(
-                    source, contents, settings, cluster_ms, selection=selection, show=show, open_client=open_client
-                )
-        should_confirm = not (dry_run or if_absent or yes or json_) and sys.stdin.isatty()
-        if should_confirm and (held := describe_key_count(to)):
-            what = f"{counted(tally.total or 0, 'key')} into the cluster at {to}, which holds {held}"
-            confirm_or_exit(f"Load {what}? Existing keys will be overwritten.", yes=yes)
-        source.seek(begin)
-        with _key_bar("counted" if dry_run else "loaded", json_) as show:
-            if dry_run:
-                done = count(source, contents, selection=selection, show=show)
-            else:
-                done = _load(source, contents, to, timeout, selection, if_absent=if_absent, show=show, tally=tally)
+            tally.total = _check_limits(dump, selection, to, timeout, quiet=json_)
+            preview = compare(to)
+            if not (if_absent or yes or json_):
+                _confirm(to, preview)
+            with _key_bar("loaded", json_) as show:
+                done = _load(dump, to, timeout, selection, if_absent=if_absent, show=show, tally=tally)
         seconds = time.monotonic() - started_s
-        fields = {
-            "file": file,
-            "dry_run": dry_run,
-            **done._asdict(),
-            "bytes": contents.bytes,
-            "seconds": round(seconds, 3),
-            "in_file": dump_fields(contents),
-        }
-        echo(as_json(fields) if json_ else _format_load_result(file, contents, selection, done, dry_run, seconds))
+        warning = None
+        if selection.is_partial and done.left_out == contents.keys:
+            warning = f"the selection matches nothing: {_describe_contents(dump, selection)}"
+            if not json_:
+                echo(f"Warning: {warning}", err=True)
+        if json_:
+            fields = {"file": file, "dry_run": dry_run, **done._asdict(), **preview_fields(preview), "warning": warning}
+            fields |= {"bytes": contents.bytes, "seconds": round(seconds, 3), "in_file": dump_fields(contents)}
+            echo(as_json(fields))
+        elif dry_run:
+            echo(_format_dry_run(dump, selection, done, preview, obstacle))
+        else:
+            assert preview is not None
+            effect = "" if if_absent else f", {describe_effect(preview)}"
+            what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)}) in {seconds:.1f} s"
+            echo("\n".join([what + effect + _describe_skipped(selection, done), *rewound_lines(preview, is_done=True)]))
 
 
 TIME_POLL_S: Final = 0.1
 """Interval at which a newly started manager is polled for the cluster time."""
+CONNECT_S: Final = 0.5
+"""How long a dry run waits if it is certain that no manager is listening."""
+KEYS_SHOWN: Final = 10
+
+
+class _Dump(NamedTuple):
+    """A verified dump that can be read repeatedly."""
+
+    file: str
+    contents: DumpSummary
+    source: IO[bytes]
+    begin: int
+
+    def rewind(self) -> IO[bytes]:
+        """Return the input, positioned at the start of the dump."""
+        self.source.seek(self.begin)
+        return self.source
+
+
+def _open_verified(stack: ExitStack, file: str, quiet: bool) -> _Dump:
+    """Open and verify a dump, which `stack` closes. Raises UsageError."""
+    from zkv.dump.loading import Spool, verify
+
+    stream = sys.stdin.buffer if file == STDIO else stack.enter_context(_open_dump(file))
+    spool = None if stream.seekable() else stack.enter_context(Spool(stream))
+    begin = 0 if spool else stream.tell()
+    size = 0 if spool else max(0, os.fstat(stream.fileno()).st_size - begin)
+    with progress_bar("checked", quiet) as bar:
+        contents = verify(
+            spool or stream,
+            size=size,
+            show=lambda done, total: bar(done, total, f"of {byte_count(total)}" if total else byte_count(done)),
+        )
+    return _Dump(file, contents, spool.rewind() if spool else stream, begin)
+
+
+def _parse_selection(
+    prefix: str, keys: Sequence[str], queues: Sequence[str], *, of_tuples: bool, of_bytes: bool
+) -> Selection:
+    """Return the selection that the options for keys describe. Raises UsageError."""
+    from zkv.client.arguments import checked_key, checked_prefix, warn_if_pattern
+    from zkv.client.recipes.queues.layout import QueueKeys
+    from zkv.dump.selection import Selection
+
+    def typed(key: str | bytes) -> str | bytes:
+        return key.encode() if of_bytes and isinstance(key, str) else key
+
+    def parse(text: str) -> Key:
+        if of_tuples:
+            return decode_tuple(text)
+        return typed(parse_key(text) if is_quoted(text) else decode_argument(text))
+
+    if prefix and (keys or queues):
+        raise click.UsageError("--prefix cannot be combined with --key or --queue: run one load for each")
+    if of_bytes and (of_tuples or not (prefix or keys)):
+        raise click.UsageError("--bytes needs --key or --prefix, and cannot be combined with --tuple")
+    if keys or queues:
+        named = [checked_key(parse(text)) for text in keys] + [QueueKeys(name).collection for name in queues]
+        return Selection(keys=frozenset(named))
+    start = checked_prefix(decode_tuple(prefix)) if of_tuples else typed(decode_argument(prefix))
+    warn_if_pattern(start)
+    return Selection(start)
+
+
+def _require_keys(dump: _Dump, selection: Selection) -> None:
+    """Raise UsageError if the dump lacks a key that was asked for by name."""
+    from zkv.dump.load_batches import missing_keys
+
+    if selection.keys and (missing := missing_keys(dump.rewind(), dump.contents, selection)):
+        raise UsageError(f"nothing matches {_describe_keys(missing)}: {_describe_contents(dump, selection)}")
+
+
+def _describe_keys(keys: Collection[str | bytes]) -> str:
+    names = sorted(name_of(key).describe() for key in keys)
+    return ", ".join(names[:KEYS_SHOWN]) + f" and {len(names) - KEYS_SHOWN} more" * (len(names) > KEYS_SHOWN)
+
+
+def _describe_contents(dump: _Dump, selection: Selection) -> str:
+    """Say where a selection was looked for, and which namespaces the dump has."""
+    if not dump.contents.keys:
+        return f"{dump.file} has no keys"
+    where = f"the namespace {selection.namespace!r}" if selection.namespace else "the keys outside namespaces"
+    text = f"searched {where}; the namespaces in {dump.file} are {describe_namespaces(dump.contents.namespaces)}"
+    has_others = dump.contents.namespaces.keys() - {selection.namespace or ""}
+    return text + ", of which --namespace selects one" * bool(has_others)
 
 
 def _source_namespace(file: str, contents: DumpSummary, namespace: str | None, into: str | None) -> str | None:
@@ -172,8 +281,55 @@ def _source_namespace(file: str, contents: DumpSummary, namespace: str | None, i
     return namespace
 
 
+def _responding(manager: str, timeout_s: float) -> str:
+    """Return `manager` if it responds. Raises ZkvError, without the usual wait for a manager that may be restarting."""
+    from zkv.runtime.client.admin_link import AdminLink
+
+    with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_TIMEOUT_S), absent_s=CONNECT_S) as link:
+        link.settings()
+    return manager
+
+
+def _check_limits(dump: _Dump, selection: Selection, manager: str, timeout_s: float, *, quiet: bool) -> int:
+    """Return the number of keys to write. Raises ZkvError if the cluster would refuse one."""
+    from zkv.client import Client
+    from zkv.dump.loading import check_limits
+
+    with manager_link(manager, timeout_s) as link:
+        settings = link.settings()
+    cluster_ms = _wait_for_cluster_time(manager, timeout_s, dump.contents)
+    open_client = partial(Client, manager, timeout_s=timeout_s)
+    with _key_bar("checked against the limits", quiet) as show:
+        return check_limits(
+            dump.rewind(), dump.contents, settings, cluster_ms, selection=selection, show=show, open_client=open_client
+        )
+
+
+def _preview(
+    dump: _Dump, selection: Selection, manager: str, *, timeout_s: float, if_absent: bool, quiet: bool
+) -> Preview:
+    from zkv.client import Client
+    from zkv.dump.loading import ephemeral_keys
+    from zkv.dump.preview import preview
+
+    cluster_ms = _wait_for_cluster_time(manager, timeout_s, dump.contents)
+    with Client(manager, timeout_s=timeout_s) as kv, _key_bar("compared", quiet) as show:
+        selection = selection._replace(in_use=ephemeral_keys(kv))
+        return preview(kv, dump.rewind(), dump.contents, selection, cluster_ms, if_absent=if_absent, show=show)
+
+
+def _confirm(manager: str, preview: Preview) -> None:
+    """On a terminal, ask whether to load into a cluster that is in use, and exit if the user declines."""
+    if sys.stdin.isatty() and preview.outcome.keys and ((held := describe_key_count(manager)) or preview.rewound):
+        for line in rewound_lines(preview):
+            echo(line)
+        what = f"{counted(preview.outcome.keys, 'key')} into the cluster at {manager}, which holds {held or 'no keys'}"
+        effect = f"{preview.created} would be created and {preview.overwritten} overwritten"
+        confirm_or_exit(f"Load {what}? Of these, {effect}.", yes=False)
+
+
 def _load(
-    source: Any, contents: DumpSummary, manager: str, timeout_s: float, selection: Selection, **options: Any
+    dump: _Dump, manager: str, timeout_s: float, selection: Selection, *, if_absent: bool, **options: Any
 ) -> Loaded:
     from zkv.client import Client
     from zkv.dump.fencing import raise_epochs
@@ -181,6 +337,7 @@ def _load(
     from zkv.dump.loading import load as load_from
     from zkv.runtime.client.admin_link import AdminRefused
 
+    contents = dump.contents
     clock = ClusterTime(_wait_for_cluster_time(manager, timeout_s, contents))
     with manager_link(manager, timeout_s) as link:
         try:
@@ -189,9 +346,20 @@ def _load(
             why = "the manager cannot raise the epochs that far, or runs an earlier release"
             why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
             echo(f"Warning: fencing tokens may be lower than those of the dumped cluster: {why}", err=True)
-    with Client(manager, timeout_s=timeout_s) as kv:
+    parts = (
+        "from standard input" if dump.file == STDIO else f"from {os.path.abspath(dump.file)}",
+        f"namespace {selection.namespace!r}" * (selection.into is not None),
+        f"prefix {name_of(selection.prefix).key!r}" * bool(selection.prefix),
+        f"only {_describe_keys(selection.keys)}" * bool(selection.keys),
+        "if absent" * if_absent,
+    )
+    namespace = selection.namespace if selection.into is None else selection.into
+    with (
+        Client(manager, timeout_s=timeout_s) as kv,
+        leaving_event(manager, timeout_s, options["tally"], "load", namespace, *parts),
+    ):
         selection = selection._replace(in_use=ephemeral_keys(kv))
-        return load_from(kv, source, contents, clock.now_ms, selection=selection, **options)
+        return load_from(kv, dump.rewind(), contents, clock.now_ms, selection=selection, if_absent=if_absent, **options)
 
 
 def _wait_for_cluster_time(manager: str, timeout_s: float, contents: DumpSummary) -> int:
@@ -219,33 +387,36 @@ def _open_dump(file: str) -> Any:
         raise UsageError(f"{file} cannot be read: {error.strerror}") from None
 
 
-def _format_load_result(
-    file: str, contents: DumpSummary, selection: Selection, done: Loaded, dry_run: bool, seconds: float
-) -> str:
-    """Format the summary of a load or a dry run as text."""
+def _describe_skipped(selection: Selection, done: Loaded) -> str:
+    """Return the end of a summary, which counts the keys that are not written."""
+    outside = "not selected" if selection.keys else "outside the prefix" if selection.prefix else "in other namespaces"
     skipped = [
         f"{number} {what}"
         for number, what in (
             (done.expired, "expired"),
             (done.kept, "already present"),
-            (done.left_out, "outside the prefix" if selection.prefix else "in other namespaces"),
+            (done.left_out, outside),
             (done.coordination, "of locks or ephemeral"),
         )
         if number
     ]
-    others = f"; skipped: {', '.join(skipped)}" if skipped else ""
-    if not dry_run:
-        what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)})"
-        return f"{what} in {seconds:.1f} s{others}"
+    return f"; skipped: {', '.join(skipped)}" if skipped else ""
+
+
+def _format_dry_run(dump: _Dump, selection: Selection, done: Loaded, preview: Preview | None, obstacle: str) -> str:
+    """Format the summary of a dry run. `obstacle` says why there is no preview."""
     from zkv.text.cluster import local_time
 
-    head = contents.head
+    contents, head = dump.contents, dump.contents.head
     when = f", dumped at {local_time(head.cluster_ms)}" if head.cluster_ms else ""
-    return (
-        f"{file} is valid: {counted(contents.keys, 'key')} in {counted(head.shards, 'shard')}, {contents.expiring} "
-        f"with a TTL, {byte_count(contents.bytes)}{when}, written by {head.writer}\n"
-        f"{counted(done.keys, 'key')} would be loaded{others}"
-    )
+    effect = f", {describe_effect(preview)}" if preview else ""
+    lines = [
+        f"{dump.file} is valid: {counted(contents.keys, 'key')} in {counted(head.shards, 'shard')}, "
+        f"{contents.expiring} with a TTL, {byte_count(contents.bytes)}{when}, written by {head.writer}",
+        f"{counted(done.keys, 'key')} would be loaded{effect}{_describe_skipped(selection, done)}",
+    ]
+    notes = rewound_lines(preview) if preview else [f"The keys were not compared with a cluster, because {obstacle}"]
+    return "\n".join(lines + notes)
 
 
 COMMANDS: Final[tuple[click.Command, ...]] = (load,)

@@ -4,12 +4,14 @@ options            command classes, exit statuses, error messages, and options g
 admin_context      options and the link to the manager, for `zkv-admin`
 client_context     options, argument parsing and the client, for `zkv-client`
 dump_context       options, progress and the description of a dump, for `dump`, `load` and `verify`
+load_text          what a load would do or has done, as text and JSON
 launcher_context   the run directory and requests to the launcher, for `zkv-launch`
 output             terminal-safe printing and logging
 listener           the listening socket of `zkv-web` and `zkv-gateway`
 spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP
 partial_work       reports of how much a failed command completed
+change_events      the events that `flush` and `load` leave
 live               the screen of `status --watch`, and progress bars
 progress_bars      computes the bars of that screen from successive statuses
 progress_line      a one-line counter on stderr

@@ -4,7 +4,8 @@ keys         operations on named keys: put, get, delete and others
 collections  hash, deque, set and sorted-set, as a table
 streams      stream, as another table
 items        runs a row of these tables
-scans        operations on a prefix: keys, scan, count, flush, watch
+scans        operations on a prefix: keys, scan, count, watch
+flush        deletes the keys with a prefix, and can save them first
 lock         runs the command of `lock` and renews its lock
 queue        queue list, counts, jobs, dead, revive, put
 transfer     export, import

@@ -1,27 +1,24 @@
-"""The `zkv-client` commands that list, count, delete and watch all keys with a prefix.
+"""The `zkv-client` commands that list, count and watch all keys with a prefix.
 
-Keys are read, printed and deleted one page at a time, so memory use does not depend on their number.
+Keys are read and printed one page at a time, so memory use does not depend on their number.
 """
 
 from __future__ import annotations
 
 import re
-import sys
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from math import inf
 from typing import Any, Final
 
 import click
 
 from zkv.cli.common.client_context import REQUEST_LIMIT_S, ClientContext, decode_tuple, operation, tuple_option
-from zkv.cli.common.options import confirm_or_exit, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
 from zkv.core.protocol import wire
-from zkv.errors import TooLarge, UsageError, ZkvError
+from zkv.errors import TooLarge
 from zkv.text.key_lines import Key, key_text
 from zkv.text.render import as_json, as_text, collection_text, counted
 from zkv.text.tuple_keys import key_to_json
@@ -29,16 +26,15 @@ from zkv.text.tuple_keys import key_to_json
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from zkv.client import Client, Entry, Event
-    from zkv.dump.tally import WriteTally
 
 RANGE_PAGE_ENTRIES: Final = 1000
 _NUMBER: Final = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
 
-_prefix_argument = click.argument("prefix", default="")
-_bytes_option = click.option("--bytes", "of_bytes", is_flag=True, help="Use bytes keys instead of string keys.")
+prefix_argument = click.argument("prefix", default="")
+bytes_option = click.option("--bytes", "of_bytes", is_flag=True, help="Use bytes keys instead of string keys.")
 
 
-def _parse_prefix(context: ClientContext, prefix: str, of_bytes: bool) -> Key:
+def parse_prefix(context: ClientContext, prefix: str, of_bytes: bool) -> Key:
     """Return the PREFIX argument as a string, or as the type that --bytes or --tuple selects."""
     start = context.key(prefix)
     return start.encode() if of_bytes and isinstance(start, str) else start
@@ -56,9 +52,9 @@ Each key takes one line. A key is quoted if it is empty, starts or ends with a s
 or looks quoted itself: a string as in bash, $'a\\nb', and bytes as in Python, b'\\xff'.
 `mget --stdin` and `mdelete --stdin` read these lines back exactly.
 """)
-@_prefix_argument
+@prefix_argument
 @click.option("--count", "only_count", is_flag=True, help="Print only the number of keys.")
-@_bytes_option
+@bytes_option
 @tuple_option
 def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, **options: Any) -> None:
     """List the keys that start with PREFIX.
@@ -67,7 +63,7 @@ def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, *
     missed. Only string keys are listed, unless --bytes or --tuple is given.
     """
     context = ClientContext(ctx, options)
-    start = _parse_prefix(context, prefix, of_bytes)
+    start = parse_prefix(context, prefix, of_bytes)
     with context.client(prefix=start) as kv:
         if only_count:
             _show_count(context, kv, start)
@@ -114,9 +110,9 @@ def _note_tuple_keys(kv: Client, start: Key) -> None:
   zkv-client scan events:ada --tuple             print the tuple keys of the partition events:ada
   zkv-client scan user: --keys-only              the same as `zkv-client keys`
 """)
-@_prefix_argument
+@prefix_argument
 @click.option("--keys-only", is_flag=True, help="Do not fetch or print the values.")
-@_bytes_option
+@bytes_option
 @tuple_option
 def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **options: Any) -> None:
     """Print the keys that start with PREFIX, and their values.
@@ -126,7 +122,7 @@ def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **
     shown in its old or its new state.
     """
     context = ClientContext(ctx, options)
-    start = _parse_prefix(context, prefix, of_bytes)
+    start = parse_prefix(context, prefix, of_bytes)
     with context.client(prefix=start) as kv:
         if keys_only:
             _print_keys(context, kv, start)
@@ -209,8 +205,8 @@ def _range_entries(
   zkv-client count                               count all string keys
   zkv-client count user:                         count the keys that start with user:
 """)
-@_prefix_argument
-@_bytes_option
+@prefix_argument
+@bytes_option
 @tuple_option
 def count(ctx: click.Context, /, prefix: str, of_bytes: bool, **options: Any) -> None:
     """Print the number of keys that start with PREFIX.
@@ -218,7 +214,7 @@ def count(ctx: click.Context, /, prefix: str, of_bytes: bool, **options: Any) ->
     The nodes count the keys without sending them. Only string keys are counted, unless --bytes or --tuple is given.
     """
     context = ClientContext(ctx, options)
-    start = _parse_prefix(context, prefix, of_bytes)
+    start = parse_prefix(context, prefix, of_bytes)
     with context.client(prefix=start) as kv:
         _show_count(context, kv, start)
 
@@ -230,76 +226,13 @@ def _show_count(context: ClientContext, kv: Client, prefix: Key) -> None:
 
 
 @operation("""\
-  zkv-client flush tmp:                          count the keys, ask for confirmation, and delete them
-  zkv-client flush tmp: --yes                    delete them without asking
-  zkv-client flush --all                         delete all keys of the namespace, or all keys without one
-""")
-@_prefix_argument
-@click.option(
-    "--all", "everything", is_flag=True, help="Delete all keys of all types. Other namespaces are not affected."
-)
-@yes_option
-@_bytes_option
-@tuple_option
-def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_bytes: bool, **options: Any) -> None:
-    """Delete the keys that start with PREFIX, and print their number.
-
-    Keys are deleted in pages, so keys that are written during the flush may remain. An interrupted flush can be
-    repeated. --all also deletes queues and locks, which frees any lock that is held.
-    """
-    if everything == bool(prefix):
-        raise click.UsageError("pass a PREFIX, or --all to delete every key" + " (not both)" * bool(prefix))
-    context = ClientContext(ctx, options)
-    start = _parse_prefix(context, prefix, of_bytes)
-    prefixes: list[Key] = [start] if prefix or of_bytes or context.of_tuples else ["", b"", ()]
-    from zkv.cli.common.partial_work import describe_tally, report_on_failure
-    from zkv.dump.tally import WriteTally
-
-    tally = WriteTally()
-    report = partial(describe_tally, tally, "key", "deleted", "repeat the command to delete the rest")
-    with report_on_failure(report, json=context.json, about=[{"prefix": key_to_json(start)}]), context.open() as kv:
-        where = f"from the cluster at {context.manager}"
-        if not yes:
-            what = counted(sum(map(kv.count, prefixes)), "key") + f" that start with {key_text(start)}" * bool(prefix)
-            if context.json or not sys.stdin.isatty():
-                raise UsageError(f"cannot ask for confirmation: pass --yes to delete {what} {where}")
-            confirm_or_exit(f"Delete {what} {where}?", yes=yes)
-        with counter("{:,} keys deleted") as show:
-            for each in prefixes:
-                _delete_all(kv, each, tally, show)
-        deleted = tally.counts.done
-        tally.total = sum(tally.counts)
-        context.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
-
-
-def _delete_all(kv: Client, prefix: Key, tally: WriteTally, show: Callable[[int], None]) -> None:
-    """Delete the keys with a prefix. Unlike `Client.flush`, also count the keys of a page that partly fails."""
-    from zkv.client.arguments import checked_prefix
-    from zkv.client.scan import Scan
-    from zkv.dump.tally import WriteCounts, main_error
-
-    cursor = Scan(wire.SCAN_KEYS, checked_prefix(prefix))
-    while not cursor.done:
-        if found := [key for page in kv._next_pages(cursor) for key in page.user_keys]:
-            with tally.sending(len(found)):
-                results: list[Any] = kv.mdelete(found, return_exceptions=True)
-            # Keys that another client has deleted meanwhile are not counted.
-            ours = [result for result in results if isinstance(result, ZkvError) or result.existed]
-            tally.end(len(found) - len(ours), WriteCounts())
-            tally.end_each(ours)
-            if error := main_error(ours):
-                raise error
-            show(tally.counts.done)
-
-
-@operation("""\
   zkv-client watch                               put, key1, value1; delete, key1; expire, session:7; …
   zkv-client watch user: --json                  objects with event, key, value, version and version_str
   zkv-client watch job: --count 1 && make        continue after the first change
 """)
-@_prefix_argument
+@prefix_argument
 @click.option("--count", "limit", type=click.IntRange(min=1), metavar="N", help="Exit after this many events.")
-@_bytes_option
+@bytes_option
 @tuple_option
 def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool, **options: Any) -> None:
     """Print changes to the keys that start with PREFIX, until Ctrl-C.
@@ -309,7 +242,7 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
     until then.
     """
     context = ClientContext(ctx, options)
-    start = _parse_prefix(context, prefix, of_bytes)
+    start = parse_prefix(context, prefix, of_bytes)
     with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, prefix=start) as kv:
         try:
             with kv.watch(start) as events:
@@ -327,6 +260,3 @@ def _show_event(context: ClientContext, event: Event) -> None:
     shown, fields = _shown(event.value) if event.kind == "put" else ("", {})
     text = f"{event.kind}, {key_text(event.key)}" + f", {shown}" * bool(fields)
     context.show(text, event=event.kind, key=event.key, **fields, version=event.version)
-
-
-COMMANDS: Final[tuple[click.Command, ...]] = (keys, scan, range_, count, flush, watch)

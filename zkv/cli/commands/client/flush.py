@@ -1,0 +1,147 @@
+"""`zkv-client flush`: delete all keys with a prefix, and save them first if that is wanted."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import click
+
+from zkv.cli.commands.client.scans import bytes_option, parse_prefix, prefix_argument
+from zkv.cli.common.client_context import ClientContext, operation, tuple_option
+from zkv.cli.common.options import UserPath, confirm_or_exit, yes_option
+from zkv.cli.common.progress_line import counter
+from zkv.core.protocol import wire
+from zkv.errors import UsageError, ZkvError
+from zkv.text.key_lines import Key, key_text
+from zkv.text.render import counted
+from zkv.text.tuple_keys import key_to_json
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from zkv.client import Client
+    from zkv.dump.tally import WriteTally
+
+
+@operation("""\
+  zkv-client flush tmp:                          count the keys, ask for confirmation, and delete them
+  zkv-client flush tmp: --yes                    delete them without asking
+  zkv-client flush tmp: --save tmp.zkv           save them first; `zkv-admin load tmp.zkv --if-absent` undoes it
+  zkv-client flush --all                         delete all keys of the namespace, or all keys without one
+""")
+@prefix_argument
+@click.option(
+    "--all", "everything", is_flag=True, help="Delete all keys of all types. Other namespaces are not affected."
+)
+@click.option(
+    "--save",
+    "file",
+    type=UserPath(),
+    metavar="FILE",
+    help="First dump the keys to this new file, and delete only those that have not changed since.",
+)
+@yes_option
+@bytes_option
+@tuple_option
+def flush(
+    ctx: click.Context, /, prefix: str, everything: bool, file: str | None, yes: bool, of_bytes: bool, **options: Any
+) -> None:
+    """Delete the keys that start with PREFIX, and print their number.
+
+    Keys are deleted in pages, so keys that are written during the flush may remain. An interrupted flush can be
+    repeated. --all also deletes queues and locks, which frees any lock that is held. The flush is recorded in the
+    cluster's event log.
+    """
+    if everything == bool(prefix):
+        raise click.UsageError("pass a PREFIX, or --all to delete every key" + " (not both)" * bool(prefix))
+    if file in ("", "-"):
+        raise click.UsageError("--save needs the name of a file, because the keys must be on disk before the flush")
+    context = ClientContext(ctx, options)
+    start = parse_prefix(context, prefix, of_bytes)
+    prefixes: list[Key] = [start] if prefix or of_bytes or context.of_tuples else ["", b"", ()]
+    from zkv.cli.common.change_events import leaving_event
+    from zkv.cli.common.partial_work import describe_tally, report_on_failure
+    from zkv.dump.saving import check_unused
+    from zkv.dump.tally import WriteTally
+
+    tally = WriteTally()
+    advice = f"keep {file}, and repeat the command with another file" if file else "repeat the command"
+    report = partial(describe_tally, tally, "key", "deleted", f"{advice} to delete the rest")
+    with report_on_failure(report, json=context.json, about=[{"prefix": key_to_json(start)}]), context.open() as kv:
+        if file:
+            check_unused(file)
+        where = f"from the cluster at {context.manager}"
+        if not yes:
+            what = counted(sum(map(kv.count, prefixes)), "key") + f" that start with {key_text(start)}" * bool(prefix)
+            if context.json or not sys.stdin.isatty():
+                raise UsageError(f"cannot ask for confirmation: pass --yes to delete {what} {where}")
+            confirm_or_exit(f"Delete {what} {where}?", yes=yes)
+        managers, namespace = context.location.managers, context.location.namespace or ""
+        parts = f"prefix {start!r}" if len(prefixes) == 1 else "all keys", file and f"saved to {os.path.abspath(file)}"
+        notes: list[str] = []
+        fields: dict[str, Any] = {}
+        with (
+            leaving_event(managers, context.timeout_s, tally, "flush", namespace, *filter(None, parts)),
+            counter("{:,} keys deleted") as show,
+        ):
+            if file:
+                fields = {"file": file, "saved": _save_and_delete(context, kv, prefixes, file, tally, show)}
+            else:
+                for each in prefixes:
+                    _delete_all(kv, each, tally, show)
+        deleted = tally.counts.done
+        tally.total = sum(tally.counts)
+        if file:
+            fields["remaining"] = sum(map(kv.count, prefixes))
+            notes = _describe_saved(context, **fields)
+        text = "\n".join([f"{counted(deleted, 'key')} deleted {where}", *notes])
+        context.show(text, prefix=start, ok=True, deleted=deleted, **fields)
+
+
+def _delete_all(kv: Client, prefix: Key, tally: WriteTally, show: Callable[[int], None]) -> None:
+    """Delete the keys with a prefix. Unlike `Client.flush`, also count the keys of a page that partly fails."""
+    from zkv.client.arguments import checked_prefix
+    from zkv.client.scan import Scan
+    from zkv.dump.tally import WriteCounts, main_error
+
+    cursor = Scan(wire.SCAN_KEYS, checked_prefix(prefix))
+    while not cursor.done:
+        if found := [key for page in kv._next_pages(cursor) for key in page.user_keys]:
+            with tally.sending(len(found)):
+                results: list[Any] = kv.mdelete(found, return_exceptions=True)
+            # Keys that another client has deleted meanwhile are not counted.
+            ours = [result for result in results if isinstance(result, ZkvError) or result.existed]
+            tally.end(len(found) - len(ours), WriteCounts())
+            tally.end_each(ours)
+            if error := main_error(ours):
+                raise error
+            show(tally.counts.done)
+
+
+def _save_and_delete(
+    context: ClientContext, kv: Client, prefixes: list[Key], file: str, tally: WriteTally, show: Callable[[int], None]
+) -> int:
+    """Save the keys with the prefixes, delete those that have not changed since, and return how many were saved."""
+    from zkv.cli.common.dump_context import manager_link
+    from zkv.client.arguments import checked_prefix, warn_if_pattern
+    from zkv.core.features import NAMESPACE_DUMPS
+    from zkv.dump.saving import Prefixes, delete_saved, save
+
+    selected = Prefixes(context.location.namespace, list(map(checked_prefix, prefixes)))
+    warn_if_pattern(selected.starts[0])
+    with manager_link(context.location.managers, context.timeout_s) as link:
+        cluster_ms, features = link.cluster_ms(), link.features()
+    save(kv, selected, file, cluster_ms=cluster_ms, has_namespace_dumps=NAMESPACE_DUMPS in features)
+    return delete_saved(kv, selected, file, tally, show)
+
+
+def _describe_saved(context: ClientContext, file: str, saved: int, remaining: int) -> list[str]:
+    """Return the lines that say how to undo the flush, and what it has left."""
+    namespace = context.location.namespace
+    undo = f"zkv admin load {shlex.quote(file)} --if-absent" + f" --namespace {namespace}" * bool(namespace)
+    lines = [f"{counted(saved, 'key')} saved; to undo the flush, run: {undo}"]
+    return lines + [f"{counted(remaining, 'key')} written during the flush and not deleted"] * bool(remaining)

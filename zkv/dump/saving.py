@@ -1,0 +1,154 @@
+"""Saves the keys with some prefixes as a dump, and then deletes them, for `zkv flush --save`.
+
+Invariant: a key is deleted only if the complete and synced file holds its present version. The deletes are read from
+that file and are conditional, so a key that was written after it was saved stays. Every change of a collection gives
+its key a new version.
+
+Nodes send the members of collections only in the dump of a whole namespace, and a member may precede the header that
+tells whose it is. The dump therefore goes to a temporary file, and only the wanted members are copied from there.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import IO, TYPE_CHECKING, NamedTuple
+
+from zkv.client.plans import Many
+from zkv.client.translate import error_of, rejection_of
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.keys import is_member, is_tuple, member_prefix
+from zkv.core.namespaces import Key, split
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import header_of
+from zkv.core.shardmap import ShardMap
+from zkv.dump.atomic_file import AtomicFile
+from zkv.dump.dumping import dump
+from zkv.dump.format import DumpWriter, End, Entries, Head, Members, Reader, Sink
+from zkv.dump.load_batches import BATCH_KEYS, verify
+from zkv.dump.tally import WriteCounts, WriteTally, main_error
+from zkv.errors import ProtocolError, UsageError, ZkvError
+
+if TYPE_CHECKING:
+    from zkv.client import Client
+
+
+class Prefixes(NamedTuple):
+    """The keys of one namespace that a flush selects. As in a scan, a prefix selects only keys of its own type."""
+
+    namespace: str | None
+    starts: Sequence[Key]
+    """As `checked_prefix` returns them."""
+
+    def selects(self, stored: Key) -> bool:
+        """Return whether a stored key is among them."""
+        namespace, key = split(stored)
+        return namespace == self.namespace and any(
+            type(key) is type(start) and is_tuple(key) == is_tuple(start) and key[: len(start)] == start
+            for start in self.starts
+        )
+
+
+def check_unused(file: str) -> None:
+    """Raise UsageError if `file` exists. It may hold the only copy of the keys that an earlier flush has deleted."""
+    if os.path.exists(file):
+        raise UsageError(f"{file} already exists: save to a new file")
+
+
+def save(kv: Client, prefixes: Prefixes, file: str, *, cluster_ms: int, has_namespace_dumps: bool = True) -> None:
+    """Write the selected keys to a new file, which appears only when it is complete. Raises ZkvError or OSError."""
+    generations: set[tuple[int, int]] = set()
+
+    def without_other_keys(page: Entries) -> Entries:
+        page = _only(page, [is_member(key) or prefixes.selects(key) for key in page.keys])
+        generations.update((page.shard, header.generation) for header in map(header_of, page.values) if header)
+        return page
+
+    with AtomicFile(file) as target, tempfile.TemporaryFile(dir=target.path.parent) as spool:
+        namespace = (prefixes.namespace or "") if has_namespace_dumps else None
+        dump(kv, spool, namespace=namespace, cluster_ms=cluster_ms, narrow=without_other_keys)
+        _copy(spool, target, prefixes, generations)
+        check_unused(file)
+        target.commit()
+
+
+def _only(page: Entries, wanted: Sequence[bool]) -> Entries:
+    """Return the entries of a page for which `wanted` is true."""
+    return page._replace(
+        keys=list(compress(page.keys, wanted)),
+        versions=wire.pack_u64(list(compress(wire.unpack_u64(page.versions), wanted))),
+        values=list(compress(page.values, wanted)),
+        expiries=wire.pack_u64(list(compress(wire.unpack_u64(page.expiries), wanted))),
+    )
+
+
+def _copy(spool: IO[bytes], sink: Sink, prefixes: Prefixes, generations: set[tuple[int, int]]) -> None:
+    """Copy a dump without its void attempts, and with only the members of the given (shard, generation)."""
+    spool.seek(0)
+    attempts = verify(spool).attempts
+    spool.seek(0)
+    writer = DumpWriter(sink)
+    for _, block in Reader(spool):
+        if isinstance(block, Head):
+            writer.head(block)
+        elif isinstance(block, End):
+            writer.end(block.shard, block.attempt, block.position, list(filter(prefixes.selects, block.ephemeral)))
+        elif isinstance(block, Entries | Members) and block.attempt == attempts[block.shard]:
+            if isinstance(block, Members):
+                block = _only(_as_entries(block), [(block.shard, each) in generations for each in block.generations])
+            if block.keys:
+                writer.entries(block)
+    writer.foot()
+
+
+def _as_entries(members: Members) -> Entries:
+    """Return members as a page, in which `DumpWriter` takes them. It stores no versions or expiries for them."""
+    shard, attempt, generations, suffixes, values = members
+    keys: list[Key] = [member_prefix(shard, each) + suffix for each, suffix in zip(generations, suffixes, strict=True)]
+    zeros = wire.pack_u64([0] * len(keys))
+    return Entries(shard, attempt, keys, zeros, values, zeros)
+
+
+def delete_saved(kv: Client, prefixes: Prefixes, file: str, tally: WriteTally, show: Callable[[int], object]) -> int:
+    """Verify a file that `save` has written, and delete its keys unless they have changed. Return how many it has.
+
+    `show` receives the number of keys deleted so far. Raises ZkvError or OSError.
+    """
+    with open(file, "rb") as source:
+        saved = tally.total = verify(source).keys
+        source.seek(0)
+        versions: dict[Key, int] = {}
+        for _, block in Reader(source):
+            if isinstance(block, Entries):
+                rows = zip(block.keys, wire.unpack_u64(block.versions), strict=True)
+                versions.update(row for row in rows if prefixes.selects(row[0]))  # in case the file was replaced
+            if versions and (len(versions) >= BATCH_KEYS or not isinstance(block, Entries | Members)):
+                _delete(kv, versions, tally)
+                versions = {}
+                show(tally.counts.done)
+    return saved
+
+
+def _delete(kv: Client, versions: dict[Key, int], tally: WriteTally) -> None:
+    """Delete each stored key that has the given version, and count the others as skipped."""
+
+    def finish(call: Call, shard_map: ShardMap) -> tuple[int, list[ZkvError]]:
+        _, results, statuses, sources = call.columns()
+        errors = [error_of(failure, kv.manager) for failure in call.failures.values()]
+        answered = [index for index in range(call.count) if index not in call.failures]
+        for index in answered:
+            if (status := statuses[index]) not in (wire.OK, wire.UNMET):
+                refusal = rejection_of(status, results[index], sources[index], call.keys[index], shard_map)
+                errors.append(refusal or ProtocolError(f"a delete has the status {status}", outcome_unknown=True))
+        return sum(statuses[index] == wire.OK for index in answered), errors
+
+    plan = Many(operations.DELETE_IF_VERSION, list(versions), finish, operands=list(versions.values()), stored=True)
+    with tally.sending(len(versions)):
+        deleted, errors = kv._run(plan)
+    unknown = sum(error.outcome_unknown for error in errors)
+    tally.end(len(versions), WriteCounts(deleted, unknown, len(versions) - deleted - len(errors)))
+    if error := main_error(errors):
+        raise error
