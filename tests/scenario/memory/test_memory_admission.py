@@ -96,6 +96,16 @@ def test_intents_on_a_full_node_are_bounded_by_the_reserve():
     assert bench.node("P").state.storage.store.locks.size < RESERVE * LIMIT + 5100
 
 
+def test_intent_waits_instead_of_conflicting_while_only_tombstones_use_the_reserve():
+    bench, keys = limited(), keys_of(0, 100)
+    bench.put("P", keys, [1] * len(keys))
+    fill(bench)
+    bench.delete("P", keys)
+    steps = Steps(bench)
+    assert steps.prepare("s", put(S)).status == "BUSY"
+    assert patiently(bench, lambda: steps.prepare("s", put(S))).status == "OK"
+
+
 def test_write_waits_for_the_members_of_a_deleted_collection():
     bench = limited(limit=10 * LIMIT)
     call(bench, "hash.update", [(b"%d" % number, b"x" * 200) for number in range(4000)])

@@ -46,12 +46,14 @@ def admit_intent(
     try:
         _admit(memory, growth, spared, transient=intent_bytes, own_intents=own_intents)
     except Failed as failure:
-        if failure.status == wire.BUSY and memory.has_room(growth):
-            # Transactions that wait for the reserve while they hold a part of it would wait for each other.
+        other_intents = memory.state.storage.store.locks.size - own_intents
+        if failure.status == wire.BUSY and memory.has_room(growth) and other_intents > memory.reserve_bytes:
+            # Transactions that wait for the reserve while they hold a part of it would wait for each other. Tombstones
+            # and garbage leave it by themselves.
             raise Failed(wire.CONFLICT) from None
         if failure.status == wire.BUSY and memory.waits_for_locks(growth):
             # So would those that have locked each other's victims, and one that has locked its own would never go on.
-            if memory.state.storage.store.locks.size > own_intents:
+            if other_intents > 0:
                 raise Failed(wire.CONFLICT) from None
             raise Failed(wire.NO_ROOM, [0, memory.limit_details]) from None
         raise
