@@ -1,10 +1,12 @@
 # docs/operating/kubernetes.md explains how to use this file.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [settings.yaml, etcd.yaml, managers.yaml, nodes.yaml, web.yaml, gateway.yaml]
+resources: [settings.yaml, etcd.yaml, managers.yaml, nodes.yaml, web.yaml, gateway.yaml, backup.yaml]
 replicas:
   # For Redis clients: run `kubectl create secret tls zkv-gateway-tls --cert=FILE --key=FILE`, and raise the count.
   - {name: zkv-gateway, count: 0}
+  # For automatic backups: choose the size of the volume in backup.yaml, and set the count to 1.
+  - {name: zkv-backup, count: 0}
 images:
   - {name: zkv, newName: zkv, newTag: local}  # your image; changing the tag starts a rolling upgrade
   - {name: etcd, newName: etcd, newTag: v3.5.21}  # the official image, from your registry

@@ -67,3 +67,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The queue {{ $labels.queue }} has {{ $value }} dead letters. See zkv queue dead."}
+      - alert: ZkvBackupOverdue
+        expr: zkv_backup_overdue == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "The schedule {{ $labels.schedule }} has no recent good backup. See zkv status."}
+      - alert: ZkvBackupFailed
+        expr: zkv_backup_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The last backup of the schedule {{ $labels.schedule }} failed. zkv status says why."}
+      - alert: ZkvBackupShrank
+        expr: zkv_backup_protected_files > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The cluster has lost data or shrunk since a backup. zkv status names that backup."}

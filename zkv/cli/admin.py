@@ -6,6 +6,7 @@ import click
 
 from zkv import __version__
 from zkv.cli.commands import datadir, dump, load, nodes, shards, status
+from zkv.cli.commands.backup import backup
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
 from zkv.cli.commands.top import top
@@ -26,6 +27,7 @@ Examples:
   zkv-admin set --memory-limit 2GiB    change the memory limit of the running cluster
   zkv-admin declare-dead server3       declare an unresponsive node permanently dead
   zkv-admin dump backup.zkv            write all keys to a file that any cluster can load
+  zkv-admin backup --backup-dir DIR    write a verified dump; --backup-every 1h repeats that
   zkv-admin secret new cluster.secret  create a secret for authentication and encryption
   zkv-admin user list                  show the users and their namespaces
   zkv-admin status --json              print the full status as JSON
@@ -51,6 +53,7 @@ for _command in (
     *shards.COMMANDS,
     *dump.COMMANDS,
     *load.COMMANDS,
+    backup,
     secret,
     user,
     set_settings,

@@ -25,6 +25,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     key_names    stored keys as their users wrote them
     locations    parsing of cluster addresses and URLs
     units        parsing and formatting of byte sizes
-    durations    conversion of `timedelta` arguments to seconds
+    durations    conversion of `timedelta` arguments and of text to seconds
+    backups      the schedule of automatic backups, and the reports about them
     text         decoding and escaping of text
 """

@@ -1,11 +1,19 @@
-"""Accept a `timedelta` wherever an argument is given in seconds."""
+"""Accept a `timedelta` wherever an argument is given in seconds, and parse and format durations such as "1h30m"."""
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
-from typing import overload
+from typing import Final, overload
+
+from zkv.errors import SettingError
 
 Duration = float | timedelta
+
+_UNITS_S: Final = {"w": 604800, "d": 86400, "h": 3600, "min": 60, "ms": 0.001, "m": 60, "s": 1}
+"""Units are lower-case, because "1M" could mean a month."""
+_NUMBER: Final = r"[0-9]{1,12}(?:\.[0-9]+)?"
+_PART: Final = rf"({_NUMBER}) ?({'|'.join(_UNITS_S)}) ?"
 
 
 @overload
@@ -15,3 +23,18 @@ def seconds(duration: Duration | None) -> float | None: ...
 def seconds(duration: Duration | None) -> float | None:
     """Convert a `timedelta` to seconds. Any other value is returned as it is, for the caller to check."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def parse_duration(text: str) -> float:
+    """Return the seconds in a text such as "15m", "1h30m" or a plain number of seconds. Raises SettingError."""
+    if re.fullmatch(_NUMBER, text.strip()):
+        return float(text)
+    if not re.fullmatch(f"(?:{_PART})+", text.strip()):
+        raise SettingError(f"{text!r} is not a duration: write 90s, 15m, 1h30m, 1d or a plain number of seconds")
+    return sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_PART, text))
+
+
+def exact_duration(duration_s: float) -> str:
+    """Format a duration for `parse_duration`, in the largest unit that divides it."""
+    unit = next((unit for unit in "dhm" if duration_s % _UNITS_S[unit] == 0), "s")
+    return f"{duration_s / _UNITS_S[unit]:.12g}{unit}"

@@ -16,4 +16,5 @@ rebuilding     writes collections through their calls
 scratch        the temporary database of loads and imports
 tally          counts a command's writes by outcome
 atomic_file    an output file that appears only when it is complete
+backups/       automatic backups
 """

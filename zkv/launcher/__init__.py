@@ -7,7 +7,7 @@ factory            chooses between the local and the remote supervisor
 nodes              adds, restarts and respawns storage nodes
 autoscale          follows the manager's scaling advice
 partitions         simulates network partitions
-services           runs `zkv-web` and `zkv-gateway` with the cluster
+services           runs `zkv-web`, `zkv-gateway` and automatic backups with the cluster
 processes          starts, signals and reaps child processes
 loop               the event loop
 backoff            restart delays

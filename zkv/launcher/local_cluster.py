@@ -17,11 +17,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from zkv.core.durations import Duration, seconds
+from zkv.core.durations import Duration, parse_duration, seconds
 from zkv.core.units import as_bytes
 from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
 from zkv.launcher.control.channel import call
 from zkv.launcher.detached import DetachedLauncher, start_in_background
+from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.resume import Options
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.spec_builder import build_spec
@@ -74,6 +75,9 @@ class LocalCluster:
         allow_changes: bool = False,
         allow_faults: bool = False,
         gateway: bool | None = None,
+        backup_dir: str | os.PathLike[str] | Literal[False] | None = None,
+        backup_every: Duration | str | None = None,
+        backup_keep: int | None = None,
         restore: bool = False,
         fresh: bool = False,
         **settings: int | Duration | str,
@@ -94,10 +98,13 @@ class LocalCluster:
 
         `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
         only. If it already holds data, every option that is not given keeps its previous value, and False turns off
-        `respawn`, `autoscale`, `shard_map`, `web` and `gateway`. With a `data_dir`, `durability` says what an
-        acknowledged write survives: a crash of all processes ("process", the default) or a power failure ("disk").
-        `restore` confirms that `data_dir` is a copy or backup that this cluster should use. `fresh` deletes the data in
-        it.
+        `respawn`, `autoscale`, `shard_map`, `web`, `gateway` and `backup_dir`. With a `data_dir`, `durability` says
+        what an acknowledged write survives: a crash of all processes ("process", the default) or a power failure
+        ("disk"). `restore` confirms that `data_dir` is a copy or backup that this cluster should use. `fresh` deletes
+        the data in it.
+
+        `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
+        or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.
 
         `secure` encrypts all connections and admits only peers that have the cluster's secret
         (docs/operating/security.md). A secret is generated unless `secret` names a file. `web` serves a live page at
@@ -130,6 +137,7 @@ class LocalCluster:
                     raise SettingError("memory_limit and memory_limit_bytes are the same setting: give only one")
                 settings["memory_limit_bytes"] = as_bytes(memory_limit)
             flags = web_flags(bool(web), allow_changes, allow_faults)
+            every_s = parse_duration(backup_every) if isinstance(backup_every, str) else seconds(backup_every)
             options = Options(
                 nodes=None if shard_map else nodes,
                 replicas=None if shard_map else replicas,
@@ -140,6 +148,7 @@ class LocalCluster:
                 shard_map=os.fspath(shard_map) if isinstance(shard_map, os.PathLike) else shard_map,
                 web=False if flags is None and web is not None else flags,
                 gateway=gateway,
+                backup=BackupOptions(backup_dir, every_s, backup_keep),
                 zones=zones,
                 weights=weights,
                 durability=durability,

@@ -1,7 +1,7 @@
-"""Runs `zkv-web` and `zkv-gateway` with a cluster, and restarts them when they exit.
+"""Runs `zkv-web`, `zkv-gateway` and `zkv-admin backup` with a cluster, and restarts them when they exit.
 
 The launcher owns the listening sockets, so their addresses accept connections immediately and during restarts.
-The two programs use the functions here too, so that they print the same URLs as the launcher.
+`zkv-web` and `zkv-gateway` use the functions here too, so that they print the same URLs as the launcher.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ import hmac
 import signal
 import socket
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final
 
+from zkv.core.backups import LAUNCHER, BackupSchedule
 from zkv.core.settings import join_endpoint
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
@@ -20,7 +23,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, python_command
-from zkv.launcher.spec import ClusterSpec
+from zkv.launcher.spec import BACKUP, ClusterSpec
 
 if TYPE_CHECKING:
     from zkv.runtime.transport.secret import SecretSource
@@ -78,7 +81,66 @@ def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> t
     return url, [f"--manager={manager}", f"--bind={url.partition('//')[2]}"]
 
 
-class Service:
+class Service(ABC):
+    """A process that runs beside a cluster, and is restarted when it exits."""
+
+    def __init__(self, name: str, *, loop: Loop, run_dir: RunDir, announce: Callable[[str], None]) -> None:
+        self._name, self._loop, self._run_dir, self._announce = name, loop, run_dir, announce
+        self._backoff = Backoff(0.5, 30.0, 30.0)
+        self._child: Child | None = None
+        self._is_stopped = False
+        self._start()
+
+    @abstractmethod
+    def _command(self) -> tuple[Sequence[str], Sequence[int]]:
+        """Return the command, and the descriptors that it inherits. Raises OSError or ValueError."""
+
+    def status(self) -> dict[str, object]:
+        return {"pid": self._child.pid if self._child and self._child.up else None}
+
+    def _start(self) -> None:
+        if self._is_stopped:
+            return
+        self._backoff.record_start(time.monotonic())
+        try:
+            command, descriptors = self._command()
+            self._child = Child(
+                self._loop,
+                self._name,
+                command,
+                log=self._run_dir.log(self._name),
+                on_ready=lambda _: None,
+                on_exit=lambda child: self._restart_later(child.describe_exit()),
+                pass_fds=descriptors,
+                environment={"ZKV_RUN_DIR": str(self._run_dir.path)},
+            )
+        except (OSError, ValueError) as error:
+            self._restart_later(f"could not be started ({error})")
+
+    def _restart_later(self, why: str) -> None:
+        if not self._is_stopped:
+            self._announce(f"zkv {self._name} {why}; restarting it")
+            self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
+
+    def restart(self) -> None:
+        """Ask the process to exit, so that another one replaces it."""
+        if self._child is not None:
+            self._child.terminate()
+
+    def stop(self) -> None:
+        """Ask the process to exit, and start no other."""
+        self._is_stopped = True
+        self.restart()
+
+    def close(self) -> None:
+        """End the process, and wait for its exit."""
+        if self._child is not None:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                self._child.signal(number)
+                self._child.wait_for_death()
+
+
+class ListeningService(Service):
     """The process `zkv-NAME` of a cluster, which serves on a socket that this object owns."""
 
     def __init__(
@@ -86,47 +148,37 @@ class Service:
         name: str,
         listener: socket.socket,
         describe: Callable[[str, int], tuple[str, Sequence[str]]],
-        *,
-        loop: Loop,
-        run_dir: RunDir,
-        announce: Callable[[str], None],
+        **context: Any,
     ) -> None:
         """`describe(host, port)` returns the URL and the flags. It is called at each start, since they may change."""
-        self._name, self._listener, self._describe = name, listener, describe
-        self._loop, self._run_dir, self._announce = loop, run_dir, announce
-        self._backoff = Backoff(0.5, 30.0, 30.0)
-        self._child: Child | None = None
-        self._address = ""
-        self._start()
+        self._listener, self._describe, self._address = listener, describe, ""
+        super().__init__(name, **context)
+
+    def _command(self) -> tuple[Sequence[str], Sequence[int]]:
+        fd = self._listener.fileno()
+        self._address, flags = self._describe(*self._listener.getsockname()[:2])
+        return python_command(f"zkv.cli.{self._name}", f"--listen-fd={fd}", *flags), (fd,)
 
     def status(self) -> dict[str, object]:
-        return {"address": self._address, "pid": self._child.pid if self._child and self._child.up else None}
-
-    def _start(self) -> None:
-        fd = self._listener.fileno()
-        self._backoff.record_start(time.monotonic())
-        try:
-            self._address, flags = self._describe(*self._listener.getsockname()[:2])
-            self._child = Child(
-                self._loop,
-                self._name,
-                python_command(f"zkv.cli.{self._name}", f"--listen-fd={fd}", *flags),
-                log=self._run_dir.log(self._name),
-                on_ready=lambda _: None,
-                on_exit=lambda child: self._restart_later(child.describe_exit()),
-                pass_fds=(fd,),
-                environment={"ZKV_RUN_DIR": str(self._run_dir.path)},
-            )
-        except (OSError, ValueError) as error:
-            self._restart_later(f"could not be started ({error})")
-
-    def _restart_later(self, why: str) -> None:
-        self._announce(f"zkv {self._name} {why}; restarting it")
-        self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
+        return {"address": self._address} | super().status()
 
     def close(self) -> None:
-        if self._child is not None:
-            for number in (signal.SIGTERM, signal.SIGKILL):
-                self._child.signal(number)
-                self._child.wait_for_death()
+        super().close()
         self._listener.close()
+
+
+class BackupService(Service):
+    """The process `zkv-admin backup` of a cluster, which finds the managers through the run directory."""
+
+    def __init__(self, schedule: BackupSchedule, secret_file: str, **context: Any) -> None:
+        self._schedule, self._secret_file = schedule, secret_file
+        super().__init__(BACKUP, **context)
+
+    def _command(self) -> tuple[Sequence[str], Sequence[int]]:
+        schedule = self._schedule
+        flags = [f"--name={LAUNCHER}", f"--secret={self._secret_file}", f"--backup-dir={schedule.directory}"]
+        flags += [f"--backup-every={schedule.every_s}", f"--backup-keep={schedule.keep}"]
+        return python_command("zkv.cli.admin", "backup", *flags), ()
+
+    def status(self) -> dict[str, object]:
+        return asdict(self._schedule) | super().status()

@@ -14,12 +14,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from zkv.core.backups import BackupSchedule
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
 from zkv.runtime.manager.placement_file import read_layout
 
 __all__ = [
+    "BACKUP",
     "MANAGER",
     "Autoscale",
     "ClusterSpec",
@@ -32,6 +34,8 @@ __all__ = [
 
 MANAGER: Final = "manager"
 """The process name of the manager. The nodes are `server1` … `serverN`."""
+BACKUP: Final = "backup"
+"""The name of the process that makes automatic backups."""
 
 
 def node_names(nodes: int) -> list[str]:
@@ -146,6 +150,8 @@ class ClusterSpec:
     """Whether to run `zkv-gateway`."""
     gateway_port: int | None = None
     """Its port, or 0 for any free one. None stands for the usual port, if that is free and `port` is not 0."""
+    backup: BackupSchedule | None = None
+    """If set, the launcher runs `zkv admin backup`. The directory is an absolute path on the launcher's machine."""
     fresh: bool = False
     """Whether to delete existing data instead of resuming from it."""
     restore: bool = False
@@ -250,6 +256,7 @@ class ClusterSpec:
         body = json.loads(line)
         if body["autoscale"] is not None:
             body["autoscale"] = Autoscale(**body["autoscale"])
+        body["backup"] = body.get("backup") and BackupSchedule(**body["backup"])
         body["remote"] = body["remote"] and Remote(*body["remote"])
         return cls(**body | {name: tuple(body[name]) for name in ("given_settings", "zones", "weights")})
 

@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from zkv.core.backups import LAUNCHER
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.autoscale import AutoscaleLoop
 from zkv.launcher.control.channel import ControlReply, ControlServer
@@ -35,8 +36,17 @@ from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
 from zkv.launcher.processes import Child, Process
-from zkv.launcher.services import WEB_PORT, Service, describe_gateway, describe_web, reserve_for_gateway, reserve_usual
-from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
+from zkv.launcher.services import (
+    WEB_PORT,
+    BackupService,
+    ListeningService,
+    Service,
+    describe_gateway,
+    describe_web,
+    reserve_for_gateway,
+    reserve_usual,
+)
+from zkv.launcher.spec import BACKUP, MANAGER, ClusterSpec, NodeTraits
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.runtime.signals import hangup_means_exit
@@ -54,6 +64,10 @@ _POLL_S: Final = 0.02
 _REPAIR_S: Final = 1.0
 
 Phase = Literal["starting", "running", "stopping"]
+
+
+def _ignore(_: object) -> None:
+    pass
 
 
 class Supervisor(ABC):
@@ -345,7 +359,12 @@ class Supervisor(ABC):
                 self._warnings["gateway"] = warning
 
     def _start_services(self) -> None:
-        start = partial(Service, loop=self._loop, run_dir=self.run_dir, announce=self.announce)
+        context = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
+        start = partial(ListeningService, **context)
+        if self.spec.backup is not None:
+            self._services[BACKUP] = BackupService(self.spec.backup, self.spec.secret_file, **context)
+        elif self._is_resuming:  # the last start may have made backups, which must not become overdue
+            self.manager_link.request(lambda link: link.ask("forget-backups", name=LAUNCHER), _ignore, _ignore)
         if self.spec.web is not None:
             listener = reserve_usual(self.spec, WEB_PORT)
             self._services["web"] = start(
@@ -462,6 +481,8 @@ class Supervisor(ABC):
         self._changed = True
         (self._log.announce if announce else self._log.write)(f"stopping: {reason}")
         self.nodes.fail_additions("the cluster is being stopped")
+        if BACKUP in self._services:  # otherwise it would report the stop as a failed backup
+            self._services[BACKUP].stop()
         for child in self.children() if self._stops_all_at_once else self.nodes.children():
             self._terminate(child)
         self._stop_manager_after_nodes()
@@ -558,6 +579,14 @@ class Supervisor(ABC):
             reply.error(str(error), exit_status=error.exit_status)
             return
         self.nodes.reply_when_ready(reply, [name])
+
+    def restart_backups(self, reply: ControlReply) -> None:
+        """Replace the process that makes automatic backups."""
+        if BACKUP in self._services:
+            self._services[BACKUP].restart()
+            reply.ok()
+        else:
+            reply.error("this cluster makes no automatic backups: start it with --backup-dir", exit_status=2)
 
     def reply_when_stopped(self, reply: ControlReply) -> None:
         """Reply when all processes have exited and the run directory is released."""

@@ -1,7 +1,7 @@
 """Restarts the processes of a running cluster one at a time, so that they run the installed version of zkv.
 
-The procedure runs in the command's process and sends the launcher only requests that zkv 0.1 understands, because the
-launcher itself still runs the old release. Managers come first, because an old manager would not enable new features.
+The procedure runs in the command's process and sends the launcher only requests that it understands, because the
+launcher itself may still run zkv 0.1. Managers come first, because an old manager would not enable new features.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from zkv.core.shardmap import UP
 from zkv.errors import LaunchError, ManagerUnreachable
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.spec import MANAGER
+from zkv.launcher.spec import BACKUP, MANAGER
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import POLL_S, poll_until_settled
 from zkv.runtime.clock import now_ms
@@ -65,6 +65,8 @@ class RollingUpgrade:
         for node in self._launcher_status()["nodes"]:
             if node["up"] and (force or node["name"] not in current):
                 self._restart_node(node["name"])
+        if self.restarted:
+            self._restart_backups()
         with suppress(LaunchError):  # a member that this launcher did not start may block a feature
             self._wait("features", lambda: not self._link.status()["features"]["pending"], _ANNOUNCE_S)
         status = self._link.status()
@@ -107,6 +109,14 @@ class RollingUpgrade:
             return len(running) >= count and (manager["name"], manager["pid"]) not in running
 
         self._wait(f"the replacement of {manager['name']}", is_replaced)
+
+    def _restart_backups(self) -> None:
+        """Restart the backup process, if there is one, because an old release may not dump all data of a new one."""
+        if (old := self._launcher_status().get(BACKUP)) is not None:
+            self._request(do="restart-backups")
+            self._wait("a new backup process", lambda: self._launcher_status()[BACKUP]["pid"] not in (None, old["pid"]))
+            self.restarted.append(BACKUP)
+            self._announce("the backup process was restarted")
 
     def _restart_node(self, name: str) -> None:
         boot = self._node(name)["boot"]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, starting_shards
 from zkv.core.text import one_line
 from zkv.errors import UsageError
+from zkv.text.backups import backup_lines
 from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
 from zkv.text.start_progress import describe_start
@@ -83,6 +84,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{counted(status['resets'], 'shard')} reset to empty since the cluster formed")
     lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
     lines += _transactions(status) + _memory(status) + _disk(status) + _access(status) + _versions(status)
+    lines += backup_lines(status)
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines

@@ -10,6 +10,6 @@ keys      the key browser and editor
 top       the hottest and largest keys, and the namespaces; top_metrics exports them
 queues    the work queues and their jobs; queue_metrics exports them
 faults    the fault injection controls
-metrics   the Prometheus collector
+metrics   the Prometheus collector; backup_metrics has its part on automatic backups
 widgets   UI elements that the sections share
 """

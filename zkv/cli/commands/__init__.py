@@ -9,6 +9,7 @@ zkv-admin:
     settings         set
     dump             dump
     load             load
+    backup           backup
     secret           secret new, client, text, add, switch, retire
     users            user add, list, show, grant, revoke, export, remove; secret shared
     datadir          verify, recover

@@ -13,13 +13,17 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
+from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
 from zkv.cli.common.options import Command, CommandFailure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
+from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
+from zkv.core.durations import exact_duration
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
+from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir, display_path
@@ -56,6 +60,7 @@ Examples:
   zkv-launch start --shard-map launch/shardmaps/three.json          place the shards as the file says
   zkv-launch start --web --allow-faults                             serve a web page that can inject faults
   zkv-launch start --gateway                                        also serve Redis clients
+  zkv-launch start --backup-dir backups --backup-every 1h           keep the last 24 hourly backups
   zkv-launch start --restore --run-dir copy --port 0                start from a copy of a run directory
   zkv-launch start --secure                                         keep out other users of this machine
   zkv-launch start --on-loss reset --loss-grace 5                   recreate lost shards, for a cache
@@ -224,6 +229,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     metavar="PORT",
     help="Like --gateway, on this port; 0 picks a free one.  [default: 6379 if it is free and --port is not 0]",
 )
+@backup_options(default_every=exact_duration(DEFAULT_EVERY_S), default_keep=str(DEFAULT_KEEP))
+@click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start.")
 @remote_options
 @run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
@@ -257,6 +264,10 @@ def start(
     allow_faults: bool,
     gateway: bool | None,
     gateway_port: int | None,
+    backup_dir: str | None,
+    backup_every: float | None,
+    backup_keep: int | None,
+    no_backup: bool,
     run_dir: Path | None,
     **settings: Any,
 ) -> None:
@@ -271,6 +282,7 @@ def start(
         ("autoscale", autoscale, no_autoscale),
         ("web", allow_changes or allow_faults, web is False),
         ("gateway", gateway_port is not None, gateway is False),
+        ("backup", backup_dir or backup_every or backup_keep, no_backup),
     ):
         if is_on and is_off:
             raise click.UsageError(f"--no-{name} conflicts with another option: remove one of them")
@@ -308,6 +320,7 @@ def start(
         web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
         gateway=gateway,
         gateway_port=gateway_port,
+        backup=BackupOptions(False if no_backup else backup_dir, backup_every, backup_keep),
         zones=zones.split(",") if zones else (),
         weights=_parse_weights(weights),
         durability=durability if durability != "none" and was_given(context, "durability") else None,
@@ -465,6 +478,9 @@ def _print_ready(
         lines.append(as_typed("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE"))
         if "gateway" in status:
             lines.append(as_typed("For Redis clients, grant `redis`; the password is: zkv admin secret text FILE"))
+    if (backup := spec.backup) is not None:
+        every = exact_duration(backup.every_s or 0)
+        lines.append(f"A backup is written to {backup.directory} every {every}, and the last {backup.keep} are kept.")
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:

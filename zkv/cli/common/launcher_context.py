@@ -13,7 +13,7 @@ from zkv.cli.common.options import CommandFailure, UserPath
 from zkv.core.settings import SECRET_ENV
 from zkv.errors import LaunchError
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.spec import MANAGER
+from zkv.launcher.spec import BACKUP, MANAGER
 from zkv.runtime.client.discovery import default_run_dir
 
 
@@ -64,7 +64,7 @@ def export_lines(manager: str, secret: str) -> list[str]:
 
 
 def process_table(status: dict[str, Any], *, with_state: bool) -> str:
-    """Format the launcher's processes as a table, followed by the URLs of the web page and the gateway."""
+    """Format the launcher's processes as a table, followed by the web page, the gateway and the backups."""
     from zkv.text.render import table
 
     rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
@@ -73,4 +73,7 @@ def process_table(status: dict[str, Any], *, with_state: bool) -> str:
     head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
     labels = {"web": "Web page", "gateway": "Redis clients"}
     urls = "".join(f"\n{label}: {status[name]['address']}" for name, label in labels.items() if name in status)
+    if backups := status.get(BACKUP):
+        process = f"pid {backups['pid']}" if backups["pid"] else "the process is being restarted"
+        urls += f"\nBackups: {backups['directory']} ({process})"
     return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + (urls and f"\n{urls}")

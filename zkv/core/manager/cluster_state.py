@@ -6,6 +6,7 @@ nothing that was derived from the old map survives.
 
 from __future__ import annotations
 
+from zkv.core.manager.admin.backup_reports import BackupReports
 from zkv.core.manager.admin.durations import DurationTracker
 from zkv.core.manager.admin.health import GracefulMoves, HealthReport, assess_health, make_repair_check
 from zkv.core.manager.admin.preview import PlanPreview
@@ -80,6 +81,7 @@ class ClusterState:
         self.disk_rejoin = DiskRejoin()
         self.least_epoch = 0
         """The epoch to which a load has asked to raise the shards, until that is done; otherwise 0."""
+        self.backups = BackupReports(stored.backups, log)
         self.preview = PlanPreview()
         self.durations = DurationTracker(log)
         self.graceful_moves = GracefulMoves(settings.dead_ms)
@@ -199,6 +201,10 @@ class ClusterState:
                 report = report._replace(health="healing")  # the manager could not repair a failure yet
             self._health = report
         return self._health
+
+    def estimate_cluster_ms(self) -> int:
+        """Return cluster time, or its estimate from the wall clock while it is unknown. It is only for display."""
+        return self.clock.at(self.now_ms) or max(0, self.clock.anchor.by_wall_clock(self.log.wall_ms))
 
     def awaits_users(self) -> bool:
         """Return whether the stored state was stale, and a node that is still starting may have newer users."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
@@ -29,6 +30,14 @@ class OperatorEvent(NamedTuple):
     """Sequence number. It starts at 1, has no gaps and is never reused."""
     time_ms: int = 0
     """Unix time, or 0 if the runtime did not supply it."""
+
+
+class StoredBackup(NamedTuple):
+    """The last report about a schedule of automatic backups."""
+
+    report: BackupReport
+    since_ms: int
+    """The cluster time of the first report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +62,7 @@ class StoredState:
     anchor: Anchor | None = None
     """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
     users: UserTable = field(default_factory=UserTable)
+    backups: tuple[StoredBackup, ...] = ()
 
 
 class Persist(NamedTuple):
@@ -74,6 +84,7 @@ class Persist(NamedTuple):
     anchor: Anchor | None = None
     settings: ClusterSettings | None = None
     users: UserTable | None = None
+    backups: tuple[StoredBackup, ...] | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -96,6 +107,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, settings=persist.settings)
     if persist.users is not None:
         stored = replace(stored, users=persist.users)
+    if persist.backups is not None:
+        stored = replace(stored, backups=persist.backups)
     if persist.delta is not None:
         before = stored.map
         resets = count_resets(before, persist.delta)

@@ -43,6 +43,8 @@ KINDS: Final = frozenset(
         "features",
         "settings",  # an operator has changed them
         "users",
+        "backup",  # automatic backups work, have ended, or keep a backup from before a loss of data
+        "backup_failed",
         "protocol",  # a peer with another protocol version was refused
         "disk",
         "flush",  # reported by the command, as is "load"

@@ -11,7 +11,7 @@ No reply therefore shows a state that a crash could undo.
 
 Only what a restarted manager needs is durable (`StoredState`): the cluster's id and settings, the map with its members,
 the learners reported as backfilled (one may hold the last copy of a shard), the placement file, the weight factors, the
-enabled features, the users, the anchor of cluster time, and the events.
+enabled features, the users, the anchor of cluster time, the reports of automatic backups, and the events.
 
 The stored state may be stale, damaged or missing, so the manager changes nothing until it has heard from the members
 (`MapRecovery`). If one of them has a newer map, the manager adopts it (`MapAdoption`). A manager without a map may even
@@ -226,6 +226,7 @@ class Manager:
             anchor=anchor,
             settings=state.take_changed_settings(),
             users=state.users.take_changed(),
+            backups=state.backups.take_changed(),
         )
 
     def _next_delta(self) -> Delta | None:
@@ -303,6 +304,7 @@ class Manager:
             ],
             "secrets": self.secrets,
             "users": {"count": len(state.users.table.users), "shared_secrets": state.users.table.shared_secrets},
+            "backups": state.backups.status(state.estimate_cluster_ms()),
             "rejected": dict(self.rejections.counts),
             "visitors": self._foreign.waiting_nodes(state.now_ms),
             **{name: text for name, text in optional.items() if text},

@@ -4,6 +4,7 @@ rundir          the run directory: lock, `cluster.json`, logs
 datadir         the data directory and `plan.json`, from which the next start resumes
 spec_builder    builds the spec of a start from its options and the data directory
 resume          which options the next start inherits
+backup_schedule the same for the options of automatic backups
 data_check      refuses a start that could serve none of the stored data
 ineffective     finds options that have no effect together with the others
 spec_recovery   rebuilds a lost `plan.json` from the other files

@@ -19,6 +19,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
+from zkv.core.backups import BackupSchedule
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, MIN_MEMORY_BYTES, ClusterSettings
 from zkv.errors import LaunchError, SettingError, UsageError
@@ -87,6 +88,8 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
             options |= {name: stored["options"][name] for name in _GATEWAY_OPTIONS if name in stored["options"]}
+            if "backup" in stored["options"]:
+                options["backup"] = BackupSchedule(**stored["options"]["backup"])
             options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
             options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], stored, directory)
             previous["secret"] = previous["secret"] and _relocated(stored["secret"], stored, directory)
@@ -145,11 +148,12 @@ def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: 
     if spec.data_dir is None:
         return {}
     fields = asdict(spec)
+    options = _OPTIONS + _GATEWAY_OPTIONS * spec.gateway + ("backup",) * (spec.backup is not None)
     content = {
         "version": SPEC_VERSION,
         **{name: fields[name] for name in STORED_FIELDS},
         "members": members,
-        "options": {name: fields[name] for name in _OPTIONS + _GATEWAY_OPTIONS * spec.gateway},
+        "options": {name: fields[name] for name in options},
         "origin": origin_of(spec.data_dir),
         "run_dir": str(Path(spec.run_dir).resolve()),
         "formed": formed,

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal
 
 from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
 from zkv.errors import SettingError, ZkvError
+from zkv.launcher.files.backup_schedule import BackupOptions, resume_backups
 from zkv.launcher.spec import MANAGER, Autoscale, check_web_installed, nodes_of_shard_map
 from zkv.runtime.files.atomic import write_atomically
 
@@ -37,6 +38,7 @@ class Options:
     web: Sequence[str] | Literal[False] | None = None
     gateway: bool | None = None
     gateway_port: int | None = None
+    backup: BackupOptions = field(default_factory=BackupOptions)
     zones: Sequence[str] = ()
     weights: Sequence[float] = ()
     durability: str | None = None
@@ -81,6 +83,9 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
         "web": _web(given, last.get("web"), result),
         **_gateway(given, last, result, is_copy=is_copy),
     }
+    result.fields["backup"], kept, notes = resume_backups(given.backup, last.get("backup"), is_copy=is_copy)
+    result.kept += kept
+    result.notes += notes
     return result
 
 

@@ -3,6 +3,8 @@
 - `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
 - `user_commands`: those that read and change the table of users.
 - `bulk_changes`: the events that a flush and a load leave.
+- `backup_commands`: those with which backup processes report.
+- `backup_reports`: the state of automatic backups.
 - `refusal`: the error with which a command is refused.
 - `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.

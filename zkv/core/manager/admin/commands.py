@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from zkv.core.epochs import RAISED_EPOCH_LIMIT
+from zkv.core.manager.admin.backup_commands import BACKUP_VERBS
 from zkv.core.manager.admin.bulk_changes import RECORD, record
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
@@ -307,6 +308,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "raise-epochs": _raise_epochs,
     "events": _events,
     **USER_VERBS,
+    **BACKUP_VERBS,
 }
 
 

@@ -128,6 +128,7 @@ class MapAdoption:
             features=self._features.enabled if is_same_cluster else frozenset(),
             anchor=state.clock.anchor if is_same_cluster else None,
             users=state.users.table if is_same_cluster else UserTable(),
+            backups=state.backups.stored if is_same_cluster else (),
         )
         self._on_adopt(adopted)
         replaced = f"map {old.version}" if old.version else "the lost state"

@@ -20,8 +20,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from zkv.core import features
+from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
-from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredState, apply_persist
+from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredBackup, StoredState, apply_persist
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
@@ -137,6 +138,8 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             "anchor": stored.anchor,
         }
     }
+    if stored.backups:  # an earlier release ignores this field
+        pages["cluster"]["backups"] = [[report.to_wire(), since_ms] for report, since_ms in stored.backups]
     if stored.users.digest:
         pages["cluster"]["has_users"] = True
         if persist.created or persist.users is not None:
@@ -182,4 +185,5 @@ def _read(pages: Pages) -> StoredState:
         enabled,
         anchor and Anchor(*anchor),
         UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
+        tuple(StoredBackup(BackupReport.from_wire(report), since_ms) for report, since_ms in about.get("backups", ())),
     )

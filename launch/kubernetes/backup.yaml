@@ -1,0 +1,33 @@
+# Automatic backups, on a volume of their own. kustomization.yaml says how to turn them on.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: zkv-backup}
+spec:
+  serviceName: zkv-backup
+  replicas: 1
+  selector: {matchLabels: {app: zkv-backup}}
+  template:
+    metadata: {labels: {app: zkv-backup}}
+    spec:
+      terminationGracePeriodSeconds: 10
+      shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
+      containers:
+        - name: backup
+          image: zkv
+          command: [zkv-admin, backup, --backup-dir=/backups/zkv, --backup-every=1h, --backup-keep=24]
+          envFrom: [{configMapRef: {name: zkv}}]
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+          volumeMounts:
+            - {name: backups, mountPath: /backups}
+            - {name: secret, mountPath: /secret, readOnly: true}
+      volumes:
+        - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}
+  volumeClaimTemplates:
+    - metadata: {name: backups}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 50Gi}}  # room for a few more dumps than --backup-keep

@@ -1,0 +1,123 @@
+"""`zkv-admin backup`: write verified dumps into a directory, once or at an interval, and remove old ones."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from zkv.cli.common.admin_context import open_admin_link, slow_admin_options
+from zkv.cli.common.backup_options import backup_options
+from zkv.cli.common.options import CONTEXT, EXIT_UNAVAILABLE, Command, CommandFailure, resolve_manager
+from zkv.cli.common.output import echo, start_logging
+from zkv.cli.common.partial_work import print_result
+from zkv.cli.common.signals import exit_on_signal
+from zkv.core.backups import DEFAULT_KEEP, MANUAL, BackupSchedule
+from zkv.runtime.parent_process import parent_is_gone
+from zkv.text.render import as_json, byte_count, counted
+
+if TYPE_CHECKING:
+    from zkv.dump.backups.process import BackupProcess
+
+EPILOG: Final = """\
+Each backup is a dump of all namespaces, which `zkv-admin load` restores. It gets its name only after it was read back
+and verified, and only then are old backups removed. Other files, the backups of other clusters, and the last backup
+before a loss of data are never removed. `zkv-admin status` shows the age of the last good backup, and any failure.
+
+With --backup-every, the command runs until it is stopped, and repeats a backup that has failed. Otherwise it makes one
+backup, and exits with status 3 if that fails. If the cluster has a secret, the command needs the member secret.
+
+Examples:
+
+  zkv-admin backup --backup-dir /srv/backups --backup-every 1h --backup-keep 24
+  zkv-admin backup --backup-dir /srv/backups                            make one backup now, and remove none
+  zkv-admin backup --backup-dir /srv/backups --backup-every 1d --once   in a daily cron job
+  zkv-admin backup --forget                                             after backups were ended on purpose
+"""
+
+
+@click.command(cls=Command, context_settings=CONTEXT, epilog=EPILOG)
+@backup_options(default_every="make one backup", default_keep=f"{DEFAULT_KEEP} with --backup-every, otherwise all")
+@click.option("--once", is_flag=True, help="Make one backup now. --backup-every then says when the next is expected.")
+@click.option("--forget", is_flag=True, help="Make no backup, and remove ended schedules from the status.")
+@click.option("--name", metavar="NAME", help="The schedule's name in the status and the metrics.  [default: HOST:DIR]")
+@click.option("--ready-fd", type=int, hidden=True)  # a launcher passes it to every child
+@slow_admin_options
+def backup(
+    backup_dir: str | None,
+    backup_every: float | None,
+    backup_keep: int | None,
+    once: bool,
+    forget: bool,
+    name: str | None,
+    ready_fd: int | None,
+    manager: str | None,
+    timeout: float,
+    json_: bool,
+) -> None:
+    """Write verified dumps into a directory, and remove old ones."""
+    if forget:
+        _forget(name, manager, timeout, json_)
+        return
+    if backup_dir is None:
+        raise click.UsageError("name the directory for the backups with --backup-dir")
+    keep = backup_keep or (None if backup_every is None else DEFAULT_KEEP)
+    schedule = BackupSchedule(os.path.abspath(os.path.expanduser(backup_dir)) if backup_dir else "", backup_every, keep)
+    managers = resolve_manager(manager)
+
+    from zkv.dump.backups.process import BackupProcess
+    from zkv.runtime.client.discovery import find_manager
+    from zkv.runtime.node.host_and_zone import host_of
+
+    name = name or (MANUAL if backup_every is None else f"{host_of(os.environ)}:{schedule.directory}")
+    # The managers of a launcher's cluster can move, and its run directory says where they are.
+    process = BackupProcess(schedule, name, (lambda: managers) if manager else find_manager, timeout)
+    if ready_fd is not None:
+        os.write(ready_fd, b"\n")
+    if once or backup_every is None:
+        _run_once(process, schedule.directory, json_)
+    else:
+        _run_until_stopped(process)
+
+
+def _forget(name: str | None, manager: str | None, timeout_s: float, json_: bool) -> None:
+    with open_admin_link(manager, timeout_s) as link:
+        # A manager before release 0.4 knows neither backups nor this request.
+        directories = link.ask("forget-backups", name=name)["forgotten"] if link.status().get("backups") else []
+    text = f"Forgot the backups to {', '.join(directories)}. A backup process that still runs will report again."
+    echo(as_json({"forgotten": directories}) if json_ else text if directories else "No such backups are known.")
+
+
+def _run_once(process: BackupProcess, directory: str, json_: bool) -> None:
+    with exit_on_signal(lambda: "the backup is complete" if process.report.good else "no backup was made or removed"):
+        process.run_once()
+    report, good = process.report, process.report.good
+    if process.report_trouble and good:
+        echo(f"Warning: `zkv status` does not show this backup, because {process.report_trouble}", err=True)
+    if report.protected:
+        echo(f"Warning: the cluster has lost data or shrunk since {report.newest_protected}, which is kept", err=True)
+    file = good and os.path.join(directory, good.file)
+    if json_:
+        sizes = {"keys": good and good.keys, "bytes": good and good.bytes, "seconds": good and good.duration_s}
+        print_result(as_json({"file": file, **sizes, "removed": process.removed, "error": report.error or None}))
+    elif good:
+        size, removed = byte_count(good.bytes), counted(len(process.removed), "old backup")
+        print_result(f"{counted(good.keys, 'key')} ({size}) dumped to {file} and verified; {removed} removed")
+    if report.error:
+        message = report.error if good else f"the backup failed, and no older one was removed: {report.error}"
+        raise CommandFailure(message, EXIT_UNAVAILABLE)
+
+
+def _run_until_stopped(process: BackupProcess) -> None:
+    from zkv.runtime.signals import hangup_means_exit
+
+    start_logging()
+    if not hangup_means_exit():
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    with suppress(click.exceptions.Exit), exit_on_signal():  # a signal is the normal end, so the exit status is 0
+        while not parent_is_gone():
+            time.sleep(process.step())

@@ -1,0 +1,54 @@
+"""The options for automatic backups, which `zkv start` and `zkv admin backup` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from zkv.core.durations import parse_duration
+from zkv.errors import SettingError
+
+
+def _parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> float | None:
+    try:
+        return None if text is None else parse_duration(text)
+    except SettingError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def backup_options(*, default_every: str, default_keep: str) -> Callable[[Any], Any]:
+    """Return a decorator that adds the options. The arguments describe the defaults; an omitted option is None."""
+    options = (
+        click.option(
+            "--backup-dir",
+            metavar="DIR",
+            envvar="ZKV_BACKUP_DIR",
+            show_envvar=True,
+            help="Write verified dumps of all keys into this directory.",
+        ),
+        click.option(
+            "--backup-every",
+            metavar="INTERVAL",
+            callback=_parse_interval,
+            envvar="ZKV_BACKUP_EVERY",
+            show_envvar=True,
+            help=f"Time between two backups, such as 90s, 15m, 1h or 1d.  [default: {default_every}]",
+        ),
+        click.option(
+            "--backup-keep",
+            type=click.IntRange(min=1),
+            metavar="N",
+            envvar="ZKV_BACKUP_KEEP",
+            show_envvar=True,
+            help=f"Number of backups to keep. Older ones are removed after a good backup.  [default: {default_keep}]",
+        ),
+    )
+
+    def decorate(command: Any) -> Any:
+        for option in reversed(options):  # decorators apply from the inside out
+            command = option(command)
+        return command
+
+    return decorate

@@ -1,0 +1,100 @@
+"""What the launcher, a backup process and the manager exchange about automatic backups.
+
+A *backup* is here a verified dump in a backup directory (`zkv.dump.backups`), and not a replica of a shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from zkv.core.protocol import wire
+from zkv.errors import SettingError
+
+DEFAULT_EVERY_S: Final = 3600.0
+DEFAULT_KEEP: Final = 24
+MIN_EVERY_S: Final = 0.1
+MAX_EVERY_S: Final = 366 * 86400.0
+LAUNCHER: Final = "launcher"
+"""The name under which the backup process of a launcher reports."""
+MANUAL: Final = "manual"
+"""The name under which all backups without an interval are reported."""
+TEXT_LIMIT: Final = 500
+"""Number of characters that the manager keeps of each text in a report."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSchedule:
+    """Where backups are written, how often, and how many are kept. Raises SettingError for an invalid value."""
+
+    directory: str
+    every_s: float | None = DEFAULT_EVERY_S
+    """None for a backup that is not expected to be repeated."""
+    keep: int | None = DEFAULT_KEEP
+    """None to remove no backup."""
+
+    def __post_init__(self) -> None:
+        every_s, keep = self.every_s, self.keep
+        if not self.directory or "\0" in self.directory:
+            raise SettingError(f"backup_dir must name a directory, not {self.directory!r}")
+        if every_s is not None and not (type(every_s) in (int, float) and MIN_EVERY_S <= every_s <= MAX_EVERY_S):
+            raise SettingError(f"backup_every must be from {MIN_EVERY_S} seconds to a year, not {every_s!r} seconds")
+        if keep is not None and not (type(keep) is int and keep >= 1):
+            raise SettingError(f"backup_keep must be a whole number of at least 1, not {keep!r}")
+
+
+class GoodBackup(NamedTuple):
+    """A backup that was verified."""
+
+    file: str
+    started_ms: int
+    """The cluster time at which its dump began. It has every write that was acknowledged before."""
+    keys: int
+    bytes: int
+    duration_s: float = 0.0
+    """How long it took to write and verify; 0 if another process wrote it."""
+
+
+class BackupReport(NamedTuple):
+    """The state of one schedule. A backup process repeats its report, so that a manager without state learns it."""
+
+    name: str
+    """Identifies the schedule. A report replaces the earlier one of the same name."""
+    directory: str
+    every_s: float | None
+    good: GoodBackup | None = None
+    """The newest good backup that the process knows."""
+    error: str = ""
+    """Why the last attempt failed, if it did."""
+    protected: int = 0
+    """Number of backups that are kept because the cluster has lost data since (`zkv.dump.backups.retention`)."""
+    newest_protected: str = ""
+    foreign: int = 0
+    """Number of backups of other clusters in the directory."""
+
+    def to_wire(self) -> dict[str, Any]:
+        """Return the report as plain values."""
+        return self._asdict() | {"good": self.good and self.good._asdict()}
+
+    @classmethod
+    def from_wire(cls, fields: Mapping[str, Any]) -> BackupReport:
+        """Parse the output of `to_wire`, and ignore unknown fields. Raises one of `wire.UNPARSABLE`."""
+        good, every_s = fields["good"], fields["every_s"]
+        if good is not None:
+            numbers = (wire.number(good[name], 2**62) for name in ("started_ms", "keys", "bytes"))
+            good = GoodBackup._make((_text(good["file"]), *numbers, wire.real(good["duration_s"], MAX_EVERY_S)))
+        return cls(
+            _text(fields["name"]),
+            _text(fields["directory"]),
+            None if every_s is None else wire.real(every_s, MAX_EVERY_S),
+            good,
+            _text(fields["error"]),
+            wire.number(fields["protected"]),
+            _text(fields["newest_protected"]),
+            wire.number(fields["foreign"]),
+        )
+
+
+def _text(item: object) -> str:
+    return wire.text(item)[:TEXT_LIMIT]

@@ -1,0 +1,106 @@
+"""Keep the reports of backup processes, and describe them in the status.
+
+The reports are part of the stored state, and the manager computes the age of a backup itself. The age therefore keeps
+growing if the backup process has died, also across a restart or a failover of the manager. It is measured in cluster
+time, which does not follow the jumps of a wall clock (SAFETY 28).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from zkv.core.backups import BackupReport
+from zkv.core.manager.effects import StoredBackup
+from zkv.core.manager.event_log import EventLog
+
+SCHEDULES_KEPT: Final = 16
+"""Maximum number of schedules. A further one replaces the one that has been silent for longest."""
+MIN_GRACE_S: Final = 60.0
+GRACE_FRACTION: Final = 0.25
+"""The part of the interval by which a backup may be late before it is overdue, if that exceeds `MIN_GRACE_S`."""
+
+
+class BackupReports:
+    """The last report of each schedule."""
+
+    def __init__(self, stored: Iterable[StoredBackup], log: EventLog) -> None:
+        self._log = log
+        self._by_name = {entry.report.name: entry for entry in stored}
+        """In the order of their last reports."""
+        self._has_changed = False
+
+    @property
+    def stored(self) -> tuple[StoredBackup, ...]:
+        """The reports, as they are stored."""
+        return tuple(self._by_name.values())
+
+    def take_changed(self) -> tuple[StoredBackup, ...] | None:
+        """Return the reports if they have changed since the last call. The caller must store them."""
+        has_changed, self._has_changed = self._has_changed, False
+        return self.stored if has_changed else None
+
+    def record(self, report: BackupReport, cluster_ms: int) -> None:
+        """Record a report that arrives at `cluster_ms`. Repeating it changes nothing."""
+        known = self._by_name.pop(report.name, None)
+        if known is None or known.report.directory != report.directory:
+            known = StoredBackup(BackupReport(report.name, report.directory, None), cluster_ms)
+            self._has_changed = True
+        old = known.report
+        if report.good is None:  # the process has just started, or cannot read the directory
+            report = old._replace(every_s=report.every_s, error=report.error or old.error)
+        self._by_name[report.name] = known._replace(report=report)
+        if len(self._by_name) > SCHEDULES_KEPT:
+            del self._by_name[next(iter(self._by_name))]
+        if report != old:
+            self._has_changed = True
+            self._log_change(old, report)
+
+    def _log_change(self, old: BackupReport, new: BackupReport) -> None:
+        """Log what is new to an operator. An event for every good backup could displace all other events."""
+        directory = new.directory
+        if new.error and new.error != old.error:
+            self._log.add("backup_failed", f"a backup to {directory} failed: {new.error}", directory=directory)
+        elif new.good and not new.error and (old.error or not old.good):
+            text = f"backups to {directory} work: {new.good.file} is verified"
+            self._log.add("backup", text, directory=directory, file=new.good.file)
+        if new.newest_protected > old.newest_protected:  # the names sort by age
+            text = f"the cluster has lost data since the backup {new.newest_protected} in {directory}, so that is kept"
+            self._log.add("backup", text, directory=directory, file=new.newest_protected)
+
+    def forget(self, name: str | None) -> list[str]:
+        """Forget one schedule, or all if `name` is None, and return their directories."""
+        names = [known for known in self._by_name if name in (None, known)]
+        directories = [self._by_name.pop(known).report.directory for known in names]
+        for directory in directories:
+            self._has_changed = True
+            self._log.add("backup", f"backups to {directory} are no longer expected", directory=directory)
+        return directories
+
+    def status(self, cluster_ms: int) -> list[dict[str, Any]]:
+        """Return the field "backups" of STATUS."""
+        return [_describe(self._by_name[name], cluster_ms) for name in sorted(self._by_name)]
+
+
+def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:
+    report, good = entry.report, entry.report.good
+    waited_s = max(0, cluster_ms - (good.started_ms if good else entry.since_ms)) / 1000
+    return {
+        "name": report.name,
+        "directory": report.directory,
+        "every_s": report.every_s,
+        "age_s": good and waited_s,
+        "file": good and good.file,
+        "keys": good and good.keys,
+        "bytes": good and good.bytes,
+        "error": report.error or None,
+        "overdue": report.every_s is not None and waited_s > _allowed_age_s(report.every_s, good and good.duration_s),
+        "protected": report.protected,
+        "newest_protected": report.newest_protected or None,
+        "foreign": report.foreign,
+    }
+
+
+def _allowed_age_s(every_s: float, duration_s: float | None) -> float:
+    """Return the age that the last good backup may reach while the next one is written."""
+    return every_s + max(MIN_GRACE_S, GRACE_FRACTION * every_s) + 2 * (duration_s or 0)

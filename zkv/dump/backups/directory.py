@@ -1,0 +1,94 @@
+"""A directory of backups, which other programs and other clusters may use too.
+
+Invariant: a file has the name of a backup (`zkv.dump.backups.retention`) only after it was synced, read back and
+verified. Until then it has a fixed hidden name, so the next backup replaces whatever a killed process has left. No file
+with another name is read, changed or removed.
+
+A process holds the directory's lock while it adds and removes backups. The kernel releases the lock if it dies.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from zkv.dump.atomic_file import AtomicFile
+from zkv.dump.backups.retention import Backup, name_of, parse_name
+from zkv.dump.format import Sink
+from zkv.dump.load_batches import DumpSummary, verify
+from zkv.runtime.files.atomic import sync_path
+from zkv.runtime.files.lock import open_locked
+
+LOCK_FILE: Final = ".zkv-backup.lock"
+UNVERIFIED_FILE: Final = ".zkv-backup.unverified"
+
+
+class BackupDirectory:
+    """The backups in one directory. All methods raise OSError."""
+
+    def __init__(self, path: str) -> None:
+        self.path = Path(path)
+        self._has_existed = False
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the lock during the block. Raises BlockingIOError if another process holds it.
+
+        The directory is created if necessary, but not again after it has vanished: its disk may have been unmounted.
+        """
+        if not self._has_existed:
+            self.path.mkdir(0o700, parents=True, exist_ok=True)
+            self._has_existed = True
+        fd = open_locked(self.path / LOCK_FILE, os.O_RDWR | os.O_NOFOLLOW)
+        try:
+            yield
+        finally:
+            os.close(fd)
+
+    def backups(self) -> list[Backup]:
+        """Return the backups of all clusters, from the oldest to the newest."""
+        found = []
+        with os.scandir(self.path) as entries:
+            for entry in entries:
+                if parse_name(entry.name, 0) and entry.is_file(follow_symlinks=False):
+                    with suppress(FileNotFoundError):  # another process has just removed it
+                        found.append(parse_name(entry.name, entry.stat().st_size))
+        return sorted(filter(None, found))
+
+    def add(self, write: Callable[[Sink], int]) -> tuple[Backup, DumpSummary]:
+        """Add a backup and return it. The caller must hold the lock.
+
+        `write` writes a dump and returns the cluster's lineage. Raises its errors, and BadDump.
+        """
+        unverified, utc = self.path / UNVERIFIED_FILE, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        unverified.unlink(missing_ok=True)
+        try:
+            with AtomicFile(unverified) as file:
+                lineage = write(file)
+                file.commit()
+            summary = self.verify(UNVERIFIED_FILE)
+            number = 1 + max((backup.number for backup in self.backups()), default=0)
+            name = name_of(number, utc, summary.head.cluster, lineage, summary.keys)
+            unverified.rename(self.path / name)
+        except BaseException:
+            with suppress(OSError):
+                unverified.unlink()
+            raise
+        sync_path(self.path)  # otherwise a power failure could undo the rename, but not the removals that follow
+        return Backup(number, name, summary.head.cluster, lineage, summary.keys, summary.bytes), summary
+
+    def verify(self, name: str) -> DumpSummary:
+        """Read a dump to its end, from the disk if the system can bypass its cache. Raises BadDump."""
+        with open(self.path / name, "rb") as file:
+            if hasattr(os, "posix_fadvise"):
+                with suppress(OSError):
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            return verify(file)
+
+    def remove(self, backup: Backup) -> None:
+        """Remove a backup. The caller must hold the lock."""
+        (self.path / backup.name).unlink(missing_ok=True)

@@ -1,0 +1,47 @@
+"""Describe the automatic backups in the manager's status."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from zkv.core.durations import exact_duration
+from zkv.text.render import byte_count, counted
+
+
+def backup_lines(status: Mapping[str, Any]) -> list[str]:
+    """Return the lines about all schedules. A manager before release 0.4 knows none."""
+    return [line for schedule in status.get("backups", ()) for line in _lines(schedule)]
+
+
+def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
+    directory = schedule["directory"]
+    every = f" every {exact_duration(schedule['every_s'])}" if schedule["every_s"] else ""
+    last = "there is no good one yet"
+    if schedule["file"]:
+        size = f"{counted(schedule['keys'], 'key')}, {byte_count(schedule['bytes'])}"
+        last = f"the last good one is {_age(schedule['age_s'])} old ({size})"
+    yield f"backups{every} to {directory}: {last}"
+    if schedule["error"]:
+        yield f"the last backup FAILED: {schedule['error']}"
+    elif schedule["overdue"]:
+        yield (
+            f"the next backup is OVERDUE: check that its process ({schedule['name']}) runs and that its disk responds, "
+            "or run `zkv admin backup --forget` if these backups were ended on purpose"
+        )
+    if schedule["protected"]:
+        earlier = schedule["protected"] - 1
+        others = f", like {counted(earlier, 'earlier backup')}," if earlier else ""
+        yield (
+            f"the cluster has LOST DATA or shrunk since the backup {schedule['newest_protected']}, which{others} is "
+            "not removed: load it, or delete it if that was intended"
+        )
+    if schedule["foreign"]:
+        yield f"{directory} also holds {counted(schedule['foreign'], 'backup')} of other clusters; none is removed"
+
+
+def _age(age_s: float) -> str:
+    for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
+        if age_s >= 2 * unit_s:
+            return f"{age_s // unit_s:.0f} {unit}"
+    return f"{age_s:.0f} s"
