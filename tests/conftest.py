@@ -28,6 +28,7 @@ pytest_plugins = [
 ]
 
 EXTENDED = (
+    "tests/compat/test_backups_with_release.py",
     "tests/compat/test_collections_with_release.py",
     "tests/compat/test_manager_state.py",
     "tests/compat/test_manual_of_release.py",

@@ -137,6 +137,9 @@ zkv import keys.jsonl --dry-run --json
 zkv import keys.jsonl --json
 zkv import keys.jsonl --if-absent --json
 zkv import absent.jsonl --json
+zkv admin backup --backup-dir backups --json
+zkv admin backup --backup-dir backup.zkv --json
+zkv admin backup --forget --json
 zkv admin verify backup.zkv --json
 zkv admin verify keys.jsonl --json
 zkv admin verify absent

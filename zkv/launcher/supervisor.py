@@ -359,7 +359,7 @@ class Supervisor(ABC):
                 self._warnings["gateway"] = warning
 
     def _start_services(self) -> None:
-        context = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
+        context: dict[str, Any] = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
         start = partial(ListeningService, **context)
         if self.spec.backup is not None:
             self._services[BACKUP] = BackupService(self.spec.backup, self.spec.secret_file, **context)

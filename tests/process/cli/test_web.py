@@ -7,6 +7,7 @@ import os
 import re
 import signal
 from http.client import HTTPConnection, HTTPResponse
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -187,11 +188,9 @@ def test_page_survives_restarts_and_is_read_only_by_default() -> None:
         assert fetch(cluster, "/", Host="evil.example")[0].status == 403
 
 
-def test_metrics_are_public_and_page_requires_token() -> None:
-    with (
-        LocalCluster(2, 2, shards=16, web=True, secure=True, memory_limit="1MiB", **STEADY) as cluster,
-        cluster.client() as kv,
-    ):
+def test_metrics_are_public_and_page_requires_token(tmp_path: Path) -> None:
+    options = {"memory_limit": "1MiB", "backup_dir": tmp_path, **STEADY}
+    with LocalCluster(2, 2, shards=16, web=True, secure=True, **options) as cluster, cluster.client() as kv:
 
         def samples() -> list[Any]:
             families = text_string_to_metric_families(fetch(cluster, "/metrics")[1])
@@ -226,6 +225,7 @@ def test_metrics_are_public_and_page_requires_token() -> None:
         with cluster.client(secret=cluster.add_user("nobody"), timeout_s=WAIT_S) as nobody, pytest.raises(AccessDenied):
             nobody.put("key", 1)
         eventually(lambda: total("zkv_denied_requests_total", user="nobody"), "the refusal is counted")
+        eventually(lambda: total("zkv_backup_age_seconds", schedule="launcher"), "the first backup is shown")
         assert set(re.findall(r"\bzkv_\w+", used)) <= {
             name for sample in samples() for name in (sample.name, sample.name.removesuffix("_sum"))
         }

@@ -270,3 +270,18 @@ def test_gateway_deployment_needs_tls_and_a_password_and_lacks_the_secret(kubele
         client.get("key")
     assert [mount["name"] for mount in _container("zkv-gateway-0")["volumeMounts"]] == ["tls"]
     assert kubelet.delete("zkv-gateway-0") == [0]
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_backup_pod_writes_a_backup_that_the_next_leader_still_shows(kubelet: Kubelet) -> None:
+    kubelet.start("zkv-backup-0")
+    with AdminLink(kubelet.managers(), timeout_s=WAIT_S) as link:
+        until(lambda: any(schedule["file"] for schedule in link.status()["backups"]), "a backup is reported")
+        assert kubelet.delete("zkv-backup-0") == [0]
+        for pod in MANAGERS:
+            kubelet.delete(pod)
+            kubelet.start(pod)
+    with AdminLink(kubelet.managers(), timeout_s=WAIT_S) as link:
+        (schedule,) = link.status()["backups"]
+    assert (kubelet.home / "zkv" / schedule["file"]).exists()

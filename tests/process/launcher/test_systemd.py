@@ -25,7 +25,7 @@ UNITS = Path(__file__).parents[3] / "launch" / "systemd"
 def test_systemd_accepts_the_units_without_a_warning(tmp_path):
     for unit in UNITS.glob("*.service"):  # systemd also checks that the program exists
         (tmp_path / unit.name).write_text(re.sub(r"/opt/zkv/bin/\S+", sys.executable, unit.read_text()))
-    units = [tmp_path / "zkv-manager.service", tmp_path / "zkv-node@server1.service", tmp_path / "zkv-gateway.service"]
+    units = [tmp_path / f"zkv-{name}.service" for name in ("manager", "node@server1", "gateway", "backup")]
     done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=WAIT_S)
     assert (done.returncode, [line for line in done.stderr.splitlines() if "zkv" in line]) == (0, [])
 
@@ -61,7 +61,9 @@ def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(
         port = int(eventually(lambda: re.search(r"redis://\S+:(\d+)", log.read_text()), "the gateway listens")[1])
         with Client(endpoint, timeout_s=WAIT_S, secret=secret) as kv, RawClient(port) as ask:
             assert kv.put("key", 1).server in "abc"
-            for process in (manager, gateway, *nodes):
+            backup, log = start(stack, "zkv-backup.service", "backup.env", ZKV_MANAGER=endpoint)
+            eventually(lambda: "wrote and verified" in log.read_text(), "the first backup is made")
+            for process in (manager, gateway, backup, *nodes):
                 process.send_signal(signal.SIGHUP)
             assert kv.incr("key") == 2
             assert error_of(ask("GET", "key")).startswith("NOAUTH")
@@ -78,7 +80,8 @@ def test_commands_and_settings_of_the_units_form_a_cluster_that_survives_sighup(
             )
             assert ask("AUTH", succeed("admin", "secret", "text", user).strip()) == OK
             assert ask("SET", "key", "value") == OK
-    assert [process.returncode for process in (manager, gateway, *nodes)] == [0] * 5
+    assert [process.returncode for process in (manager, gateway, backup, *nodes)] == [0] * 6
+    assert len(list(tmp_path.glob("backups/*.zkv"))) == 1
     assert sorted(file.parent.name for file in tmp_path.glob("nodes/*/format")) == ["a", "b", "c"]
 
 

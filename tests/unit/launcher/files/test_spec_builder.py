@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -9,6 +10,7 @@ from click.testing import CliRunner
 
 from zkv import LocalCluster, SettingError
 from zkv.cli.commands.start import start
+from zkv.core.backups import BackupSchedule
 from zkv.core.limits import MIB
 from zkv.launcher.files.datadir import spec_files
 from zkv.launcher.files.resume import Options
@@ -25,6 +27,9 @@ SAME_OPTIONS = [
     ("--no-autoscale --no-web --no-shard-map", {"autoscale": False, "web": False, "shard_map": False}),
     ("--gateway", {"gateway": True}),
     ("--no-gateway", {"gateway": False}),
+    ("--backup-dir b", {"backup_dir": "b"}),
+    ("--backup-dir b --backup-every 15m --backup-keep 3", {"backup_dir": "b", "backup_every": 900, "backup_keep": 3}),
+    ("--no-backup", {"backup_dir": False}),
     ("--durability disk", {"durability": "disk"}),
     ("--secure", {"secure": True}),
     ("--no-secure", {"secure": False}),
@@ -37,6 +42,8 @@ SAME_MISTAKES = [
     ("--nodes 9 --autoscale 2:4", {"nodes": 9, "autoscale": (2, 4)}),
     ("--fresh --restore", {"fresh": True, "restore": True}),
     ("--zones a,,b", {"zones": ["a", "", "b"]}),
+    ("--backup-every 1h", {"backup_every": "1h"}),
+    ("--backup-dir b --backup-every 0", {"backup_dir": "b", "backup_every": 0.0}),
     ("--overflow disk", {"overflow": "disk"}),
     ("--shard-map missing.json", {"shard_map": "missing.json"}),
 ]
@@ -165,3 +172,33 @@ def test_only_a_given_setting_is_a_change_of_a_running_cluster(given, changes):
     previous = {"replicas": spec.replicas, "settings": settings | {"memory_limit_bytes": MIB}}
     assert spec.changes(previous) == changes
     assert spec.changes(previous | {"replicas": 1})
+
+
+def store_backups(run_dir):
+    spec = replace(store_cluster(run_dir), backup=BackupSchedule(str(run_dir / "backups"), 900.0, 7))
+    for path, content in spec_files(spec, {}, formed=True).items():
+        path.write_bytes(content.data)
+    return spec.backup
+
+
+def test_each_option_of_backups_is_inherited_until_they_are_turned_off(tmp_path):
+    stored = store_backups(tmp_path)
+    assert spec_of_command(tmp_path, "").backup == stored
+    assert spec_of_command(tmp_path, "--backup-keep 3").backup == replace(stored, keep=3)
+    assert spec_of_command(tmp_path, "--backup-dir other").backup == replace(stored, directory=str(tmp_path / "other"))
+    assert spec_of_command(tmp_path, "--no-backup").backup is None
+
+
+def test_unusable_backup_directory_stops_a_start_only_if_it_was_given(tmp_path):
+    stored = store_backups(tmp_path)
+    (tmp_path / "backups").touch()
+    assert spec_of_command(tmp_path, "").backup == stored
+    assert run_start(tmp_path, "--backup-dir backups").exit_code == 2
+
+
+def test_copy_of_a_cluster_does_not_inherit_the_backup_directory_and_says_so(tmp_path):
+    store_backups(tmp_path / "original")
+    copy = shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    built = build_spec(Options(restore=True), run_dir=str(copy), data_dir=str(copy / "data"), default_port=0)
+    assert built.spec.backup is None
+    assert any("--backup-dir" in note for note in built.notes)
