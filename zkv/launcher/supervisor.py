@@ -17,7 +17,6 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -360,21 +359,24 @@ class Supervisor(ABC):
 
     def _start_services(self) -> None:
         context: dict[str, Any] = {"loop": self._loop, "run_dir": self.run_dir, "announce": self.announce}
-        start = partial(ListeningService, **context)
         if self.spec.backup is not None:
             self._services[BACKUP] = BackupService(self.spec.backup, self.spec.secret_file, **context)
         elif self._is_resuming:  # the last start may have made backups, which must not become overdue
             self.manager_link.request(lambda link: link.ask("forget-backups", name=LAUNCHER), _ignore, _ignore)
         if self.spec.web is not None:
             listener = reserve_usual(self.spec, WEB_PORT)
-            self._services["web"] = start(
-                "web", listener, lambda host, port: describe_web(self.spec, self._manager_endpoint, host, port)
+            self._services["web"] = ListeningService(
+                "web",
+                listener,
+                lambda host, port: describe_web(self.spec, self._manager_endpoint, host, port),
+                **context,
             )
         if self._gateway_listener is not None:
-            self._services["gateway"] = start(
+            self._services["gateway"] = ListeningService(
                 "gateway",
                 self._gateway_listener,
                 lambda host, port: describe_gateway(self.spec, self._manager_endpoint, host, port),
+                **context,
             )
 
     def _on_start_timeout(self) -> None:
