@@ -7,6 +7,21 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations: {summary: "{{ $value }} shards have no copy that is up. zkv status shows which nodes held them."}
+      - alert: ZkvShardsStalled
+        expr: zkv_stalled_shards > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations: {summary: "A stall ({{ $labels.cause }}) of {{ $labels.node }} blocks shards. See zkv status."}
+      - alert: ZkvDiskStalled
+        expr: zkv_stall_seconds{cause=~"sync|read"} > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations: {summary: "The disk of {{ $labels.node }} hangs or is slow. Recent writes may not be durable."}
+      - alert: ZkvCallsStalled
+        expr: zkv_stall_seconds{cause!~"sync|read"} > 0 unless zkv_stalled_shards > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "A stall ({{ $labels.cause }}) of {{ $labels.node }} can delay calls. See zkv status."}
       - alert: ZkvSlowStart
         expr: zkv_shards{state="starting"} > 0
         for: 5m

@@ -7,7 +7,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, starting_shards
+from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, stalls_in, starting_shards
 from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
 from zkv.text.start_progress import describe_start
@@ -89,6 +89,8 @@ class Summarizer:
             entry = entry._replace(
                 write_impact="writes to these shards fail" if kind == "lost" else "the keys of these shards are lost"
             )
+        elif kind == "stall":
+            entry = entry._replace(write_impact="writes may be delayed or fail")
         elif kind == "starting":
             entry = entry._replace(write_impact="writes to these shards fail until they have started")
         elif kind in ("back", "join"):
@@ -155,11 +157,12 @@ class Summarizer:
             for entry in failed[-2:]
         ]
         parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
+        stalled = [stall["text"] for stall in stalls_in(status)[:2]]
         if unserved := lost + starting_shards(status) + status["withheld_shards"]:
             parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")
         elif status["recovery"]:
             parts.append(status["recovery"])
-        else:
+        elif not stalled:
             whose = "all" if not failed else "its" if len(failed) == 1 else "their"
             parts.append(
                 "takeover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
@@ -167,7 +170,7 @@ class Summarizer:
         parts += [describe(node["name"], node["disk_trouble"]) for node in status["nodes"] if node.get("disk_trouble")][
             :2
         ]
-        parts += refusals
+        parts += stalled + refusals
         if health == "degraded" and status["short_shards"]:
             parts.append(f"{counted(status['short_shards'], 'shard')} under-replicated until a node is added")
             parts += ["only ONE node is left"] * (sum(node["state"] == "up" for node in status["nodes"]) == 1)

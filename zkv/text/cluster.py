@@ -13,6 +13,7 @@ from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
 from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
+from zkv.text.stalls import nodes_with_slow_syncs, stall_lines
 from zkv.text.start_progress import describe_start
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"leading manager: {status['leader']}")
     problems = [f"{name} is replaying its WAL: {100 * part:.0f} %" for name, part in sorted(status["reading"].items())]
     problems += [node["reason"] for node in status["unreachable"][:REASONS_SHOWN]]
-    problems += _foreign_nodes(status) + _other_protocols(status) + _disk_troubles(status)
+    problems += _foreign_nodes(status) + _other_protocols(status) + _disk_troubles(status) + stall_lines(status)
     if status["health"] == "forming":
         return [*lines, f"{len(status['nodes'])} of {status['expected_nodes']} nodes have joined", *problems]
     lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
@@ -208,9 +209,12 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
     size, spilled = (sum(node[name] for node in nodes) for name in ("log_bytes", "away_bytes"))
     weakest = "process" if "process" in kept else "disk"
     usage = f"; {byte_count(size)} on disk"
-    line = (
-        "durability: NONE on some nodes" if "none" in kept else f"durability: {weakest} ({_DURABILITY_TEXT[weakest]})"
-    )
+    promise = _DURABILITY_TEXT[weakest]
+    if slow := nodes_with_slow_syncs(status):
+        from zkv.core.manager.event_log import join_names
+
+        promise = f"AT RISK: a power failure can lose all writes that {join_names(slow)} could not sync yet"
+    line = "durability: NONE on some nodes" if "none" in kept else f"durability: {weakest} ({promise})"
     return [line + usage + (f"; {byte_count(spilled)} of values spilled to disk" if spilled else "")]
 
 

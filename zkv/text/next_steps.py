@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from zkv.core.manager.admin.health import shown_health
 from zkv.text.render import counted
+from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
     "full": "free disk space on {names}, or add a node with `zkv launch add`",
@@ -21,7 +22,7 @@ def next_steps(status: Mapping[str, Any]) -> list[str]:
     """Return at least one line of advice, or none if the cluster is healthy."""
     if status["health"] == "healthy":
         return []
-    steps = [*_shard_steps(status), *_disk_steps(status), *_memory_steps(status)] or [
+    steps = [*stall_steps(status), *_shard_steps(status), *_disk_steps(status), *_memory_steps(status)] or [
         "look for the cause in `zkv admin events`"
     ]
     return [f"what to do: {step}" for step in steps]

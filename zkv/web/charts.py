@@ -23,11 +23,11 @@ MANY_NODES: Final = 16
 """A cluster with more nodes than this is drawn as compact tiles."""
 HEIGHTS: Final = {"primary": 12, "backup": 5, "learner": 9}
 ICONS: Final = {
-    **dict.fromkeys(("healthy", "healed", "up", "formed", "regained"), ("✓", "good")),
+    **dict.fromkeys(("healthy", "healed", "up", "formed", "regained", "resumed"), ("✓", "good")),
     **dict.fromkeys(("join", "back"), ("+", "good")),
     **dict.fromkeys(("healing", "forming", "starting", "takeover"), ("↻", "warn")),
     **dict.fromkeys(("degraded", "suspect", "memory", "full", "doubt", "unknown", "disk", "protocol"), ("!", "warn")),
-    **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset"), ("✕", "bad")),
+    **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset", "stall"), ("✕", "bad")),
     **dict.fromkeys(("fill", "draining", "drain", "drained"), ("→", "plain")),
 }
 MARKED: Final = ("death", "down", "isolated", "takeover", "join", "back", "fill")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zkv.core.manager.admin.health import starting_shards
+from zkv.core.manager.admin.health import stalls_in, starting_shards
 from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
@@ -41,6 +41,10 @@ NODE_METRICS: Final = (
     ("open_transactions", "open_transactions", 1, "Open transactions, counted once for each of the node's shards."),
     ("oldest_transaction_seconds", "oldest_transaction_ms", 0.001, "Time since the last step of the oldest of them."),
 )
+STALL_METRICS: Final = (
+    ("stall_seconds", "duration_ms", 0.001, "For how long a stalled wait has made no progress."),
+    ("stalled_shards", "shards", 1, "Shards that the stall keeps from serving."),
+)
 _BOUNDS: Final = (*(str(bound / 1000) for bound in BOUNDS_MS), "+Inf")
 
 
@@ -60,6 +64,15 @@ def _histograms(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequ
     for *named, (*counts, sum_ms) in rows:
         family.add_metric(named, list(zip(_BOUNDS, accumulate(counts), strict=True)), sum_ms / 1000)
     return family
+
+
+def _stall_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+    """Yield the metrics of stalls. A node that has none gets the value 0, with an empty cause."""
+    stalls = {(stall["node"], stall["cause"], stall["peer"]): stall for stall in stalls_in(status)}
+    others = sorted({node["name"] for node in status["nodes"]} - {node for node, _, _ in stalls})
+    for name, field, factor, text in STALL_METRICS:
+        rows = [(*labels, stall[field] * factor) for labels, stall in stalls.items()]
+        yield _family(name, text, ["node", "cause", "peer"], rows + [(node, "", "", 0) for node in others])
 
 
 class Metrics(Collector):
@@ -143,6 +156,7 @@ class Metrics(Collector):
             ("all", status["shards"]),
         ]
         yield _family("shards", "Shards by state; a shard can be in several states.", ["state"], shards)
+        yield from _stall_metrics(status)
         yield _family("takeovers_total", "Completed takeovers after node failures.", [], [[counts.get("takeover", 0)]])
         yield _family("fills_total", "Completed backfills of a node.", [], [[counts.get("fill", 0)]])
         yield _family(

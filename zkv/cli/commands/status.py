@@ -40,15 +40,17 @@ FOLLOW_INTERVAL_S: Final = 0.5
     epilog="""\
 Health is one of:
 
-  healthy       every shard is served and has all its replicas
+  healthy       every shard is served and has all its replicas, and nothing is stalled
   healing       replicas or primaries are being replaced
   degraded      replicas are missing and no node can take them, a node's disk is full or has failed,
-                or a node has refused writes for lack of memory in the last 10 seconds
-  unavailable   a shard has no replica that is up, or is withheld by the shard map file
+                a node has refused writes for lack of memory in the last 10 seconds, or there is
+                a stall that blocks no whole shard, such as a slow disk or keys that stay locked
+  unavailable   a shard has no replica that is up, is withheld by the shard map file, or is blocked by a stall
   starting      the only unavailable shards are those whose nodes are restarting; in JSON, "health" is
                 "unavailable", and "starting_shards" counts them
   forming       the cluster is waiting for its nodes to join
 
+A stall is a wait that has made no progress for 5 seconds. The status names its node and its cause ("stalls" in JSON).
 Unless the cluster is healthy, lines that start with "what to do" give the next steps.
 
 The status lists the nodes that exceed their memory limit, and those that refuse writes with their largest key. If
@@ -151,7 +153,7 @@ def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Call
 )
 @admin_options
 @click.argument("name", required=False)
-@click.option("--ignore-disks", is_flag=True, help="Succeed if the only problem is a full or failed disk.")
+@click.option("--ignore-disks", is_flag=True, help="Succeed if the only problem is a full, slow or failed disk.")
 def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ignore_disks: bool) -> None:
     """Check that the cluster is healthy.
 
@@ -159,13 +161,12 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ig
     the command can serve as a readiness probe. A cluster whose memory is full is ready, because it serves the reads and
     deletes that make room.
     """
-    from zkv.core.manager.admin.health import health_apart_from_memory, shown_health
+    from zkv.core.manager.admin.health import has_only_disk_problems, health_apart_from_memory, shown_health
 
     with open_admin_link(manager, timeout) as link:
         found = link.status()
     health = "starting" if shown_health(found) == "starting" else health_apart_from_memory(found)
-    only_disks = health == "degraded" and not found["short_shards"]
-    why = "" if health == "healthy" or (ignore_disks and only_disks) else f"the cluster is {health}"
+    why = "" if health == "healthy" or (ignore_disks and has_only_disk_problems(found)) else f"the cluster is {health}"
     if name and not any(
         (node["name"], node["state"], node["draining"]) == (name, "up", False) for node in found["nodes"]
     ):

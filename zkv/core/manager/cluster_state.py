@@ -10,6 +10,7 @@ from zkv.core.manager.admin.backup_reports import BackupReports
 from zkv.core.manager.admin.durations import DurationTracker
 from zkv.core.manager.admin.health import GracefulMoves, HealthReport, assess_health, make_repair_check
 from zkv.core.manager.admin.preview import PlanPreview
+from zkv.core.manager.admin.stall_reports import StallReports
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import StoredState, count_resets
 from zkv.core.manager.event_log import CLIENT_EVENT_EVERY_MS, CLIENT_EVENTS_BURST, EventLog
@@ -84,6 +85,7 @@ class ClusterState:
         self.backups = BackupReports(stored.backups, log)
         self.preview = PlanPreview()
         self.durations = DurationTracker(log)
+        self.stalls = StallReports(settings, self.roster, log)
         self.graceful_moves = GracefulMoves(settings.dead_ms)
         self._health: HealthReport | None = None
         """The cached result of `health`; None after any change that may affect it."""
@@ -179,7 +181,7 @@ class ClusterState:
         if self.map.version:
             if self.graceful_moves.expire(self.now_ms):
                 self._health = None
-            self.durations.record_health(self.health().health == "healthy", self.now_ms)
+            self.durations.record_health(self.health().health == "healthy" and not self.stalls.current, self.now_ms)
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
@@ -214,11 +216,14 @@ class ClusterState:
         return bool(self.disk_rejoin.returning(members, awake_ms) - self.disk_rejoin.offered(members))
 
     def is_busy(self) -> bool:
-        """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change."""
+        """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change.
+
+        Stalls count as well, because an idle node rarely repeats its report.
+        """
         members = self.roster.members
         if self.scheduler.is_planning or self.memory.lacks_settings(self.settings, members):
             return True
-        if self.users.is_spreading(members):
+        if self.users.is_spreading(members) or self.stalls.current:
             return True
         report = self.health()
         return report.health in ("forming", "healing") or report.moving > 0 or report.inactive > report.lost

@@ -49,6 +49,8 @@ KINDS: Final = frozenset(
         "disk",
         "flush",  # reported by the command, as is "load"
         "load",
+        "stall",  # a wait has made no progress for too long (`zkv.core.stalls`)
+        "resumed",  # a stall has ended
     )
 )
 EVENTS_KEPT: Final = 10_000

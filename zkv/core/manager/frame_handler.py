@@ -50,6 +50,7 @@ from zkv.core.protocol.messages import (
 )
 from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.shardmap import is_large
+from zkv.core.stalls import Stall
 from zkv.core.transport.fragments import Fragments
 from zkv.core.users import UserTable
 
@@ -221,7 +222,7 @@ class FrameHandler:
     def _record_announcement(
         self, state: ClusterState, route: bytes, header: Header, announcement: Announcement | None
     ) -> None:
-        """Record the release, disk, memory, users and time in a member's HELLO."""
+        """Record the release, disk, stalls, memory, users and time in a member's HELLO."""
         member, is_recent = state.roster.members[header.sender], header.target == self._boot
         if announcement is None or announcement.sent_ms is None:
             state.clock.waive_bound()
@@ -232,9 +233,10 @@ class FrameHandler:
             state.memory.settings[member.boot] = None
             state.users.record(member.boot, None, is_recent=is_recent)
             return
-        version, supported, disk_trouble, enabled, memory, settings, users, _, _ = announcement
+        version, supported, disk_trouble, enabled, memory, settings, users, _, _, stalls = announcement
         self._features.record(member.boot, route, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
+        state.stalls.record(member.boot, list(map(Stall, *stalls)) if stalls else ())
         state.memory.record(member.boot, memory)
         state.memory.settings[member.boot] = settings
         if state.users.record(member.boot, users, is_recent=is_recent):

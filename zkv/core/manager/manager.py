@@ -84,6 +84,8 @@ class Manager:
         self.boot = boot
         self.secrets = 0
         """The fingerprint of the secrets in use, as in `Load`. The runtime sets this."""
+        self.slow_disk_ms = 0
+        """For how long the writes of the state have been slow. The runtime sets this."""
         self._endpoints = (heartbeat_endpoint, map_endpoint)
         self._layout_file = layout_file
         self._elected = elected
@@ -182,8 +184,16 @@ class Manager:
         if persist.delta is not None:
             state.apply(persist.delta)
         if is_tick:
+            self._update_stalls()
             state.track_health()
         return self._effects(persist)
+
+    def _update_stalls(self) -> None:
+        """Update the stalls. While the cluster starts, it is normal that features wait for its nodes."""
+        state = self.state
+        has_started = state.recovery.is_done and not state.starting.shards
+        delaying = self._features.delaying(state.roster.members) if has_started else ()
+        state.stalls.update(state.map, delaying, self.slow_disk_ms)
 
     def _can_wait_for_beacon(self, frames: Sequence[tuple[bytes, bytes]]) -> bool:
         """Return whether a step has only recorded replies to an idle beacon, which the next beacon's step evaluates."""
@@ -284,7 +294,9 @@ class Manager:
         full = explain_full_nodes(state.map, members, roster.load, state.memory) if state.memory.refusing else {}
         refusing = [why for boot, why in full.items() if boot in state.memory.refusing]
         troubles = self._disks.troubles(members)
-        reports = NodeReports(roster.load, self._features.version_of, troubles, refusing, state.memory.settings)
+        reports = NodeReports(
+            roster.load, self._features.version_of, troubles, refusing, state.memory.settings, state.stalls.current
+        )
         weighted = state.pressure.weighted(members.values())
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
         health = state.health()

@@ -8,6 +8,7 @@
 - `fast_path`: a shortcut for frames that carry a single operation.
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
 - `cluster_clock`: this node's estimate of cluster time.
+- `stall_monitor`: the waits of this node that make no progress.
 - `latency_stats`: latency histograms and the slowest recent requests.
 - `memory_survey`: the largest shards and the largest key of a node that is nearly full.
 - `invariants`: the checks that the simulator runs after every step.

@@ -26,6 +26,8 @@ class DiskReport(NamedTuple):
     """Number of WAL appends that have been synced."""
     is_compaction_behind: bool = False
     """Whether compaction cannot keep up with the writes, so that the node must slow them down."""
+    slow_ms: int = 0
+    """For how long syncs have been hanging or slow, or 0 if they are not."""
 
 
 class ValuesRead(NamedTuple):

@@ -10,7 +10,7 @@ to serve, and waits for its own manager.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from zkv import __version__
@@ -19,8 +19,19 @@ from zkv.core.node.memory_survey import MemorySurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.core.protocol.messages import Accuse, Announcement, Awake, Join, Load, SettingsReport, TimeBound, Welcome
+from zkv.core.protocol.messages import (
+    Accuse,
+    Announcement,
+    Awake,
+    Join,
+    Load,
+    SettingsReport,
+    StallReport,
+    TimeBound,
+    Welcome,
+)
 from zkv.core.shardmap import DEAD, UP
+from zkv.core.stalls import Stall
 
 MAX_FORMER_MANAGERS: Final = 64
 JOIN_MS: Final = 200.0
@@ -49,6 +60,8 @@ class ManagerLink:
         """Also those that an earlier manager had enabled. A manager that has lost its state learns them from here."""
         self._announced_trouble = ""
         """The disk trouble reported in the last announcement."""
+        self._announced_stalls = 0
+        """The number of stalls in it."""
         self.rejected: str | None = None
         """If set, the reason why this node must stop: the manager refuses it permanently, and it holds no data."""
         self.trouble: str | None = None
@@ -102,7 +115,7 @@ class ManagerLink:
         self._peer_active_ms: dict[int, float] = {}
         """Peer -> when it last sent a batch or a lease request."""
 
-    def tick(self, state: NodeState) -> float:
+    def tick(self, state: NodeState, stalls: Sequence[Stall] = ()) -> float:
         """Send the joins, heartbeats and reports that are due. Return the time of the next tick."""
         now_ms = state.now_ms
         if self._beacon_ms is None:
@@ -142,21 +155,24 @@ class ManagerLink:
         )
         if state.users.table.digest or state.stats.process.secrets:  # without a secret, there are no users to wait for
             is_due = is_due or state.users.needs_announcement(now_ms)
-        if self._joined and (is_due or state.wal.disk.trouble != self._announced_trouble):
-            self._announce(state)
+        has_news = state.wal.disk.trouble != self._announced_trouble or len(stalls) != self._announced_stalls
+        if self._joined and (is_due or has_news):
+            self._announce(state, stalls)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
         if not self._joined:
             return joins_ms
         return min(joins_ms, state.clock.retry_ms, float("inf") if self.is_idle else self._heartbeat_ms)
 
-    def _announce(self, state: NodeState) -> None:
+    def _announce(self, state: NodeState, stalls: Sequence[Stall]) -> None:
         """Send a HELLO that reports this node's release and state, and requests the time, settings and features."""
-        self._announced_trouble = state.wal.disk.trouble
+        self._announced_trouble, self._announced_stalls = state.wal.disk.trouble, len(stalls)
         supported, enabled = self.join_template.features or (), sorted(self._ever_enabled)
         memory = self._survey.report(state.storage.store)
         settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
         trouble, users = state.wal.disk.trouble, state.users.announce(state.now_ms)
         announcement = Announcement(__version__, supported, trouble, enabled, memory, settings, users)
+        if stalls:
+            announcement = announcement._replace(stalls=StallReport(*zip(*stalls, strict=True)))
         state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))
         state.clock.record_request(state.now_ms)
 

@@ -409,7 +409,7 @@ REPORTED_KEY_CHARS: Final = 100
 
 def _read_reported_counts(item: Any) -> list[int]:
     if len(counts := wire.unpack_u64(item)) > REPORTED_SHARDS:
-        raise Malformed(f"a memory report has more than {REPORTED_SHARDS} shards")
+        raise Malformed(f"a report has more than {REPORTED_SHARDS} rows")
     return [wire.number(count, MAX_COUNT) for count in counts]
 
 
@@ -447,7 +447,26 @@ class TimeBound(NamedTuple):
     """The node's cluster time when that echo arrived."""
 
 
-@_body(wire.HELLO, partial(open_ended, appended=5))
+REPORTED_STALLS: Final = 8
+
+
+def _read_causes(item: Any) -> list[str]:
+    causes = wire.text(item).split(",", REPORTED_STALLS - 1)
+    if not all(cause.isascii() and cause.isidentifier() and len(cause) <= 32 for cause in causes):
+        raise Malformed(f"a stall report must have 1 to {REPORTED_STALLS} causes, each of which is one word")
+    return causes
+
+
+class StallReport(NamedTuple):
+    """The stalls of a node, with a column for each field of `zkv.core.stalls.Stall`."""
+
+    causes: Annotated[Sequence[str], FieldCodec(",".join, _read_causes, is_column=True)]
+    peers: U64s
+    shards: _ReportedCounts
+    durations_ms: _ReportedCounts
+
+
+@_body(wire.HELLO, partial(open_ended, appended=6, omits_last=True))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -467,6 +486,8 @@ class Announcement(NamedTuple):
     sent_ms: Real | None = None
     """The node's boot clock, for the WELCOME to echo. Releases before 0.4 send neither this nor `time_bound`."""
     time_bound: Annotated[TimeBound, nested(TimeBound)] | None = None
+    stalls: Annotated[StallReport, nested(StallReport)] | None = None
+    """None if the node has no stall, or runs a release before 0.4."""
 
 
 @_body(wire.USERS, as_single_field)

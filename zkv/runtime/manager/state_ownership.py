@@ -17,6 +17,7 @@ from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import DamagedState, Pages, StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
+from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 from zkv.runtime.manager.stores.shared import open_shared_store
 from zkv.runtime.manager.stores.sqlite import Sqlite
@@ -63,6 +64,9 @@ class SoleOwnership:
         """The heartbeat and map ports of the previous run. If they are reused, the nodes' sockets reconnect by
         themselves.
         """
+        consequence = "nodes keep serving, but the manager replaces no failed node and admits no client while it waits"
+        self._watchdog = DiskWatchdog(logger, f"the manager's state in {directory}", consequence)
+        self._watchdog.start()
 
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
         if ports != self.ports:
@@ -73,6 +77,7 @@ class SoleOwnership:
 
     def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
         """Step the core, store its changes, and return its effects. Raises StateUnwritable."""
+        self.core.slow_disk_ms = self._watchdog.slow_ms
         effects = self.core.step(*inputs)
         if pages := self._pages.write(effects):
             self._write(pages)
@@ -80,7 +85,8 @@ class SoleOwnership:
 
     def _write(self, pages: Pages) -> None:
         try:
-            version = self._store.swap(self._version, pages)
+            with self._watchdog.event_loop:
+                version = self._store.swap(self._version, pages)
         except StoreUnavailable as error:
             if self._pages.stored is None:
                 raise
@@ -89,6 +95,7 @@ class SoleOwnership:
         self._version = version
 
     def close(self) -> None:
+        self._watchdog.close()
         self._store.close()
 
 

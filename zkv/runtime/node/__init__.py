@@ -11,6 +11,7 @@ Modules:
     certificate       creates the key and certificate for that
     link_diagnosis    probes peers to which the node has no connection
     partition_filter  drops frames to simulate network partitions
+    stall_log         logs the node's stalls, and reports a disk that blocks its event loop
     load_meter        measures utilization and memory for the heartbeats
     resident_memory   keeps the resident memory close to the size of the data
     allocator         returns free memory to the operating system

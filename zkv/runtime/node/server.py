@@ -49,6 +49,7 @@ from zkv.runtime.node.load_meter import LoadMeter
 from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.replay import replay_wal
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
+from zkv.runtime.node.stall_log import StallLog, report_blocked
 from zkv.runtime.node.users_file import UsersFile, read_users
 from zkv.runtime.parent_process import DRAINED, NOT_SAVED, SAVE_S, new_boot_id, parent_is_gone
 from zkv.runtime.signals import Terminated, Termination
@@ -143,6 +144,8 @@ class NodeServer:
                 raise
             except OSError as error:
                 raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
+            self.wal.watchdog.on_blocked = partial(report_blocked, config, self.core.boot)
+        self._stall_log = StallLog(config.name)
         self._users_file = None if self.wal is None else UsersFile(self.wal.path)
         if self._users_file is not None:
             self.core.users.merge(self._users_file.load(self.core.map.cluster))
@@ -251,6 +254,7 @@ class NodeServer:
                 if self.wal.format == FORMAT:
                     self.core.wal.allow_suffixes()
         self._apply_users(woke_ms)
+        self._stall_log.update(self.core.stall_monitor.stalls, self.core.map)
         self._update_sockets(woke_ms)
         self._send(out)
         if out:

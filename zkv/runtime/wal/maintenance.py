@@ -72,7 +72,7 @@ class Maintenance:
         if trouble == FULL != self._report.trouble:
             logger.warning("the disk of %s is full: writes are refused until there is space", wal.path)
         is_strict, is_behind = wal.durability == "disk", self.compactor.is_behind
-        fields = trouble, wal.is_full, wal.is_incomplete, is_strict, wal.synced_appends, is_behind
+        fields = trouble, wal.is_full, wal.is_incomplete, is_strict, wal.synced_appends, is_behind, wal.watchdog.slow_ms
         if fields != self._report:  # this runs before every reply, and the fields rarely change
             self._report = DiskReport(*fields)
         return self._report

@@ -10,6 +10,8 @@ defines the files. Each segment starts with a header, so older segments are need
 `zkv.runtime.wal.compaction` can retire them. A retired segment is kept for a while, because a file backup in progress
 may still need it.
 
+A sync that hangs raises no error, so a `DiskWatchdog` times the appends and the background syncs.
+
 After any I/O error, the writer sets `failure` and discards all records until `zkv.runtime.wal.maintenance` starts a
 rewrite.
 """
@@ -30,6 +32,7 @@ from typing import Final
 from zkv.core.node.storage.entries import WalLocation
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
+from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.runtime.files.lock import open_locked
 from zkv.runtime.system import boot_id, sync_file
 from zkv.runtime.wal import node_options
@@ -62,6 +65,11 @@ RETIRED_PART: Final = 0.1
 """Retired segments may use at most this fraction of the free space beyond `SPARE_BYTES`."""
 RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
 """Retired segments are also limited to this total size, or to the size of the WAL if that is larger."""
+_IF_SLOW: Final = {
+    "process": "a power failure can lose more than the last second of writes",
+    "disk": "the node serves nothing while it waits for a sync",
+}
+"""What a slow disk means, by durability."""
 
 
 class WalWriter:
@@ -143,6 +151,7 @@ class WalWriter:
         self._wake = threading.Event()
         """Set to make the background thread sync immediately."""
         self._syncer = threading.Thread(target=self._sync_loop, name="wal-sync", daemon=True)
+        self.watchdog = DiskWatchdog(logger, f"the WAL in {self.path}", _IF_SLOW[durability])
 
     def _take_lock(self) -> None:
         try:
@@ -297,13 +306,15 @@ class WalWriter:
 
     def begin(self, header: bytes) -> None:
         """Open a new segment that starts with `header`, and start the background sync. Raises ZkvError."""
-        with self._catch_io_errors():
+        self.watchdog.start()
+        with self.watchdog.event_loop, self._catch_io_errors():
             self._clean_up()
             self._record_options()
             self._roll(header)
             self._sync_and_record()  # otherwise the next run would not know about this one
             self._sign_lock()  # last, because the header records the consequences of a WAL that was not intact
         if self.failure is not None:
+            self.watchdog.close()
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
         self._syncer.start()
 
@@ -352,7 +363,8 @@ class WalWriter:
         location = self.number, self._size + RECORD_HEADER.size
         if self.failure is None:
             try:
-                self._write(framed(records))
+                with self.watchdog.writes:
+                    self._write(framed(records))
             except OSError as error:
                 self.fail(_reason(error))
         self._appended += 1
@@ -365,7 +377,7 @@ class WalWriter:
     def sync(self) -> None:
         """Flush all appends to disk before returning. An I/O error sets `failure`."""
         if self.failure is None:
-            with self._catch_io_errors():
+            with self.watchdog.event_loop, self._catch_io_errors():
                 self._sync()
 
     def request_sync(self) -> None:
@@ -374,7 +386,7 @@ class WalWriter:
 
     def roll(self, header: bytes) -> None:
         """Start a new segment with this header. An I/O error sets `failure`."""
-        with self._catch_io_errors():
+        with self.watchdog.writes, self._catch_io_errors():
             self._roll(header)
 
     def _roll(self, header: bytes) -> None:
@@ -506,7 +518,7 @@ class WalWriter:
 
     def check(self) -> None:
         """Check the files and sync now, as the background thread does every second. An error sets `failure`."""
-        with self._files_lock, self._catch_io_errors():
+        with self.watchdog.event_loop, self._files_lock, self._catch_io_errors():
             if self.failure is None:
                 self._check_files()
                 self._sync_and_record()
@@ -521,7 +533,7 @@ class WalWriter:
             self._wake.clear()
             if self._is_closing:
                 return
-            with self._files_lock, self._catch_io_errors():
+            with self.watchdog.background, self._files_lock, self._catch_io_errors():
                 if self.failure is None:
                     self._check_files()
                     self._sync_and_record()
@@ -617,11 +629,12 @@ class WalWriter:
         if self._syncer.ident is not None:
             self._syncer.join()
             if self.failure is None:
-                with self._catch_io_errors():
+                with self.watchdog.event_loop, self._catch_io_errors():
                     self._check_files()
                     self._sync_and_record(is_closed=self.format == FORMAT)
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
+        self.watchdog.close()
         _close(self._fd, *self._unsynced, *(self._pinned or {}).values())
         self._fd, self._unsynced, self._pinned = -1, [], None
         if remove and self._holds_lock():

@@ -10,6 +10,7 @@
 - `status`: the body of the STATUS reply.
 - `full_nodes`: whether one key, one shard or all of its data fills a node.
 - `health`: whether the cluster is healthy, healing, degraded or unavailable.
+- `stall_reports`: the nodes that run but make no progress, and why.
 - `capacity`: memory use against limits, and whether the data fits on fewer nodes.
 - `failure_impact`: what the loss of a host or a zone would cost.
 - `scaling_advice`: whether to add or remove a node.

@@ -26,7 +26,8 @@ from zkv.core.manager.shards.lost_shards import possible_survivors, remedy
 from zkv.core.manager.shards.reconfigure import shards_below
 from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import ImbalanceBound
-from zkv.core.protocol.messages import Admin, AdminReply, Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import MAX_COUNT, Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, is_large
@@ -288,6 +289,12 @@ def _raise_epochs(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
     return {"behind": len(shards_below(state.map, state.roster.members, epoch))}
 
 
+def _report_blocked(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Record that a node is waiting for its disk. A thread of the node sends this, since its event loop cannot."""
+    state.stalls.record_blocked(wire.number(args.get("boot")), wire.number(args.get("duration_ms"), MAX_COUNT))
+    return {}
+
+
 def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Return a page of the event log."""
     after, limit = args.get("after", 0), args.get("limit", MOVES_SHOWN)
@@ -306,6 +313,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "declare-dead": _declare_dead,
     "set": _set,
     "raise-epochs": _raise_epochs,
+    "report-blocked": _report_blocked,
     "events": _events,
     **USER_VERBS,
     **BACKUP_VERBS,

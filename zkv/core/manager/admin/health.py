@@ -1,10 +1,11 @@
-"""Determine the health of the cluster from the state of its shards.
+"""Determine the health of the cluster from the state of its shards, and from its stalls (`zkv.core.stalls`).
 
 - *unavailable*: a shard has no replica that is up, or the placement file assigns it to no node. If all such
-  shards are starting, people are shown *starting* instead (`shown_health`).
+  shards are starting, people are shown *starting* instead (`shown_health`). STATUS also reports this state while a
+  stall blocks a shard, unless the cluster is healing.
 - *healing*: a shard's primary does not serve it yet, or a shard has too few copies and can get more.
 - *degraded*: a shard has too few copies and no node could take another. STATUS also reports this state while a node has
-  a disk problem or refuses writes for lack of memory.
+  a disk problem or refuses writes for lack of memory, and during any other stall.
 - *healthy*: none of the above. Shards may still be moving for balance, which interrupts each briefly but does not
   reduce its number of copies.
 """
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple
 
 from zkv.core.placement.layout import Layout
 from zkv.core.shardmap import UP, Member, ShardMap
+from zkv.core.stalls import SYNC
 
 RepairCheck = Callable[[int, frozenset[int]], bool]
 """Given a shard and its replicas that are up, return whether some node could take another copy."""
@@ -89,6 +91,25 @@ def assess_health(
     return HealthReport(health, inactive, lost, withheld, short, moving, returning)
 
 
+def reported_health(health: str, stalls: Sequence[Mapping[str, Any]], *, has_troubled_nodes: bool) -> str:
+    """Return the health in a STATUS, given that of the shard map and what the nodes have reported."""
+    if health in ("healthy", "degraded") and any(stall["shards"] for stall in stalls):
+        return "unavailable"
+    return "degraded" if health == "healthy" and (stalls or has_troubled_nodes) else health
+
+
+def stalls_in(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+    """Return the stalls in a STATUS. The manager of an earlier release lists none."""
+    stalls: Sequence[Mapping[str, Any]] = status.get("stalls", ())
+    return stalls
+
+
+def has_only_disk_problems(status: Mapping[str, Any]) -> bool:
+    """Return whether a cluster serves with all its replicas, and is degraded only by disks or by a lack of memory."""
+    are_disks = all(stall["cause"] == SYNC for stall in stalls_in(status))
+    return status["health"] == "degraded" and not status["short_shards"] and are_disks
+
+
 def starting_shards(status: Mapping[str, Any]) -> int:
     """Return the number of starting shards in a STATUS. The manager of an earlier release counts them as lost."""
     return int(status.get("starting_shards", 0))
@@ -110,7 +131,7 @@ def health_apart_from_memory(status: Mapping[str, Any]) -> str:
     full for as long as its clients keep it so.
     """
     health: str = status["health"]
-    if health != "degraded" or status["short_shards"] or not status["memory"].get("refusing"):
+    if health != "degraded" or status["short_shards"] or stalls_in(status) or not status["memory"].get("refusing"):
         return health
     return health if any(node.get("disk_trouble") for node in status["nodes"]) else "healthy"
 

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.manager.admin.failure_impact import failure_impact
-from zkv.core.manager.admin.health import HealthReport
+from zkv.core.manager.admin.health import HealthReport, reported_health
 from zkv.core.manager.membership.disk_reports import NOT_DURABLE
 from zkv.core.protocol.messages import DURABILITIES, Load, SettingsReport
 from zkv.core.settings import ClusterSettings
@@ -26,6 +26,8 @@ class NodeReports(NamedTuple):
     refusing: Sequence[Mapping[str, Any]]
     """The nodes that refuse writes for lack of memory, as described by `explain_full_nodes`."""
     settings: Mapping[int, SettingsReport | None]
+    stalls: Sequence[Mapping[str, Any]] = ()
+    """As `StallReports.current`."""
 
 
 def status(
@@ -97,9 +99,10 @@ def status(
         )
     loads = load.values()
     return {
-        "health": "degraded"
-        if health.health == "healthy" and (reports.disk_troubles or reports.refusing)
-        else health.health,
+        "health": reported_health(
+            health.health, reports.stalls, has_troubled_nodes=bool(reports.disk_troubles or reports.refusing)
+        ),
+        "stalls": list(reports.stalls),
         "map_version": map.version,
         "shards": settings.shards,
         "replicas": settings.replicas,

@@ -130,6 +130,11 @@ class FailureDetector:
         """Whether a constant-time check shows that no marked node is quiet. False means that one may be."""
         return self.awake_ms - self._oldest_ms < self._suspect_ms
 
+    @property
+    def longest_silence_ms(self) -> float:
+        """An upper bound on the silence of all watched nodes."""
+        return self.awake_ms - min(self._heard_ms.values(), default=self.awake_ms)
+
     def is_responsive(self, boot: int) -> bool:
         """Return whether a frame arrived from `boot` within `suspect_ms`. A node gets no credit for a recent start of
         itself or of the manager.

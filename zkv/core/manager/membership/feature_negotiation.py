@@ -108,6 +108,19 @@ class FeatureNegotiation:
             if member.boot in self._releases
         )
 
+    def delaying(self, members: Mapping[int, Member]) -> list[int]:
+        """Return the members for which features wait that clients expect to be enabled.
+
+        Clients expect those that were enabled before, and all while `is_undecided`. A feature that a rolling upgrade
+        has not reached yet is not expected.
+        """
+        expected = features.SUPPORTED - self.enabled
+        if expected and not self.is_undecided(members):
+            expected &= {name for release in self._releases.values() for name in release.enabled}
+        if not expected:
+            return []
+        return [member.boot for member in _voters(members) if not expected <= self._supported_by(member)]
+
     def status(self, members: Mapping[int, Member]) -> dict[str, Any]:
         """Return the fields of STATUS that describe versions and features."""
         pending = features.SUPPORTED - self.enabled

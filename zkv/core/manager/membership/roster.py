@@ -256,6 +256,16 @@ class Roster:
         """Return whether `boot`, which must not be proven dead, has been silent for `dead_ms`."""
         return self._detector.silence_ms(boot) >= self._settings.dead_ms
 
+    def silent_for(self, least_ms: float) -> dict[int, float]:
+        """Return, by boot id, the silence of the members that count as up although it has lasted for `least_ms`.
+
+        Members from which this manager has had no heartbeat yet are left out, because they may be restarting.
+        """
+        if self._detector.longest_silence_ms < least_ms:
+            return {}
+        up = (boot for boot, member in self.members.items() if member.state == UP and boot in self.load)
+        return {boot: silence_ms for boot in up if (silence_ms := self._detector.silence_ms(boot)) >= least_ms}
+
     def is_replaced(self, boot: int) -> bool:
         """Return whether `boot` is silent and another member that is up has its name and address.
 

@@ -118,6 +118,11 @@ class Overflow:
         self._read_once: OrderedDict[bytes, StoredEntry] = OrderedDict()
         self._read_once_bytes = 0
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether some value is being read from disk."""
+        return bool(self._readings)
+
     # --- spilling -----------------------------------------------------------------------------------------------------
 
     def set_limit(self, limit_bytes: int) -> None:

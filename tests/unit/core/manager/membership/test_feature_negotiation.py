@@ -164,7 +164,7 @@ def test_restarted_manager_learns_versions_from_hello():
     upgrade(harness, "A")
     harness.start_manager(2)
     assert set(versions(harness).values()) == {None}
-    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", [], *[None] * 5, "a later field"])
+    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", [], *[None] * 6, "a later field"])
     harness.request(wire.HELLO, "B", 1234.5)
     assert versions(harness) == {"A": "9.1", "B": "0.1.0", "C": None}
 

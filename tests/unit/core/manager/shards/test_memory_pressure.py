@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
+from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 
 MIB = 2**20
@@ -193,13 +194,19 @@ def test_map_stabilizes_after_each_change_under_memory_pressure(shards: int, rep
     limits = {name: shards * replicas * MIB // (8 - 2 * place) for place, name in enumerate("ABC")}
     harness = MemoryHarness("ABCD", limits, shards=shards, replicas=replicas, on_loss="reset", loss_grace_s=0.5)
     harness.settle()
+
+    def restart_manager() -> None:
+        harness.start_manager(2)
+        for name in sorted(harness.heartbeating):
+            harness.request(wire.HELLO, name, 1234.5)  # features wait until the nodes have announced their release
+
     for change in (
         lambda: harness.report_dead("B"),
         lambda: harness.join("1", weight=2.0),
         lambda: harness.join("B'", endpoint="tcp://B:9", node="B"),
         lambda: harness.admin("drain", name="C"),
         lambda: harness.limits.update({"D": shards * MIB // 3}),
-        lambda: harness.start_manager(2),
+        restart_manager,
         lambda: harness.limits.update({"A": 1}),
     ):
         change()
