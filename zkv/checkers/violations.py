@@ -65,6 +65,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     # Liveness
     "unavailable": KindInfo("The cluster does not serve although no fault prevents it."),
     "no-convergence": KindInfo("Replicas, maps or watches do not catch up after all faults were healed."),
+    "false-health": KindInfo("The status hides a stall, or reports one that has ended."),
     "leftover-lock": KindInfo("A transaction stays open, or a key stays locked, after its client has gone."),
     "leftover-tombstone": KindInfo("A replica keeps a tombstone that it no longer needs.", (10,)),
     "stuck-call": KindInfo("A client waits past a deadline, or for a dead node.", (26,)),

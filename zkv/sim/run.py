@@ -22,6 +22,7 @@ from zkv.core.shardmap import DEAD, shard_of
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.room import room_ms
 from zkv.sim.checks.tombstones import check_tombstones_dropped
+from zkv.sim.checks.true_health import SEED_INTERVAL, check_blocked_stream, check_stalls_end
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
 from zkv.sim.faults.injector import FaultInjector
@@ -204,6 +205,9 @@ class SimRun:
         self._check_liveness()
         self._check_silent_failover()
         self._check()
+        reader = sim.processes.get("reader")
+        if sim.seed % SEED_INTERVAL == SEED_INTERVAL - 1 and isinstance(reader, ClientProcess):
+            check_blocked_stream(sim, reader, self.workload.keys, self._wait)
         for process in sim.nodes.values():
             sim.collect_counters(process)
         for client in self.clients:
@@ -464,6 +468,7 @@ class SimRun:
         self._check_healing(client, [key for key in self.workload.keys if key in keys])
         self._check_watchers(keys)
         self._check_expired()
+        check_stalls_end(sim, self._wait)
 
     def _check_silent_failover(self) -> None:
         """Check that the cluster fails over from a primary that stops responding, without proof of its death.

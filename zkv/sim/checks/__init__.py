@@ -9,6 +9,7 @@
 - `request_order`: no request overtakes a write of its client that a node holds.
 - `access`: confirmed changes of users take effect and last.
 - `tombstones`: no replica keeps a tombstone for good.
+- `true_health`: the status reports a stall while it lasts, and no longer.
 - `room`: how long a write may wait at a full node.
 - `step_work`: the work of a node's step is bounded.
 - `write_ledger`: dumps are consistent snapshots.

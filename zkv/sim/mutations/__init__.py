@@ -6,6 +6,7 @@
 - `blind_catalog`: mutations that were written without knowledge of the checks. Their names begin with `unseen-`.
 - `result_catalog`: more of those, in the results of collections, queues, ranges and transactions.
 - `work_catalog`: mutations that make the work of a step unbounded.
+- `health_catalog`: mutations that make the status hide a stall, or report one that has ended.
 - `access_catalog`: mutations that let a user reach more than its namespaces.
 - `old_names`: the former names of renamed mutations.
 - `patch`: reversible changes to classes, modules and tables, with which mutations are applied.

@@ -34,6 +34,7 @@ from zkv.core.shardmap import Delta
 from zkv.sim.mutations import (  # noqa: F401
     access_catalog,
     collection_catalog,
+    health_catalog,
     result_catalog,
     transaction_catalog,
     user_catalog,

@@ -1,0 +1,29 @@
+"""Define the mutations that make the status hide a stall, or report one that has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zkv.core.manager.admin.stall_reports import StallReports
+from zkv.core.node.stall_monitor import StallMonitor
+from zkv.core.stalls import Stall
+from zkv.sim.mutations.catalog import mutation
+from zkv.sim.mutations.patch import Patch
+
+
+@mutation
+def health_ignores_streams(patch: Patch) -> None:
+    """A node does not report a stream that has stopped advancing."""
+    patch.set(StallMonitor, "_stream_waits", lambda self: iter(()))
+
+
+@mutation
+def health_keeps_ended_stalls(patch: Patch) -> None:
+    """The manager ignores an announcement that lists no stall."""
+    original = patch.set(StallReports, "record", None)
+
+    def record(self: StallReports, boot: int, reported: Sequence[Stall]) -> None:
+        if reported:
+            original(self, boot, reported)
+
+    patch.set(StallReports, "record", record)
