@@ -78,6 +78,20 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
 
 @on_ssh
 @pytest.mark.slow
+def test_launcher_backs_up_a_cluster_on_other_machines_again_after_a_restart(site: Site) -> None:
+    def keys_in_last_backup() -> list[int]:
+        return [schedule["keys"] for schedule in Trial(site).health()["backups"]]
+
+    site.run("printf 'alpha\\nbeta\\ngamma\\n' > hosts")
+    for count, flags in enumerate(("--backup-dir backups --backup-every 1s", ""), start=1):
+        site.run(f"zkv-launch start --on ssh:hosts --detach {flags} && zkv-client put key{count} value --timeout 30")
+        until(lambda count=count: keys_in_last_backup() == [count], "a backup has the new key")
+        site.run("zkv-launch stop")
+        wait_until_idle(site)
+
+
+@on_ssh
+@pytest.mark.slow
 def test_copy_of_run_directory_takes_over_only_a_stopped_cluster(site: Site) -> None:
     run_manual_block(site, "sshd")
     trial, start = Trial(site), "zkv-launch start --on ssh:hosts --detach --port 0 --run-dir"

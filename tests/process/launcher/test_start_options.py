@@ -108,6 +108,12 @@ def serves_redis_clients(cluster):
         return ask("SET", "key", "value") == OK
 
 
+def makes_backup(count):
+    return lambda cluster: eventually(
+        lambda: len(list(cluster.run_dir.parent.glob("backups/*.zkv"))) >= count, "the backups are made"
+    )
+
+
 def resets_lost_shards(cluster):
     """The nodes have a WAL, as they do by default."""
     shard_map = cluster.link.map()
@@ -164,6 +170,12 @@ ROWS = {
     "--gateway": serves_redis_clients,
     "--gateway-port 0": serves_redis_clients,
     "--no-gateway --gateway-port 0": REFUSED,
+    "--backup-dir {tmp}/backups": makes_backup(1),
+    "--backup-every 100ms --backup-dir {tmp}/backups": makes_backup(3),
+    "--backup-every 1h": REFUSED,
+    "--backup-keep 3": REFUSED,
+    "--no-backup": lambda cluster: "backup" not in cluster.processes(),
+    "--no-backup --backup-dir {tmp}/backups": REFUSED,
     "--on ssh:{tmp}/no-such-file": REFUSED,
     "--python python3": REFUSED,
     "--state etcd://127.0.0.1:1/name": REFUSED,
@@ -208,7 +220,7 @@ ROWS = {
 """Options -> what must follow: a refusal, a warning, or a check of the running cluster. `has` is for the settings
 whose effects the scenarios and the simulator test.
 """
-DEFAULTS = {"--port 0", "--detach", "--run-dir {tmp}/run", "--no-autoscale", "--no-shard-map"}
+DEFAULTS = {"--port 0", "--detach", "--run-dir {tmp}/run", "--no-autoscale", "--no-shard-map", "--no-backup"}
 """Rows that ask for what every test here has anyway."""
 
 

@@ -82,6 +82,8 @@ def build_spec(
         **launcher_fields,
     )
     inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
+    if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
+        resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
 
 

@@ -202,3 +202,10 @@ def test_copy_of_a_cluster_does_not_inherit_the_backup_directory_and_says_so(tmp
     built = build_spec(Options(restore=True), run_dir=str(copy), data_dir=str(copy / "data"), default_port=0)
     assert built.spec.backup is None
     assert any("--backup-dir" in note for note in built.notes)
+
+
+def test_fresh_start_says_that_it_ends_the_backups(tmp_path):
+    store_backups(tmp_path)
+    built = build_spec(Options(fresh=True), run_dir=str(tmp_path), data_dir=str(tmp_path / "data"), default_port=0)
+    assert built.spec.backup is None
+    assert any("--backup-dir" in note for note in built.notes)
