@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from zkv.core.manager.admin.health import shown_health
+from zkv.core.manager.admin.health import shown_health, stalls_in
 from zkv.text.render import counted
 from zkv.text.stalls import stall_steps
 
@@ -44,8 +44,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"{start} (`zkv-node --name NAME`); the log of a running node says why it has not joined"
     elif status["lost_shards"]:
         yield _lost_shard_step(status)
-    starting = {*status["reading"], *status.get("starting_nodes", ())}
-    if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - starting):
+    explained = {*status["reading"], *status.get("starting_nodes", ()), *(stall["node"] for stall in stalls_in(status))}
+    if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained):
         resume = f"zkv launch kill {' '.join(silent[:3])} --signal CONT"
         yield f"check the machines and the network of the nodes that do not respond; if they are paused, run `{resume}`"
     if health == "healing":

@@ -460,7 +460,8 @@ class AdminLink:
             or self._diagnose()
             or address_selection.unresolved_reason(self._links.leaders.known)
         )
-        raise unreachable(self._endpoint, why or f"no reply within {self._timeout_s:g} s")
+        silence = f"no reply within {self._timeout_s:g} s; if it is running, its log says whether its disk hangs"
+        raise unreachable(self._endpoint, why or silence)
 
     def _transient_reason(self, refused: Refused) -> str:
         """Return the reason of a transient refusal. Raises AccessDenied or ProtocolError for a permanent one."""

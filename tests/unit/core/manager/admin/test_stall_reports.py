@@ -89,6 +89,7 @@ def test_node_that_its_disk_blocks_is_named_but_stays_down():
     harness.run(1100)
     assert found(harness) == ("degraded", [("B", "sync")])
     assert [node["state"] for node in harness.manager.status()["nodes"]] == ["up", "down", "up", "up"]
+    assert status_text(harness.manager.status()).count("what to do") == 1
     harness.run(BLOCKED_REPORT_MS + 1000)
     assert found(harness) == ("healthy", [])
 
