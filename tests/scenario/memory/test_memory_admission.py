@@ -10,6 +10,7 @@ from zkv.client.recipes import caching, lock_record
 from zkv.client.recipes.queues import old_format
 from zkv.core import namespaces, operations
 from zkv.core.node.eviction import protected
+from zkv.core.node.storage import chores
 from zkv.core.node.storage.memory_limit import RESERVE, WAITS_FOR_ROOM, WRITE_THRESHOLD
 from zkv.core.protocol.steps import Op
 from zkv.core.shardmap import shard_of
@@ -211,3 +212,19 @@ def test_growth_of_a_new_collection_is_what_the_store_counts():
     fill(bench)
     replace = [Op(operations.DELETE, C), op("hash.update", [(b"field", b"x" * 300)])]
     assert Steps(bench).atomic("s", *replace).status == "NO_ROOM"
+
+
+@pytest.mark.parametrize("eviction", ["none", "lru"])
+def test_write_waits_and_evicts_nothing_while_a_cleared_shard_is_freed(eviction, monkeypatch):
+    bench = limited(eviction)
+    assert bench.put("P", S, "kept").status == "OK"
+    state = bench.node("P").state
+    store, keys = state.storage.store, keys_of(1, 40, "moved away ")
+    with monkeypatch.context() as patch:
+        patch.setattr(chores, "STEP_COST", 0)
+        store.replace([1] * len(keys), keys, [1] * len(keys), [b"x" * 5000] * len(keys), None)
+        store.clear(1)
+        assert used(bench) > LIMIT
+        assert bench.put("P", S3, "new").status == "BUSY"
+    assert patiently(bench, lambda: bench.put("P", S3, "new")).status == "OK"
+    assert state.stats.evicted == state.stats.refused == 0

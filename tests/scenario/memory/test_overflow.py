@@ -244,3 +244,29 @@ def test_tiny_memory_still_serves_requests_for_many_values(bench: Bench, disk: D
     assert ask.results == [f"{number}{LONG}" for number in range(4)]
     disk.write()
     assert disk.away == 4
+
+
+def test_lowered_threshold_spills_values_over_several_steps(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zkv.core.node.storage.overflow.SPILLED_AT_ONCE", 1)
+    disk = Disk(bench)
+    for key in (S, S2, S3, T):
+        assert bench.put("P", key, LONG).status == "OK"
+        disk.write()
+    overflow = disk.node.state.storage.overflow
+    overflow.max_bytes = 1
+    overflow.spill()
+    assert disk.away == 1
+    bench.advance(100)
+    assert disk.away == 4
+
+
+def test_overwritten_and_cleared_values_stop_being_spillable(bench: Bench) -> None:
+    disk = Disk(bench)
+    storage = disk.node.state.storage
+    for key, value in ((S, LONG), (T, LONG), (S, "short")):
+        assert bench.put("P", key, value).status == "OK"
+        disk.write()
+    assert storage.overflow.spillable_bytes // len(LONG) == 1
+    storage.clear_shards({0, 1})
+    storage.do_chores()
+    assert storage.overflow.spillable_bytes == storage.used_bytes == 0

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from heapq import nlargest
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import Final, NamedTuple
 
@@ -96,8 +96,8 @@ class MemorySurvey:
 def measure_shard(store: Store, shard: int) -> ShardSize:
     """Estimate the memory of a shard, from a bounded number of its entries."""
     table, names = store.view(shard), store.collections.anchors.get(shard, {})
-    sample = dict(islice(table.items(), SAMPLED_ENTRIES // 2))
-    sample.update(islice(reversed(table.items()), SAMPLED_ENTRIES // 2))  # type: ignore[call-overload]
+    ends = chain(islice(table, SAMPLED_ENTRIES // 2), islice(reversed(table), SAMPLED_ENTRIES // 2))
+    sample = {key: table[key] for key in ends}
     plain = {
         key: store.size_of_entry(key, entry)
         for key, entry in sample.items()

@@ -25,16 +25,14 @@ from zkv.checkers.violations import Violation
 from zkv.core.node.events import Event
 from zkv.core.node.node import Node
 from zkv.core.node.serving.fair_queue import QueuedFrame
+from zkv.core.node.storage.copies import Copier
 from zkv.core.node.storage.ordered_index import OrderedIndex
-from zkv.core.node.storage.store import Store
 from zkv.core.protocol.addresses import Address
 
 STEP_UNITS: Final = 100_000
 """The work that any step may do. It covers the largest portions of all periodic work together."""
 UNITS_PER_BYTE: Final = 4
 """The further work that a step may do for each byte of the requests and batches that it executes."""
-WHOLE_COPIES: Final = frozenset(("ShardScan.__init__", "DumpBarrier.before_prepare", "Backfills._next_shard"))
-"""The functions that may copy a table or its keys in one call. These and `Store.clear` are not charged."""
 
 
 class Meter:
@@ -106,11 +104,6 @@ def _charged(method: Callable[..., Any]) -> Any:
     return access
 
 
-def _is_free() -> bool:
-    """Return whether the caller of a table's method may go through the table without a charge."""
-    return METER.allowed == inf or sys._getframe(2).f_code.co_qualname in WHOLE_COPIES
-
-
 class MeteredView:
     """The keys, values or items of a table during a step. It has no operations of a set."""
 
@@ -129,7 +122,7 @@ class MeteredView:
 
 def _charged_for_each(method: Callable[..., Any], metered: Callable[[Any], Any] = METER.each) -> Any:
     def iterate(table: MeteredTable) -> Any:
-        return method(table) if _is_free() else metered(method(table))
+        return method(table) if METER.allowed == inf else metered(method(table))
 
     return iterate
 
@@ -153,8 +146,7 @@ class MeteredTable(dict[Any, Any]):
     items = _charged_for_each(dict.items, MeteredView)
 
     def copy(self) -> dict[Any, Any]:
-        if not _is_free():
-            METER.charge(len(self))
+        METER.charge(len(self))
         return dict(super().items())
 
 
@@ -162,7 +154,7 @@ class MeteredTables(list[Any]):
     """The tables of a store. A table that replaces another is metered too."""
 
     def __setitem__(self, shard: Any, table: Any) -> None:
-        super().__setitem__(shard, MeteredTable(table))
+        super().__setitem__(shard, MeteredTable(table) if type(table) is dict else table)
 
 
 class MeteredIndex(OrderedIndex):
@@ -184,25 +176,14 @@ class MeteredIndex(OrderedIndex):
         return super().at(shard, position)
 
 
-class MeteredStore(Store):
-    """A store that is not charged for clearing a shard."""
-
-    __slots__ = ()
-
-    def clear(self, shard: int) -> None:
-        used, allowed, METER.allowed = METER.used, METER.allowed, inf
-        super().clear(shard)
-        METER.used, METER.allowed = used, allowed
-
-
 class MeteredNode(Node):
     """A node whose steps raise `Violation` when they exceed their bound."""
 
     def _create_roles(self) -> None:
         store = self.state.storage.store  # other parts already refer to it, so it cannot be replaced
-        store.__class__ = MeteredStore
         store.index.__class__ = store.collections.members.__class__ = MeteredIndex
         store.tables = MeteredTables(map(MeteredTable, store.tables))
+        store.copier = Copier(store.tables, store.chores)
         super()._create_roles()
 
     def step(

@@ -21,7 +21,7 @@ from zkv.core.node.replication import backfill, primary, read_leases, streams
 from zkv.core.node.serving import fair_queue, scan, sessions, watch
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.serving.replies import MAX_REPLY_BYTES
-from zkv.core.node.storage import debts, expiration, memory_limit, tombstone_gc
+from zkv.core.node.storage import chores, debts, expiration, memory_limit, tombstone_gc
 from zkv.core.node.streams import trimmer
 from zkv.core.node.transactions import resolver
 from zkv.core.placement import rearrange
@@ -92,13 +92,15 @@ def large_cluster_mode(seed: int) -> Iterator[None]:
 
 @contextmanager
 def slow_cleanup(seed: int) -> Iterator[None]:
-    """In one run out of eleven, make the slices of cleanup tiny, and make nodes pause for any debt."""
+    """In one run out of eleven, make the slices of cleanup and of chores tiny, and make nodes pause for any debt."""
     chosen = [
         (debts, "MAX_DEBT", 0),
         (garbage, "AT_ONCE", 1),
         (trimmer, "ENTRIES_AT_ONCE", 1),
         (trimmer, "STREAMS_AT_ONCE", 1),
         (tombstone_gc, "CHECKED_PER_STEP", 2),
+        (chores, "STEP_COST", 1),
+        (chores, "PORTION_ITEMS", 1),
     ]
     with _overridden(chosen if seed % 11 == 9 else []):
         yield

@@ -928,9 +928,7 @@ def rule_49_marks_not_compared(patch: Patch) -> None:
 def rule_49_mark_written_once(patch: Patch) -> None:
     """A new primary leaves the mark of a shard as it is."""
     old = "self._unread.get(shard) == epoch"
-    new = (
-        f"{old} or (shard in self.state.storage.store.locks.marks and epoch != wire.epoch_of(self.present(shard).mark))"
-    )
+    new = f"{old} or wire.epoch_of(self.state.storage.store.locks.marks.get(shard, 0)) not in (0, epoch)"
     patch.edit(DumpBarrier, "before_prepare", old, new)
 
 

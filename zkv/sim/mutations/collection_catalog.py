@@ -105,14 +105,14 @@ def rule_51_anchor_deleted_first(patch: Patch) -> None:
 def rule_51_replaced_header_not_noticed(patch: Patch) -> None:
     """A write to the key of a collection does not make the collector look at it."""
     patch.edit(
-        Registry, "record_writes", "key in anchors[shard]", "key in anchors[shard] and (shard, key) not in self._live"
+        Registry, "record_writes", "key in anchors[shard]", "key in anchors[shard] and key not in self._live[shard]"
     )
 
 
 @transaction_mutation
 def rule_51_live_members_collected(patch: Patch) -> None:
     """The collector also deletes the generation that the header names."""
-    patch.edit(Registry, "_follow_header", "self._names.get(named) == name", "False")
+    patch.edit(Registry, "_follow_header", "self._names[shard].get(named) == name", "False")
 
 
 @transaction_mutation

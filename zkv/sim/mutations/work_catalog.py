@@ -8,7 +8,7 @@ from zkv.core.node.replication import backfill
 from zkv.core.node.serving import watch
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
 from zkv.core.node.serving.scan import Scans
-from zkv.core.node.storage import expiration
+from zkv.core.node.storage import chores, copies, expiration
 from zkv.core.node.waits import keys
 from zkv.core.node.waits.audiences import Audiences
 from zkv.core.protocol.messages import WritesPart
@@ -52,6 +52,18 @@ def work_shard_backfilled_at_once(patch: Patch) -> None:
     """A backfill puts a whole shard into one chunk."""
     patch.set(backfill, "CHUNK_ENTRIES", UNLIMITED)
     patch.set(backfill, "CHUNK_BYTES", UNLIMITED)
+
+
+@bulk_mutation
+def work_table_copied_at_once(patch: Patch) -> None:
+    """A table of any size is copied in the step that asks for the copy."""
+    patch.set(copies, "fits_into_step", lambda entries: True)
+
+
+@bulk_mutation
+def work_cleared_shard_freed_at_once(patch: Patch) -> None:
+    """The step that clears a shard also frees all of its entries."""
+    patch.set(chores, "STEP_COST", UNLIMITED)
 
 
 @bulk_mutation

@@ -60,6 +60,7 @@ def check_derived_state(process: NodeProcess) -> None:
         if shard in process.core.primary.active:  # a learner may lack some members
             _check_deques(process, shard, present)
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
+    size += sum(store.size_of_entry(key, entry) for table in store.cleared for key, entry in table.items())
     _compare(process, "size", store.bytes, size)
     queues = sorted(
         (shard, header.generation, name)

@@ -1,9 +1,9 @@
 """Simulation runs with much data, in which a step whose work grows with the data exceeds its bound.
 
 The other runs have a few dozen keys, so `step_work` can find only endless loops in them. These runs fill one shard,
-count every executed line, and then make the nodes scan, expire, collect, copy or evict all of it. Others combine
-many waits with many writes, to find a step whose work is the product of two sizes. All omit the checks that read all
-data after each step, and inject no random faults.
+count every executed line, and then make the nodes scan, expire, collect, copy, clear or evict all of it. Others
+combine many waits with many writes, to find a step whose work is the product of two sizes. All omit the checks that
+read all data after each step, and inject no random faults.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ KEYS: Final = 12_000
 SCAN_UNITS: Final = 25_000
 PAGE_UNITS: Final = 120_000
 """The bound for steps that also hash the keys of a scan, and build its pages or the chunks of a backfill."""
+CLEARING_UNITS: Final = 100_000
+"""The bound for steps that free a portion of a cleared shard."""
 REMOVAL_UNITS: Final = 300_000
 """The bound for steps that delete a portion of the entries and drop a portion of the tombstones."""
 WAITERS: Final = 400
@@ -81,9 +83,10 @@ class BulkRun:
         self.sim.counters["runs with much data"] += 1
         return self.sim
 
-    def start(self, nodes: int = 2, shards: int = 1, **settings: Any) -> None:
-        """Form a cluster in which each node has all shards, and connect a client."""
-        self.sim = BulkCluster(self.seed, ClusterSettings(nodes=nodes, replicas=nodes, shards=shards, **settings))
+    def start(self, nodes: int = 2, shards: int = 1, replicas: int = 0, **settings: Any) -> None:
+        """Form a cluster and connect a client. By default, each node has all shards."""
+        chosen = ClusterSettings(nodes=nodes, replicas=replicas or nodes, shards=shards, **settings)
+        self.sim = BulkCluster(self.seed, chosen)
         self.wait(lambda: any(node.core.primary.active for node in self.sim.nodes.values()), "form a cluster")
         self.client = self.sim.processes["client"] = ClientProcess(self.sim, "client", subscribed=True)
 
@@ -202,6 +205,22 @@ def _dump_and_backfill(run: BulkRun) -> None:
         run.sim.crash_node(name)
         run.sim.start_node(name)
         run.wait(lambda: all(store.count() == KEYS for store in run.stores()), "copy the shard")
+
+
+def _moved_shard(run: BulkRun) -> None:
+    """Move a shard with expiring keys and many collections, which its former node then clears."""
+    run.start(replicas=1)
+    run.put(range(KEYS), ttl_ms=3_600_000)
+    add = wire.pack(("stream.add", [(b"", "entry")], None, 3_600_000))
+    for first in range(0, KEYS // 4, BATCH_ITEMS):
+        names = [f"stream{number}" for number in range(first, first + BATCH_ITEMS)]
+        run.call(operations.COLLECTION, names, [add] * BATCH_ITEMS)
+    former = run.primary.core.state.storage.store
+    entries = former.count()
+    run.sim.send_admin("drain", name=run.primary.name)
+    run.wait(lambda: all(store.count() > entries - BATCH_KEYS for store in run.stores()), "copy the shard")
+    with lines_counted(CLEARING_UNITS):
+        run.wait(lambda: not (former.bytes or former.expiry.count or former.collections.trims.due_ms), "free the shard")
 
 
 def _mass_expiry(run: BulkRun) -> None:
@@ -332,6 +351,7 @@ def _lines_and_new_map(run: BulkRun) -> None:
 WORKLOADS: Final[dict[str, Callable[[BulkRun], None]]] = {
     "scans-without-matches": _scans_without_matches,
     "dump-and-backfill": _dump_and_backfill,
+    "moved-shard": _moved_shard,
     "mass-expiry": _mass_expiry,
     "big-collection": _big_collection,
     "hash-fills-node": lambda run: _collection_fills_node(run, "hash.update"),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Final
 
-from zkv.core.keys import is_member, split_member
+from zkv.core.keys import is_anchor, is_member, split_member
 from zkv.core.node.collections.registry import Key
-from zkv.core.node.storage.entries import ABSENT, StoredEntry, unpack_entry
+from zkv.core.node.storage.chores import Chores
+from zkv.core.node.storage.entries import ABSENT, StoredEntry, header_in, unpack_entry
 from zkv.core.protocol.collections import (
     DEQUE,
     HASH,
@@ -33,15 +34,29 @@ _NEEDED: Final = {
 
 
 class DumpedMembers:
-    """The members in a table that does not change, without garbage, anchors and the members that only give an order.
+    """The members in a snapshot, without garbage, anchors and the members that only give an order.
 
     A header that has expired but is not deleted yet keeps its members, so the selection does not depend on the time.
     """
 
-    def __init__(self, table: Mapping[Key, StoredEntry], selects: Callable[[Key], bool] | None = None) -> None:
+    def __init__(self, selects: Callable[[Key], bool] | None = None) -> None:
         """`selects` chooses the collections by their keys. By default, all are chosen."""
-        self._table = table
+        self._table: dict[Key, StoredEntry] = {}
+        """The anchors and headers of the snapshot."""
         self._selects = selects
+
+    def learn(self, rows: Iterable[tuple[Key, StoredEntry]]) -> None:
+        """Read some entries of the snapshot. Members can be tested once all of them have been read."""
+        self._table.update(
+            (key, entry)
+            for key, entry in rows
+            if (is_anchor(key) if isinstance(key, bytes) and is_member(key) else header_in(entry))
+        )
+
+    def forget(self, chores: Chores) -> None:
+        """Forget the snapshot, and leave freeing the memory to a chore."""
+        chores.free(self._table, self._table.popitem)
+        self._table = {}
 
     def __contains__(self, key: Key) -> bool:
         if isinstance(key, str) or not is_member(key):

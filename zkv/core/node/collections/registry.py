@@ -9,10 +9,12 @@ or in `garbage`. This does not depend on the order in which the entries arrive.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from zkv.core.keys import END, anchor_of, member_prefix, split_member
+from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
 from zkv.core.node.storage.entries import StoredEntry, header_in, value_of
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import add_to
@@ -27,12 +29,16 @@ Key = str | bytes
 
 
 class Registry:
-    """The collections of one node. Only `Store` changes its contents. Shards without collections are not listed."""
+    """The collections of one node. Only `Store` changes its contents. Shards without collections are not listed.
+
+    Everything but `trims` is kept by shard, so that clearing a shard need not visit its collections.
+    """
 
     __slots__ = (
         "_entry_of",
         "_live",
         "_names",
+        "_queue_bytes",
         "_queue_order",
         "_queues",
         "_sizes",
@@ -61,14 +67,16 @@ class Registry:
         """Shard -> the size of those generations."""
         self.queue_bytes = 0
         """The size of all work queues, which cannot be evicted."""
-        self._queues: set[bytes] = set()
-        """Their anchors."""
+        self._queue_bytes: defaultdict[int, int] = defaultdict(int)
+        """Shard -> its part of that size."""
+        self._queues: defaultdict[int, set[bytes]] = defaultdict(set)
+        """Shard -> the anchors of its work queues."""
         self._queue_order = OrderedIndex()
-        """The same anchors by shard, in order."""
-        self._live: dict[tuple[int, Key], bytes] = {}
-        """(shard, key of a collection) -> the anchor of the generation that its header names."""
-        self._names: dict[bytes, Key] = {}
-        """Anchor -> the key of its collection."""
+        """The same anchors in order."""
+        self._live: defaultdict[int, dict[Key, bytes]] = defaultdict(dict)
+        """Shard -> key of a collection -> the anchor of the generation that its header names."""
+        self._names: defaultdict[int, dict[bytes, Key]] = defaultdict(dict)
+        """Shard -> anchor -> the key of its collection."""
         self._sizes: dict[int, dict[bytes, int]] = {}
         """Shard -> anchor -> the memory of the generation's members. During a backfill, the anchor may be missing."""
         self.spilled: dict[int, dict[bytes, int]] = {}
@@ -79,23 +87,27 @@ class Registry:
 
     def live_anchor(self, shard: int, name: Key) -> bytes | None:
         """Return the anchor of the generation that the header under a key names, or None."""
-        return self._live.get((shard, name))
+        return self._live[shard].get(name) if shard in self._live else None
+
+    def is_live(self, shard: int, anchor: bytes) -> bool:
+        """Return whether a header names the generation of this anchor."""
+        return anchor in self._names.get(shard, ()) and anchor not in self.garbage.get(shard, ())
 
     def anchors_of(self, shard: int, name: Key) -> list[bytes]:
         """Return the anchors of all generations of the collection under a key, including garbage."""
-        live = [self._live[shard, name]] if (shard, name) in self._live else []
+        live = [anchor] if (anchor := self.live_anchor(shard, name)) else []
         if self.anchors.get(shard, {}).get(name, 0) == len(live):
             return live
-        return live + [anchor for anchor in self.garbage[shard] if self._names[anchor] == name]
+        return live + [anchor for anchor in self.garbage[shard] if self._names[shard][anchor] == name]
 
     def size_of(self, shard: int, name: Key) -> int:
         """Return the memory of the members of the collection under a key, or 0 if there is none."""
-        anchor = self._live.get((shard, name))
+        anchor = self._live[shard].get(name) if shard in self._live else None
         return 0 if anchor is None else self._sizes[shard][anchor]
 
     def spilled_size_of(self, shard: int, name: Key) -> int:
         """Return the length of the spilled values of the collection under a key."""
-        return self.spilled[shard].get(self._live.get((shard, name), b""), 0) if shard in self.spilled else 0
+        return self.spilled[shard].get(self.live_anchor(shard, name) or b"", 0) if shard in self.spilled else 0
 
     def _whole_size(self, shard: int, anchor: bytes) -> int:
         size = self._sizes[shard].get(anchor, 0) if shard in self._sizes else 0
@@ -103,8 +115,8 @@ class Registry:
 
     def largest(self) -> list[tuple[int, int, Key]]:
         """Return (size, shard, key) of the collections that `large` remembers, largest first."""
-        named = ((size, shard, anchor, self._names.get(anchor, "")) for size, shard, anchor in self.large.ranked())
-        return [(size, shard, name) for size, shard, anchor, name in named if self._live.get((shard, name)) == anchor]
+        live = (row for row in self.large.ranked() if self.is_live(*row[1:]))
+        return [(size, shard, self._names[shard][anchor]) for size, shard, anchor in live]
 
     def record_spill(self, shard: int, member: bytes, spilled_bytes: int) -> None:
         """Record that a member has `spilled_bytes` more on disk."""
@@ -119,7 +131,7 @@ class Registry:
     def next_queue(self, shard: int, generation: int) -> tuple[int, Key] | None:
         """Return the generation and the key of a shard's first work queue from `generation` on, or None."""
         anchors = self._queue_order.select(shard, member_prefix(shard, generation), END, 1)
-        return (split_member(anchors[0])[0], self._names[anchors[0]]) if anchors else None
+        return (split_member(anchors[0])[0], self._names[shard][anchors[0]]) if anchors else None
 
     def update_members(self, shard: int, anchor: bytes, grown_bytes: int, changes: Sequence[tuple[bytes, bool]]) -> int:
         """Record new entries of one generation, which are `grown_bytes` larger. Return the growth of this registry.
@@ -150,8 +162,12 @@ class Registry:
                 self.large.add(shard, anchor)
         if anchor in self.garbage.get(shard, ()):
             add_to(self.garbage_bytes, shard, grown_bytes)
-        elif anchor in self._queues:
-            self.queue_bytes += grown_bytes
+        elif anchor in self._queues.get(shard, ()):
+            self._resize_queues(shard, grown_bytes)
+
+    def _resize_queues(self, shard: int, grown_bytes: int) -> None:
+        self._queue_bytes[shard] += grown_bytes
+        self.queue_bytes += grown_bytes
 
     def record_writes(self, shards: Sequence[int], keys: Sequence[Key]) -> None:
         """Record that these keys were written, which may have replaced or deleted headers."""
@@ -164,7 +180,7 @@ class Registry:
         """Make the generation that the header under `name` names the live one, and any other garbage."""
         header = header_in(self._entry_of(shard, name))
         named = None if header is None else member_prefix(shard, header.generation)
-        former = self._live.get((shard, name))
+        former = self._live[shard].get(name)
         if named == former:
             if named is not None and header is not None and header.kind == STREAM:
                 self.trims.set(shard, named, header.cursor)
@@ -172,35 +188,35 @@ class Registry:
         if former is not None:
             self._end_life(shard, name)
             self._list_as_garbage(shard, former)
-        if named is not None and self._names.get(named) == name:
-            self._live[shard, name] = named
+        if named is not None and self._names[shard].get(named) == name:
+            self._live[shard][name] = named
             self._unlist_as_garbage(shard, named)
             if header is not None and header.kind == STREAM:
                 self.trims.set(shard, named, header.cursor)
             if header is not None and header.kind == QUEUE:
-                self._queues.add(named)
+                self._queues[shard].add(named)
                 self._queue_order.update(shard, named, exists=True)
-                self.queue_bytes += self._sizes[shard][named]
+                self._resize_queues(shard, self._sizes[shard][named])
 
-    def _end_life(self, shard: int, name: Key) -> bytes:
-        """Remove the live generation of a collection from `_live`, and return its anchor."""
-        anchor = self._live.pop((shard, name))
+    def _end_life(self, shard: int, name: Key) -> None:
+        """Remove the live generation of a collection from `_live`."""
+        anchor = self._live[shard].pop(name)
         self.trims.set(shard, anchor, 0)
-        if anchor in self._queues:
-            self._queues.remove(anchor)
+        if anchor in self._queues.get(shard, ()):
+            self._queues[shard].remove(anchor)
             self._queue_order.update(shard, anchor, exists=False)
-            self.queue_bytes -= self._sizes.get(shard, {}).get(anchor, 0)
-        return anchor
+            self._resize_queues(shard, -self._sizes.get(shard, {}).get(anchor, 0))
 
     def _add_anchor(self, shard: int, anchor: bytes) -> None:
-        name = self._names[anchor] = value_of(self._entry_of(shard, anchor))
+        name = self._names[shard][anchor] = value_of(self._entry_of(shard, anchor))
+        self.trims.set(shard, anchor, 0)  # it may still be scheduled from before its shard was cleared
         add_to(self.anchors.setdefault(shard, {}), name, 1)
         self._list_as_garbage(shard, anchor)
         self._follow_header(shard, name)
 
     def _remove_anchor(self, shard: int, anchor: bytes) -> None:
-        name = self._names.pop(anchor)
-        if self._live.get((shard, name)) == anchor:
+        name = self._names[shard].pop(anchor)
+        if self.live_anchor(shard, name) == anchor:
             self._end_life(shard, name)
         else:
             self._unlist_as_garbage(shard, anchor)
@@ -218,15 +234,26 @@ class Registry:
             del self.garbage[shard]
         add_to(self.garbage_bytes, shard, -self._sizes.get(shard, {}).get(anchor, 0))
 
-    def clear(self, shard: int) -> int:
-        """Forget a shard whose copy is cleared, and return the memory that was used for it."""
-        names = self.anchors.pop(shard, {})
-        anchors = [self._end_life(shard, name) for name in names if (shard, name) in self._live]
-        anchors += self.garbage.pop(shard, ())
-        for anchor in anchors:
-            del self._names[anchor]
-        self._sizes.pop(shard, None)
-        self.spilled.pop(shard, None)
-        self._queue_order.clear(shard)
+    def clear(self, shard: int, chores: Chores) -> int:
+        """Forget a shard whose copy is cleared, and return the memory that was used for it. Chores free that memory."""
+        names = self._names.pop(shard, {})
+        size = KEY_BYTES * self.members.clear(shard, chores) + ANCHOR_BYTES * len(names)
+        if names:
+            chores.add(self._unschedule(shard, names))
+        for by_shard in (self.anchors, self._live, self.garbage, self._sizes, self.spilled):
+            if table := by_shard.pop(shard, None):
+                chores.free(table, table.popitem)
+        if queues := self._queues.pop(shard, None):
+            chores.free(queues, queues.pop)
+        self._queue_order.clear(shard, chores)
+        self.queue_bytes -= self._queue_bytes.pop(shard, 0)
         self.garbage_bytes.pop(shard, None)
-        return KEY_BYTES * self.members.clear(shard) + ANCHOR_BYTES * len(anchors)
+        return size
+
+    def _unschedule(self, shard: int, names: dict[bytes, Key]) -> Chore:
+        """Remove the streams of a cleared shard from `trims`, except for those that the shard has received again."""
+        while rows := pop_portion(names, names.popitem):
+            for anchor, _ in rows:
+                if not self.is_live(shard, anchor):
+                    self.trims.set(shard, anchor, 0)
+            yield CHANGE_COST * len(rows)

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import repeat
 from typing import Final
 
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
-from zkv.core.node.storage.store import move_to_back
+from zkv.core.node.storage.tables import move_to_back
 
 SLICES: Final = 64
 """A sweep divides a shard into this many slices, unless they would exceed `MAX_SLICE_KEYS`."""
@@ -84,12 +85,14 @@ class Sweep:
         share = ENTRIES_PER_KEY * (entries - collections - registry.members.count_in(shard))
         if may_skip and share < entries:
             self._is_complete, entries = False, share
-            for size in _slice_sizes(collections):
-                yield move_to_back(state.storage.store.collections.anchors.get(shard, {}), size)
-        for size in _slice_sizes(entries):
-            yield state.storage.store.rotate(shard, size)
+            yield from _in_slices(collections, lambda size: move_to_back(registry.anchors.get(shard, {}), size))
+        yield from _in_slices(entries, partial(state.storage.store.rotate, shard))
 
 
-def _slice_sizes(count: int) -> Iterator[int]:
+def _in_slices(count: int, take: Callable[[int], list[Key]]) -> Iterator[list[Key]]:
+    """Yield slices that have `count` keys in all. `take(size)` returns more keys than `size` from a large table."""
     size = min(1 + count // SLICES, MAX_SLICE_KEYS)
-    return (min(left, size) for left in range(count, 0, -size))
+    while count > 0:
+        keys = take(min(count, size))
+        count -= max(size, len(keys))
+        yield keys

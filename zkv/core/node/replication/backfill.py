@@ -34,6 +34,7 @@ from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.watch_history import Event
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.entries import columns_of, size_of_stored, spilled_length
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.node.storage.store import TableView
@@ -83,6 +84,7 @@ class Backfill:
 
     __slots__ = (
         "all_sent",
+        "copy",
         "group",
         "history_batches",
         "in_flight",
@@ -114,6 +116,8 @@ class Backfill:
         self.shard = -1
         """The shard that is being sent, or -1. `keys` yields its remaining keys."""
         self.keys: Iterator[Any] = iter(())
+        self.copy: TableCopy | None = None
+        """The copy from which `keys` reads, which is not possible before it is complete."""
         self.pending_keys: list[Any] = []
         """The keys of the next chunk, while some of their values are being read from disk."""
         self.remaining_keys = 0
@@ -136,7 +140,7 @@ class Backfill:
         self.sent -= shards
         self.shards = deque(shard for shard in self.shards if shard not in shards)
         if self.shard in shards:
-            self.shard, self.keys, self.pending_keys = -1, iter(()), []
+            self.shard, self.copy, self.keys, self.pending_keys = -1, None, iter(()), []
         self.sealed = False  # the final chunk may have been refused along with these shards
 
 
@@ -150,7 +154,9 @@ class Backfills:
         self._budget_bytes = 0.0
         self._refilled_ms = 0.0
         self._has_skipped = False
-        """Whether this tick found only deleted keys for a chunk, so that no acknowledgement will cause the next."""
+        """Whether this tick found no keys for a chunk, because they were deleted or are still being copied. No
+        acknowledgement will then cause the next tick.
+        """
         self._busy_rate_fraction = 1 / MIN_RATE_DIVISOR
         """The fraction of `fill_bytes_per_s` to use while clients keep the node busy."""
         self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
@@ -307,7 +313,8 @@ class Backfills:
             backfill.remaining_keys = sum(self.state.storage.store.counts_in(fresh))
             return True
         backfill.shard = backfill.shards.popleft()
-        backfill.keys = iter(list(self.state.storage.store.view(backfill.shard)))
+        backfill.copy = self.state.storage.store.copier.copy_keys(backfill.shard)
+        backfill.keys = backfill.copy.take_keys()
         return True
 
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
@@ -372,6 +379,9 @@ class Backfills:
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next chunk of the current shard, empty bytes if it is not ready yet, or None at the end."""
+        if backfill.copy is not None and not backfill.copy.is_complete:
+            self._has_skipped = True
+            return b""
         table = self.state.storage.store.view(backfill.shard)
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}

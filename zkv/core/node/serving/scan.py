@@ -3,10 +3,10 @@
 A cursor is a hash rather than a table position. It means the same on every replica, regardless of later writes, moves
 and backfills, so every key that exists for the whole scan is seen exactly once.
 
-Tables are not ordered by hash. A scan therefore first distributes the keys that the shard held at its start into at
-least 256 parts by their highest bits, a limited number per request, and sorts each part when a page needs it. A request
-that exhausts its budget before then gets no keys and the same cursor, and the client repeats it. This keeps a large
-shard from blocking other requests.
+Tables are not ordered by hash. A scan therefore first has the keys of the shard copied (`storage.copies`). It
+distributes them into at least 256 parts by their highest bits, a limited number per request, and sorts each part when a
+page needs it. A request that exhausts its budget before then gets no keys and the same cursor, and the client repeats
+it. This keeps a large shard from blocking other requests.
 
 The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
 request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
@@ -31,6 +31,7 @@ from zkv.core.keys import EPHEMERAL_LIST, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
 from zkv.core.node.storage.sizes import size_of_all
 from zkv.core.node.storage.store import TableView
@@ -47,6 +48,10 @@ SORTED_AT_ONCE: Final = 2048
 """Maximum number of keys sorted or returned in one step, and for one page. This is about a millisecond of work."""
 BUSY_DIVISOR: Final = 8
 """`SORTED_AT_ONCE` is divided by this while other clients are active."""
+LEARNED_PER_SORTED: Final = 4
+"""Searching this many entries for the headers of collections counts as much as sorting one key."""
+MAX_WAITING_COPIES: Final = 4
+"""A scan does not start while so many copies of its shard have not been begun yet. Dumps may add some more."""
 MAX_SCANS: Final = 256
 """Maximum number of open scans. A client that wants to start another must wait."""
 EVICTABLE_AFTER_MS: Final = 1000.0
@@ -81,6 +86,8 @@ class ShardScan:
     """The state of one client's scan of one shard."""
 
     __slots__ = (
+        "_chores",
+        "_copy",
         "_counted",
         "_cursor",
         "_members",
@@ -89,6 +96,7 @@ class ShardScan:
         "_parts",
         "_selects",
         "_sorted",
+        "_unlearned",
         "_unsorted",
         "epoch",
         "mark",
@@ -101,28 +109,40 @@ class ShardScan:
     def __init__(
         self, state: NodeState, source: Snapshot, prefix: Key, mode: int, cursor: int, *, is_dump: bool = False
     ) -> None:
-        table, self.epoch, self.position, self.mark = source
+        self._chores = state.storage.store.chores
+        copy, self.epoch, self.position, self.mark, has_members = source
+        self._copy: TableCopy | None = copy
         self.mode = mode
         self.prefix = prefix
         self.used_ms = state.now_ms
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
-        table = TableView(table.copy()) if frozen else table
         self._selects = _frozen_selection(prefix, is_dump=is_dump)
-        self._members = DumpedMembers(table if frozen and (is_dump or not prefix) else {}, self._selects)
-        self._unsorted: Iterator[Any] | None = iter(table.items() if frozen else list(table))
+        self._members = DumpedMembers(self._selects)
+        self._unlearned = copy.items() if frozen and has_members and (is_dump or not prefix) else None
+        """The items that `_members` has yet to read, or None."""
+        self._unsorted: Iterator[Any] | None = copy.items() if frozen else copy.take_keys()
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
-        self._part_bits = _part_bits(len(table))
+        self._part_bits = _part_bits(copy.count)
         """A hash belongs to part `hash >> _part_bits`. A small table has a single part."""
         self._parts: defaultdict[int, list[Ranked]] = defaultdict(list)
         self._sorted: set[int] = set()
         self._counted = 0
 
+    def __del__(self) -> None:
+        self._chores.free_all(self._parts.values())
+        self._members.forget(self._chores)
+
     def sort(self, table: TableView, cluster_ms: int, max_keys: int) -> int:
         """Distribute up to `max_keys` more keys into their parts. Return the number examined."""
-        if self._unsorted is None:
+        if self._unsorted is None or self._copy is None or not self._copy.is_complete:
             return 0
+        if self._unlearned is not None:
+            self._members.learn(items := list(islice(self._unlearned, LEARNED_PER_SORTED * max_keys)))
+            if len(items) == LEARNED_PER_SORTED * max_keys:
+                return max_keys
+            self._unlearned = None
         prefix: Any = self.prefix
         kind, hidden = type(prefix), hidden_from(prefix)
         chunk = list(islice(self._unsorted, max_keys))
@@ -149,7 +169,8 @@ class ShardScan:
                 if row[0] >= cursor:
                     parts[row[0] >> self._part_bits].append(row)
         if len(chunk) < max_keys:
-            self._unsorted, self._members = None, DumpedMembers({})
+            self._unsorted = self._copy = None
+            self._members.forget(self._chores)
         return len(chunk)
 
     @property
@@ -294,15 +315,15 @@ class Scans:
             scan.used_ms = state.now_ms
             self._scans[name] = scan
             return scan.position, retry_page
-        table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
         if scan is None:
+            if state.storage.store.copier.count_waiting(shard) >= MAX_WAITING_COPIES:
+                return 0, retry_page
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page
-            source = self.dumps.snapshot(client, shard) if is_dump else self.dumps.present(shard)
-            if prefix == EPHEMERAL_LIST:
-                source = source._replace(table=TableView(self._ephemeral_table(shard)))
             mode = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1)
+            source = self._source(client, shard, prefix, mode, is_dump=bool(is_dump))
             scan = ShardScan(state, source, prefix, mode, cursor, is_dump=bool(is_dump))
+        table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
         position = scan.position if scan.mode == wire.SCAN_FROZEN else state.storage.store.positions[shard]
@@ -332,6 +353,15 @@ class Scans:
         if result.next is not None:
             self._scans[name] = scan
         return position, result
+
+    def _source(self, client: int, shard: int, prefix: Key, mode: int, *, is_dump: bool) -> Snapshot:
+        """Return the snapshot that a new scan reads. Unless the scan is frozen, it has only the keys."""
+        copier, is_frozen = self.state.storage.store.copier, mode == wire.SCAN_FROZEN
+        if prefix == EPHEMERAL_LIST:
+            return self.dumps.present(shard, copier.copy_of(self._ephemeral_table(shard), with_entries=is_frozen))
+        if is_frozen and is_dump and (pinned := self.dumps.snapshot(client, shard)) is not None:
+            return pinned
+        return self.dumps.present(shard, copier.copy_entries(shard) if is_frozen else copier.copy_keys(shard))
 
     def _make_room(self) -> bool:
         """Drop the least recently used scan unless it is still in use. Return whether one was dropped.

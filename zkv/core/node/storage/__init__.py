@@ -2,6 +2,9 @@
 
 - `storage`: `Storage`, which owns the data. Its methods apply changes and queue their WAL records.
 - `store`: one table per shard, with the shard's position and commit position.
+- `tables`: the form that a table takes while it is being copied.
+- `copies`: copies of a table for scans, dumps, backfills and WAL rewrites.
+- `chores`: spreads copying and freeing over many steps.
 - `entries`: the packed form of an entry.
 - `ordered_index`: the tuple keys of each shard, in order.
 - `old_jobs`: recognises the keys of jobs in the format of zkv 0.1, which the store counts.

@@ -5,8 +5,9 @@ other primaries. Values that can be spilled to disk (see `overflow`) do not coun
 
 1. A write whose *growth* is not positive is never refused. Growth is the change in the memory of the entries that
    exist, so it includes the members of a collection that is replaced, and excludes tombstones.
-2. Some memory is *transient*: tombstones, the members of deleted collections, and the intents of transactions. A write
-   may add transient memory to a full node while there is less of it than a *reserve*, and otherwise waits.
+2. Some memory is *transient*: tombstones, the members of deleted collections, the entries of cleared shards, and the
+   intents of transactions. A write may add transient memory to a full node while there is less of it than a *reserve*,
+   and otherwise waits.
 3. A write that grows must fit into nine tenths of the limit. If it will, once transient memory has been freed and
    entries have been evicted, it waits. Otherwise it is refused.
 
@@ -170,8 +171,13 @@ class MemoryLimit:
         return excess if excess <= 0 else excess - self._leaving_bytes()
 
     def _leaving_bytes(self) -> int:
-        """Return the memory of the garbage, and of the tombstones that a node drops when it is short of memory."""
+        """Return the memory of the garbage, and of the tombstones that a node drops when it is short of memory.
+
+        The size of a cleared shard is known only once it has been freed. Until then, any memory may be leaving.
+        """
         store, shards = self.state.storage.store, self.state.map.shards
+        if store.cleared:
+            return store.bytes
         # During a backfill, only the tombstones of expired and evicted entries are dropped (SAFETY 21).
         has_evicted = self.state.now_ms < self._evicted_ms + EVICTED_TOMBSTONE_MS
         tombstones = [size for at, size in store.tombstone_bytes.items() if has_evicted or not shards[at].learners]

@@ -12,6 +12,7 @@ from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final
 
 from zkv.core.keys import END, partition_prefix
+from zkv.core.node.storage.chores import Chores
 
 if TYPE_CHECKING:
     from sortedcontainers import SortedList
@@ -60,9 +61,13 @@ class OrderedIndex:
             growth += 1 if exists else -1
         return growth
 
-    def clear(self, shard: int) -> int:
-        """Remove the keys of a shard, and return their number."""
-        return len(self._by_shard.pop(shard, ()))
+    def clear(self, shard: int, chores: Chores) -> int:
+        """Remove the keys of a shard, and return their number. A chore frees their memory."""
+        keys = self._by_shard.pop(shard, None)
+        if keys is None:
+            return 0
+        chores.free(keys, keys.pop)
+        return len(keys)
 
     def select(self, shard: int, low: bytes, high: bytes, limit: int, *, reverse: bool = False) -> list[bytes]:
         """Return the first `limit` keys from `low` up to but excluding `high`, or with `reverse` the last ones."""

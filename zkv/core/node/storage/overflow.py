@@ -50,6 +50,8 @@ WAITING_BYTES: Final = 64 * 1024 * 1024
 """Maximum total size of the requests that wait for the disk. Further requests are refused as BUSY."""
 READING_BYTES: Final = 64 * 1024 * 1024
 """Maximum bytes being read for requests at a time, unless one request needs more. They may exceed the memory limit."""
+SPILLED_AT_ONCE: Final = 2048
+"""Maximum number of values that one call spills, in addition to as many as have just become spillable."""
 SEARCH_PREFIX_BYTES: Final = 32
 """A value is located in packed WAL records by searching for a prefix of this length and comparing the rest."""
 
@@ -101,8 +103,8 @@ class Overflow:
         """The total length of the spillable values."""
         self._pinned: Counter[Name] = Counter()
         """Key -> the number of requests that need its value to stay in memory."""
-        self._checked = 0
-        """The length of `_spillable` when stale items were last removed."""
+        self.is_behind = False
+        """Whether the last call of `spill` has left values that it should have spilled."""
         self.oldest_segment = 0
         """The oldest WAL segment that still exists."""
         self.damage: WalLocation | None = None
@@ -140,12 +142,13 @@ class Overflow:
         """Record the WAL locations of the values in `records`, whose packed `body` is at `begin` in `segment`."""
         if not self.was_on:
             return
-        store, spillable, at = self.store, self._spillable, 0
+        store, spillable, at, count = self.store, self._spillable, 0, 0
         for record in records:
             for shard, key, version, value in entry_rows(record):
                 if not _may_spill(key, value):
+                    self._forget_if_stale(shard, key)
                     continue
-                entry = store.entry(shard, key)
+                entry, count = store.entry(shard, key), count + 1
                 if version_of(entry) != version:
                     continue
                 packed = wire.pack(value)
@@ -159,11 +162,17 @@ class Overflow:
                         spillable.move_to_end((shard, key))
                 else:
                     self.store.exchange(shard, key, stub)  # compaction has moved the spilled value
-        if len(spillable) > 2 * self._checked + 1024:
-            for name in [name for name in spillable if not isinstance(store.entry(*name), tuple)]:
-                self.spillable_bytes -= spilled_length(spillable.pop(name))
-            self._checked = len(spillable)
-        self.spill()
+        self.spill(count)
+
+    def forget_cleared(self, shard: int, keys: Iterable[str | bytes]) -> None:
+        """Forget the values that these keys had before their shard was cleared."""
+        for key in keys if self._spillable else ():
+            self._forget_if_stale(shard, key)
+
+    def _forget_if_stale(self, shard: int, key: str | bytes) -> None:
+        stub = self._spillable.get((shard, key))
+        if stub is not None and version_of(stub) != version_of(self.store.entry(shard, key)):
+            self.spillable_bytes -= spilled_length(self._spillable.pop((shard, key)))
 
     def _mark_spillable(self, name: Name, stub: bytes) -> None:
         """Allow the value of key `name` to be spilled and replaced with `stub`."""
@@ -171,25 +180,28 @@ class Overflow:
         self.spillable_bytes += spilled_length(stub) - (spilled_length(known) if known is not None else 0)
         self._spillable[name] = stub
 
-    def spill(self) -> None:
-        """Spill values until memory use is below the threshold or no spillable value remains."""
+    def spill(self, added: int = 0) -> None:
+        """Spill some values if memory use is above the threshold. `added` values have just become spillable."""
         store, spillable, max_bytes = self.store, self._spillable, self.max_bytes
         pinned: list[tuple[Name, bytes]] = []
-        while self.max_bytes and spillable and store.bytes + HELD_BYTES * len(spillable) > max_bytes:
+        left = SPILLED_AT_ONCE + added
+        while left and max_bytes and spillable and store.bytes + HELD_BYTES * len(spillable) > max_bytes:
             name, stub = spillable.popitem(last=False)
             if name in self._pinned:
                 pinned.append((name, stub))
                 continue
+            left -= 1
             self.spillable_bytes -= spilled_length(stub)
             entry = store.entry(*name)
             if isinstance(entry, tuple) and entry[0] == version_of(stub):
                 store.exchange(*name, stub)
         spillable.update(pinned)
+        self.is_behind = not left
 
     def forget_locations(self) -> None:
         """Make all values in memory unspillable, because the segments that hold them may be lost."""
-        self._spillable.clear()
-        self.spillable_bytes = self._checked = 0
+        self.store.chores.free(self._spillable, self._spillable.popitem)
+        self._spillable, self.spillable_bytes = OrderedDict(), 0
 
     def record_access(self, names: Iterable[Name]) -> None:
         """Record that clients have accessed these keys."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import compress, repeat
+from math import inf
 from operator import is_
 from typing import Any
 
@@ -205,12 +206,22 @@ class Storage:
         """Clear the copies of `shards`: their entries, tombstones, session results and tails (SAFETY 20)."""
         self._wal.add(ShardsCleared(sorted(shards)))
         for shard in shards:
-            self.store.clear(shard)
+            self.store.clear(shard, self.overflow.forget_cleared)
             self.history.begin(shard, self.incarnation_floor(shard))
+        self._timer.request()  # chores free the entries
         self.sessions.forget(shards)
         self.chains.forget(shards)
         self.tails.forget(shards)
         self.tombstones.forget(shards)
+
+    def do_chores(self) -> float:
+        """Advance the work that is spread over many steps. Return the time of the next tick."""
+        self.store.chores.advance()
+        if self.overflow.is_behind:
+            self.overflow.spill()
+        if not self.store.cleared:  # a cleared shard shares its values with `reusable`, so they would count twice
+            self.reusable.tick(self._context.now_ms, (self.limit_bytes or inf) - self.used_bytes)
+        return self._context.now_ms if self.store.chores or self.overflow.is_behind else inf
 
     def advance_position(self, shard: int, position: int) -> None:
         """Raise a shard's position to the point from which a new copy continues its history (SAFETY 21)."""

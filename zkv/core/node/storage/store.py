@@ -7,19 +7,23 @@ the cluster time in milliseconds from which the primary deletes the entry (SAFET
 
 `positions[shard]` is the version of the newest applied entry, and `committed[shard]` is the version up to which this
 replica knows the history to be committed (SAFETY 17). It never exceeds the position. `bytes` is the memory of all
-entries as computed by `sizes`, and is exact after every change. It includes the index of tuple keys.
+entries as computed by `sizes`, and is exact after every change. It includes the index of tuple keys, and the entries of
+cleared shards that have not been freed yet.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, repeat
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import repeat
 from types import MappingProxyType
 from typing import Any, Final
 
 from zkv.core.columns import has_none, picker
 from zkv.core.keys import PREFIX, anchor_of, any_special, is_internal, is_member, is_tuple
 from zkv.core.node.collections.registry import Registry
+from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
+from zkv.core.node.storage.copies import Copier
 from zkv.core.node.storage.entries import (
     ABSENT,
     MAX_PACKED_ENTRY_BYTES,
@@ -43,6 +47,7 @@ from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.sizes import BYTES_HEAD, ENTRY_BYTES, EXPIRY_BYTES, add_to, size_of, size_of_all
+from zkv.core.node.storage.tables import Table, move_to_back, new_table
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.node.usage.large_keys import LargeKeys
 from zkv.core.protocol.messages import Row
@@ -53,8 +58,10 @@ MOVED_BYTES: Final = 64 * 1024
 """Approximate size of the entries that one step of `defragment` moves."""
 MOVED_KEYS: Final = 256
 MAX_MOVED_ORDERED_KEYS: Final = 2**15
-"""`defragment` skips a shard with more tuple keys and members than this. They can all be in one table, which is copied
-in one piece: with two million keys, that would stop the node for half a second."""
+"""`defragment` skips a shard with more tuple keys and members than this. They can all be in one table, and moving them
+would make Python resize it, which stops the node for long if it has millions of keys."""
+FREED_BYTES_PER_COST: Final = 2048
+"""Freeing this many bytes of entries counts as much as copying one entry (see `chores`)."""
 _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
 """The memory of a bytes key and its table slot, besides its length."""
 _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
@@ -63,21 +70,16 @@ _TOMBSTONE_BYTES: Final = ENTRY_BYTES + size_of_stored(ABSENT)
 TableView = MappingProxyType[str | bytes, StoredEntry]
 
 
-def move_to_back(table: dict[str | bytes, Any], count: int) -> list[str | bytes]:
-    """Move the first `count` keys of a dict to its end, and return them."""
-    keys = list(islice(table, count))
-    for key in keys:
-        table[key] = table.pop(key)
-    return keys
-
-
 class Store:
     """The tables of all shards at one node. A shard without data is an empty dict of 64 bytes."""
 
     __slots__ = (
         "bytes",
+        "chores",
+        "cleared",
         "collections",
         "committed",
+        "copier",
         "expiry",
         "index",
         "large_values",
@@ -90,8 +92,12 @@ class Store:
     )
 
     def __init__(self, shards: int) -> None:
-        self.tables: list[dict[str | bytes, StoredEntry]] = [{} for _ in range(shards)]
+        self.tables: list[Table] = [new_table() for _ in range(shards)]
         """Other modules use `entry` and the methods after it. Only the fast path and the simulator read this."""
+        self.chores = Chores()
+        self.copier = Copier(self.tables, self.chores)
+        self.cleared: deque[Table] = deque()
+        """What remains of the tables of cleared shards, oldest first. Read-only for other classes."""
         self.positions: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.committed: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.bytes = 0
@@ -116,7 +122,10 @@ class Store:
 
     def entries(self, shards: Sequence[int], keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for columns of shards and keys."""
-        return list(map(dict.get, picker(shards)(self.tables), keys, repeat(ABSENT)))
+        tables: Sequence[Any] = picker(shards)(self.tables)
+        if self.copier.layered:
+            return [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=False)]
+        return list(map(dict.get, tables, keys, repeat(ABSENT)))
 
     def entries_in(self, shard: int, keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for several keys of one shard."""
@@ -435,25 +444,57 @@ class Store:
         return taken
 
     def rotate(self, shard: int, count: int) -> list[str | bytes]:
-        """Return the first `count` keys of a shard and move them to its end, so that repeated calls visit all keys."""
-        return move_to_back(self.tables[shard], count)
-
-    def clear(self, shard: int) -> None:
-        """Clear a shard that this node no longer holds or that is about to be backfilled."""
+        """Return the next keys of a shard, so that repeated calls visit all. A large table gives more than `count`."""
         table = self.tables[shard]
-        self.bytes -= ENTRY_BYTES * len(table) + size_of_all(list(table)) + size_of_all_stored(list(table.values()))
-        if self.spilled_bytes:
-            self.spilled_bytes -= sum(map(spilled_length, table.values()))
-        if self.expiry.count:
-            for key, entry in table.items():
-                self._forget_expiry(shard, key, expires_ms_of(entry))
-        self.bytes -= KEY_BYTES * self.index.clear(shard) + self.collections.clear(shard)
+        return move_to_back(table, count) if isinstance(table, dict) else table.rotate(count)
+
+    def clear(self, shard: int, on_freed: Callable[[int, Sequence[Any]], None] | None = None) -> None:
+        """Clear a shard that this node no longer holds or that is about to be backfilled.
+
+        The shard is empty at once, and chores free its entries. They call `on_freed(shard, keys)` for each portion.
+        """
+        self.bytes -= KEY_BYTES * self.index.clear(shard, self.chores) + self.collections.clear(shard, self.chores)
+        if self.tables[shard]:
+            self.cleared.append(self.tables[shard])
+            self.chores.add(self._free_cleared(shard, on_freed))
         self.locks.clear(shard)
         self.tombstone_bytes.pop(shard, None)
         self.old_jobs.pop(shard, None)
-        self.tables[shard] = {}
+        self.tables[shard] = new_table()
         self.positions[shard] = 0
         self.committed[shard] = 0
+
+    def _free_cleared(self, shard: int, on_freed: Callable[[int, Sequence[Any]], None] | None) -> Chore:
+        """Free the oldest cleared table, which was that of `shard`."""
+        table = self.cleared[0]
+        table = self.cleared[0] = table if isinstance(table, dict) else table.base  # its other chores have finished
+        while table:
+            keys, entries = zip(*pop_portion(table, table.popitem), strict=True)
+            size = ENTRY_BYTES * len(keys) + size_of_all(keys) + size_of_all_stored(entries)
+            self.bytes -= size
+            if self.spilled_bytes:
+                self.spilled_bytes -= sum(map(spilled_length, entries))
+            changes = len(keys)
+            if self.expiry.count:
+                self._forget_cleared_expiries(shard, keys, entries)
+                changes += 2 * len(keys)
+            if on_freed is not None:
+                on_freed(shard, keys)
+            yield CHANGE_COST * changes + size // FREED_BYTES_PER_COST
+        self.cleared.popleft()
+
+    def _forget_cleared_expiries(self, shard: int, keys: Sequence[Any], entries: Sequence[StoredEntry]) -> None:
+        """Remove entries of a cleared table from the timing wheel.
+
+        Until then, the wheel may return their keys, and its callers find that these have not expired. A key that has
+        been written again may share its place in the wheel with the cleared entry, so it is put there again.
+        """
+        for key, entry in zip(keys, entries, strict=True):
+            if expires_ms := expires_ms_of(entry):
+                self._forget_expiry(shard, key, expires_ms)
+                if present_ms := self.expires_ms(shard, key):
+                    self.expiry.remove(shard, key, present_ms)
+                    self.expiry.add(shard, key, present_ms)
 
     def defragment(self) -> Iterator[int]:
         """Move all keys and entries to newly allocated memory and shrink the tables, yielding the bytes moved.
@@ -465,13 +506,15 @@ class Store:
         for shard in range(len(self.tables)):
             if self.index.count_in(shard) + self.collections.members.count_in(shard) > MAX_MOVED_ORDERED_KEYS:
                 continue
-            keys = list(self.tables[shard])
-            keys.reverse()
-            while keys:
-                yield self._move(shard, keys)
-            # A dict does not shrink when keys are deleted, but a copy is as small as its keys allow.
-            self.tables[shard] = dict(self.tables[shard].items())
-            yield 0
+            copy = self.copier.copy_keys(shard)
+            yield from (0 for _ in self.chores.catch_up())
+            for keys in copy.take_portions():
+                keys.reverse()
+                while keys and isinstance(self.tables[shard], dict):  # a table that is being copied keeps its objects
+                    yield self._move(shard, keys)
+                yield 0
+            self.copier.shrink(shard)
+            yield from (0 for _ in self.chores.catch_up())
         for _ in self.expiry.shrink():
             yield 0
 

@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from typing import Final
 
+from zkv.core.node.storage.chores import fits_into_step
+
 BITS: Final = (3, 18, 32)
 """For each level, a slot is 2**bits milliseconds wide: 8 ms, 4.4 minutes and 50 days."""
 LEVELS: Final = len(BITS)
@@ -96,11 +98,12 @@ class TimingWheel:
     def shrink(self) -> Iterator[None]:
         """Rebuild the slots, because a dict does not shrink when keys are removed.
 
-        The generator yields after each slot, and the wheel may be modified in between.
+        The generator yields after each slot, and the wheel may be modified in between. A slot that is too large for
+        one step stays as it is.
         """
         for slots in self._slots:
             for number in list(slots):
-                if number in slots:
+                if number in slots and fits_into_step(len(slots[number])):
                     slots[number] = dict(slots[number].items())
                     yield
 

@@ -59,7 +59,9 @@ class StreamTrimmer:
         if due:
             self._slices.begin(shard for shard, _ in due)
         for shard, anchor in due:
-            if shard not in self.primary.active:
+            if not self.state.storage.store.collections.is_live(shard, anchor):  # its shard was cleared
+                schedule.set(shard, anchor, 0)
+            elif shard not in self.primary.active:
                 schedule.wheel.park(shard, anchor)
             elif most <= 0:
                 schedule.set(shard, anchor, schedule.due_ms[anchor])

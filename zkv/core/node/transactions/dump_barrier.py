@@ -20,7 +20,7 @@ from zkv.core.keys import mark_key
 from zkv.core.node.serving.replies import PendingReply
 from zkv.core.node.serving.request import ClientRequest
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.store import TableView
+from zkv.core.node.storage.copies import TableCopy
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import UserRoute
 
@@ -33,6 +33,8 @@ MAX_DUMPS: Final = 4
 """Maximum number of dumps for which a node keeps copies. Another one displaces the least recently active, first
 among those of users.
 """
+MAX_WAITING_COPIES: Final = 8
+"""A pin is dropped instead of copying its shard if so many copies of the shard have not been begun yet."""
 IDLE_MS: Final = 30_000.0
 """The copies of a dump are dropped when it has sent neither BARRIER nor RELEASE for this long."""
 
@@ -45,11 +47,12 @@ OLD_DUMP: Final = (
 class Snapshot(NamedTuple):
     """A shard at one position."""
 
-    table: TableView
+    copy: TableCopy
     epoch: int
     position: int
     mark: int
     """The version of the shard's mark, or 0 if it has none."""
+    has_members: bool
 
 
 class _Dump:
@@ -104,15 +107,18 @@ class DumpBarrier:
         if len(self._dumps) > MAX_DUMPS:
             del self._dumps[max(self._dumps, key=lambda client: self._dumps[client].is_of_user)]
 
-    def snapshot(self, client: int, shard: int) -> Snapshot:
-        """Return the copy of a shard that is kept for the dump of `client`, or else the present shard."""
+    def snapshot(self, client: int, shard: int) -> Snapshot | None:
+        """Return the copy of a shard that is kept for the dump of `client`, or None."""
         copy = self._dumps[client].pinned.get(shard) if client in self._dumps else None
-        return copy if copy is not None and copy.epoch == self.state.map.shards[shard].epoch else self.present(shard)
+        return copy if copy is not None and copy.epoch == self.state.map.shards[shard].epoch else None
 
-    def present(self, shard: int) -> Snapshot:
-        """Return a shard as it is now. The table is not a copy."""
+    def present(self, shard: int, copy: TableCopy) -> Snapshot:
+        """Return a shard as it is now, given a copy of it that has just been begun."""
         store, epoch = self.state.storage.store, self.state.map.shards[shard].epoch
-        return Snapshot(store.view(shard), epoch, store.positions[shard], store.locks.marks.get(shard, 0))
+        if not copy.is_complete:
+            self.state.timer.request()
+        mark = store.locks.marks.get(shard, 0)
+        return Snapshot(copy, epoch, store.positions[shard], mark, shard in store.collections.members)
 
     def drop_copy(self, client: int, shard: int) -> None:
         """Drop a copy that can no longer be read."""
@@ -159,10 +165,13 @@ class DumpBarrier:
             return []
         self._unread[shard] = epoch
         waiting = [dump for dump in self._dumps.values() if shard in dump.pinned and dump.pinned[shard] is None]
-        if waiting:
-            self.state.counters["shards copied for dumps"] += 1
-            present = self.present(shard)
-            copy = present._replace(table=TableView(present.table.copy()))
+        copier = self.state.storage.store.copier
+        if copier.count_waiting(shard) >= MAX_WAITING_COPIES:
             for dump in waiting:
-                dump.pinned[shard] = copy
+                del dump.pinned[shard]
+        elif waiting:
+            self.state.counters["shards copied for dumps"] += 1
+            snapshot = self.present(shard, copier.copy_entries(shard))
+            for dump in waiting:
+                dump.pinned[shard] = snapshot
         return [(mark_key(shard), 0, 0)]

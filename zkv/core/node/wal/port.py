@@ -105,6 +105,7 @@ class WalPort:
                     except wire.UNPARSABLE:
                         if not is_incomplete:  # otherwise the record may refer to a map lost in a gap
                             raise
+            self.state.storage.store.chores.finish()  # a cleared shard must be freed before replay fills it again
             self.state.storage.overflow.record_locations(records, body, segment, begin)
             if self.state.storage.store.bytes > lowest_bytes + DROP_AFTER_BYTES:
                 drop_replayed_tombstones(self.state.storage)
@@ -113,6 +114,7 @@ class WalPort:
         drop_replayed_tombstones(self.state.storage)
         self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
+        self.state.storage.store.chores.finish()
         if (broken := self.state.storage.chains.take_broken()) and not is_incomplete:
             raise Malformed(f"the WAL has appends to {len(broken)} keys but lacks the values that they extend")
         self.state.wal.is_recording = True

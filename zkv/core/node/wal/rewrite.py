@@ -90,20 +90,25 @@ def rewrite(state: NodeState) -> Iterator[None]:
 
     After each yield, the caller must append the records before the node's next step.
     """
-    for shard in range(len(state.storage.store.positions)):
-        keys, done = list(state.storage.store.view(shard)), 0
-        while done < len(keys):
-            table, chosen, size, end = state.storage.store.view(shard), {}, 0, done
-            while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
-                if (entry := table.get(keys[end])) is not None:
-                    chosen[keys[end]] = entry
-                    size += state.storage.overflow.size_of_all([entry])
-                end += 1
-            entries = state.storage.overflow.load_values(list(chosen.values()))
-            if entries is not None:  # otherwise some values are still being read from the old segments
-                done = end
-            if entries:
-                versions, values, expiries = columns_of(entries)
-                until = expiries if any(expiries) else None
-                state.wal.add(Entries([shard] * len(chosen), versions, list(chosen), values, until))
-            yield
+    store, overflow = state.storage.store, state.storage.overflow
+    for shard in range(len(store.positions)):
+        copy = store.copier.copy_keys(shard)
+        if not copy.is_complete:
+            yield from store.chores.catch_up()
+        for keys in copy.take_portions():
+            done = 0
+            while done < len(keys):
+                table, chosen, size, end = store.view(shard), {}, 0, done
+                while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
+                    if (entry := table.get(keys[end])) is not None:
+                        chosen[keys[end]] = entry
+                        size += overflow.size_of_all([entry])
+                    end += 1
+                entries = overflow.load_values(list(chosen.values()))
+                if entries is not None:  # otherwise some values are still being read from the old segments
+                    done = end
+                if entries:
+                    versions, values, expiries = columns_of(entries)
+                    until = expiries if any(expiries) else None
+                    state.wal.add(Entries([shard] * len(chosen), versions, list(chosen), values, until))
+                yield

@@ -39,7 +39,9 @@ def test_defragment_between_random_changes_leaves_store_equal_to_twin():
             change()
         if step == 2:
             store.clear(0)
+            store.chores.finish()
             twin.clear(0)
+            twin.chores.finish()
     assert (store.tables, store.bytes, store.expiry.count) == (twin.tables, twin.bytes, twin.expiry.count)
     assert set(store.expiry.take(10**6, 10**6)) == set(twin.expiry.take(10**6, 10**6)) != set()
 
@@ -86,6 +88,7 @@ def test_defragment_after_expiring_keys_are_removed_shrinks_timing_wheel():
     try:
         store.apply([0] * len(keys), keys, [1] * len(keys), [1] * len(keys), [10**7] * len(keys))
         store.clear(0)
+        store.chores.finish()
         before = tracemalloc.get_traced_memory()[0]
         list(store.defragment())
         assert tracemalloc.get_traced_memory()[0] < before / 10

@@ -76,6 +76,7 @@ def test_clear_empties_only_its_shard() -> None:
     store.apply([0, 1], ["a", "b"], [1, 2], ["x", "y"])
     store.committed[0] = 1
     store.clear(0)
+    store.chores.finish()
     assert not store.tables[0]
     assert store.unpacked(1) == {"b": (2, "y", 0)}
     assert (store.positions[0], store.committed[0]) == (0, 0)
@@ -170,6 +171,7 @@ def test_accounting_is_exact_after_random_operations(seed: int) -> None:
                     store.drop_tombstone(shard, key, version_of(entry) - rng.randrange(2))
         elif kind == "clear":
             store.clear(rng.randrange(shards))
+            store.chores.finish()
         else:
             for shard, key in store.expiry.take(rng.choice((1000, 10**6)), 3):
                 store.expiry.park(shard, key)
@@ -180,6 +182,7 @@ def test_accounting_is_exact_after_random_operations(seed: int) -> None:
         check(store)
     for shard in range(shards):
         store.clear(shard)
+        store.chores.finish()
     check(store)
     assert store.bytes == 0
 
@@ -208,6 +211,7 @@ def test_accounting_survives_key_in_two_shards() -> None:
     for shard in (0, 1):
         store.expiry.unpark(shard)
         store.clear(shard)
+        store.chores.finish()
     assert store.bytes == store.expiry.count == 0
 
 
@@ -255,6 +259,7 @@ def test_count_of_old_jobs_is_exact_however_keys_come_and_go() -> None:
         match rng.randrange(8):
             case 0:
                 store.clear(shard)
+                store.chores.finish()
             case 1:
                 store.apply_chunk(shard, keys, versions, values, [0] * len(keys))
             case 2 | 3:

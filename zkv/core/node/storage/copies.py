@@ -1,0 +1,173 @@
+"""Copy the keys or the entries of a shard for a scan, a dump, a backfill, a WAL rewrite or defragmentation.
+
+A small table is copied at once. A large one is copied by a chore, in a *round* that serves all copies that are waiting
+for it. The round freezes the table, reads it in portions, and then applies the writes that have arrived meanwhile (see
+`tables`). Clients read and write the shard all the time. The copies share the keys and entries with the table.
+
+Invariant: a complete copy lists no key twice. A copy of the keys has every key that was in the table from the request
+until the completion. A copy of the entries is exactly the table at the time of the request: an undo log records the
+writes until its round begins, and the round reverts them in the copy.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+
+from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, fits_into_step, pop_portion, portions
+from zkv.core.node.storage.entries import StoredEntry
+from zkv.core.node.storage.tables import Changes, Key, LayeredTable, Table, new_table
+
+
+class TableCopy:
+    """The keys of a table, with or without their entries. It may be read once it `is_complete`.
+
+    Its holders simply drop it. A chore then frees it, because that too takes time for each key.
+    """
+
+    __slots__ = ("_chores", "_entries", "_keys", "count", "is_complete", "undo_log")
+
+    def __init__(self, chores: Chores, count: int, *, with_entries: bool) -> None:
+        self._chores = chores
+        self._keys: deque[Sequence[Key]] = deque()
+        self._entries: list[Sequence[StoredEntry]] = []
+        self.undo_log: Changes | None = {} if with_entries else None
+        """The entries that the copy must have instead of those in the table. It is None in a copy of the keys."""
+        self.count = count
+        """The number of keys that the table had at the time of the request."""
+        self.is_complete = False
+
+    def __del__(self) -> None:
+        self._chores.free_all(chain(self._keys, self._entries))
+
+    def items(self) -> Iterator[tuple[Key, StoredEntry]]:
+        """Yield the keys with their entries."""
+        assert self.is_complete
+        for keys, entries in zip(self._keys, self._entries, strict=True):
+            yield from zip(keys, entries, strict=True)
+
+    def take_portions(self) -> Iterator[list[Key]]:
+        """Yield the keys in portions, and remove them from the copy, so that it does not keep them in memory."""
+        assert self.is_complete
+        while self._keys:
+            yield list(self._keys.popleft())
+
+    def take_keys(self) -> Iterator[Key]:
+        """Yield the keys of `take_portions` one by one."""
+        return chain.from_iterable(self.take_portions())
+
+    def extend(self, keys: Sequence[Key], entries: Sequence[StoredEntry]) -> int:
+        """Add a portion of the table, and return the cost of that."""
+        if self.undo_log is None:
+            self._keys.append(keys)
+            return 1
+        if self.undo_log:
+            return self._add_rows(zip(keys, map(self.undo_log.pop, keys, entries), strict=True))
+        self._keys.append(keys)
+        self._entries.append(entries)
+        return 1
+
+    def complete(self) -> Chore:
+        """Add the keys that were removed from the table after the request, which remain in the undo log."""
+        while self.undo_log:
+            yield self._add_rows(pop_portion(self.undo_log, self.undo_log.popitem))
+        self.is_complete = True
+
+    def _add_rows(self, rows: Iterable[tuple[Key, StoredEntry | None]]) -> int:
+        changes = dict(rows)
+        self._keys.append(tuple(filter(changes.get, changes)))
+        self._entries.append(tuple(filter(None, changes.values())))
+        return CHANGE_COST * len(changes)
+
+
+class Copier:
+    """Copies the tables of one store."""
+
+    def __init__(self, tables: list[Table], chores: Chores) -> None:
+        self._tables = tables
+        self._chores = chores
+        self._waiting: dict[int, tuple[LayeredTable, list[TableCopy]]] = {}
+        """Shard -> the table and the copies of its next round."""
+        self.layered = 0
+        """The number of chores for which a `LayeredTable` may stand in `tables`. Read-only for other classes."""
+
+    def copy_keys(self, shard: int) -> TableCopy:
+        """Begin a copy of the keys of a shard."""
+        return self._copy(shard, with_entries=False)
+
+    def copy_entries(self, shard: int) -> TableCopy:
+        """Begin a copy of the present entries of a shard."""
+        return self._copy(shard, with_entries=True)
+
+    def copy_of(self, table: Mapping[Key, StoredEntry], *, with_entries: bool = True) -> TableCopy:
+        """Return a complete copy of a small table."""
+        copy = TableCopy(self._chores, len(table), with_entries=with_entries)
+        copy.extend(tuple(table), tuple(table.values()) if with_entries else ())
+        copy.is_complete = True
+        return copy
+
+    def count_waiting(self, shard: int) -> int:
+        """Return the number of copies that wait for a round. Callers that act for clients must limit it."""
+        return len(self._waiting[shard][1]) if shard in self._waiting else 0
+
+    def _copy(self, shard: int, *, with_entries: bool) -> TableCopy:
+        table = self._tables[shard]
+        if fits_into_step(len(table)):
+            return self.copy_of(table, with_entries=with_entries)
+        if shard not in self._waiting or self._waiting[shard][0] is not table:  # the shard may have been cleared
+            self._waiting[shard] = self._acquire(shard), []
+            self._chores.add(self._round(shard, *self._waiting[shard]))
+        layered, copies = self._waiting[shard]
+        copies.append(copy := TableCopy(self._chores, len(table), with_entries=with_entries))
+        if copy.undo_log is not None:
+            layered.undo_logs.append(copy.undo_log)
+        return copy
+
+    def _round(self, shard: int, table: LayeredTable, copies: list[TableCopy]) -> Chore:
+        if shard in self._waiting and self._waiting[shard][1] is copies:
+            del self._waiting[shard]
+        needs_entries, table.undo_logs = bool(table.undo_logs), []
+        table.freeze()
+        entries = portions(table.base.values() if needs_entries else ())
+        for keys in portions(table.base):
+            portion = next(entries, ())
+            yield len(keys) + len(portion) + sum(copy.extend(keys, portion) for copy in copies)
+        for copy in copies:
+            yield from copy.complete()
+        copies.clear()
+        yield from self._release(shard, table)
+
+    def shrink(self, shard: int) -> None:
+        """Replace a table by a copy, which is as small as its keys allow. A dict never shrinks by itself."""
+        table, copy = self._tables[shard], new_table()
+        if isinstance(table, dict) and fits_into_step(len(table)):
+            copy.update(table.items())
+            self._tables[shard] = copy
+        else:
+            self._chores.add(self._rebuild(shard, self._acquire(shard), copy))
+
+    def _rebuild(self, shard: int, table: LayeredTable, copy: dict[Key, StoredEntry]) -> Chore:
+        table.freeze()
+        for rows in portions(table.base.items()):
+            copy.update(rows)
+            yield CHANGE_COST * len(rows)
+        self._chores.free(table.base, table.base.popitem)
+        table.base = copy
+        yield from self._release(shard, table)
+
+    def _acquire(self, shard: int) -> LayeredTable:
+        """Make a `LayeredTable` stand in for the table of a shard, until `_release`."""
+        table = self._tables[shard]
+        if isinstance(table, dict):
+            table = self._tables[shard] = LayeredTable(table)
+        table.users += 1
+        self.layered += 1
+        return table
+
+    def _release(self, shard: int, table: LayeredTable) -> Chore:
+        yield from table.thaw()
+        table.users -= 1
+        self.layered -= 1
+        if not table.users and self._tables[shard] is table:
+            self._tables[shard] = table.base
