@@ -40,6 +40,7 @@ USED: Final = (
     "recovery",
     "memory",
     "full_cache",
+    "large_shard",
     "top",
     "idle",
     "scale",
@@ -448,6 +449,34 @@ def full_cache() -> str:
     )
 
 
+def large_shard() -> str:
+    """Return the whole section with its heading, or "" if the experiment has not been recorded at full size."""
+    if not (lines := lines_of("large_shard", quick=False)):
+        return ""
+    line = lines[-1]
+    head = ["phase", "duration, s", "longest call, ms", "longest step, ms", "longest resize, ms", "peak memory, MiB"]
+    rows = [
+        (
+            phase["phase"],
+            *(number(phase[name]) for name in ("seconds", "longest_call_ms", "longest_step_ms")),
+            number(phase["longest_resize_ms"]) if phase["longest_resize_ms"] else "",
+            number(phase["peak_bytes"] / 2**20),
+        )
+        for phase in line["phases"]
+    ]
+    text = (
+        f"One shard on a primary and a backup, each with a WAL, receives {line['keys']:,} keys with values of "
+        f"{line['value_bytes']} bytes. They are dumped. The primary then rewrites its WAL after a disk "
+        "failure, is killed and restarted, and is drained. Finally the keys are flushed. Another client puts and gets "
+        f"single keys all the time, and gets {len(line['errors'])} errors and {line['lost']} wrong values."
+    )
+    return (
+        f"\n## A large shard\n\n{fill(text, 120)}\n\n{table(head, rows)}\n\n"
+        "Steps are measured in processor time. A *resize* is a step in which Python resizes the dict of the shard. The "
+        "memory is\nthe resident size of the largest node.\n"
+    )
+
+
 def top() -> str:
     """Return the whole section with its heading, or "" if the experiment has not been recorded at full size."""
     if not (lines := lines_of("top", quick=False)):
@@ -523,6 +552,7 @@ def page() -> str:
         durability,
         memory,
         full_cache,
+        large_shard,
         top,
         idle,
         scale,
