@@ -39,6 +39,7 @@ EXTENDED = (
     "tests/compat/test_stored_data.py::test_run_directory",
     "tests/compat/test_stored_users.py",
     "tests/compat/test_transactions_with_release.py",
+    "tests/compat/test_undo_with_release.py",
     "tests/compat/test_upgrade.py",
     "tests/compat/test_users_with_release.py",
     "tests/docs/test_documentation.py",

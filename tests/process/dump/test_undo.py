@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import re
+import shlex
 import socket
 
 import pytest
@@ -206,6 +207,14 @@ def test_saved_file_has_whole_collections_and_expiries_and_nothing_else(zkv, kv,
     assert load(zkv, "--if-absent")["keys"] == 3
     assert (list(kv.deque("tmp:deque")), len(kv.stream("tmp:log"))) == (items, 1)
     assert 0 < kv.ttl("tmp:short") <= 3600
+
+
+def test_flush_prints_a_command_that_undoes_it(zkv, shop):
+    shop.put("tmp:a", 1)
+    printed = zkv("client", "flush", "tmp:", "--yes", "--namespace", "shop", "--save=-it's $saved")
+    assert shop.get("tmp:a") is None
+    zkv(*shlex.split(printed.partition("run: zkv ")[2]))
+    assert shop.get("tmp:a") == 1
 
 
 def test_keys_that_are_written_after_the_save_are_not_deleted(zkv, kv, monkeypatch):

@@ -141,7 +141,9 @@ def _save_and_delete(
 
 def _describe_saved(context: ClientContext, file: str, saved: int, remaining: int) -> list[str]:
     """Return the lines that say how to undo the flush, and what it has left."""
-    namespace = context.location.namespace
-    undo = f"zkv admin load {shlex.quote(file)} --if-absent" + f" --namespace {namespace}" * bool(namespace)
-    lines = [f"{counted(saved, 'key')} saved; to undo the flush, run: {undo}"]
+    managers, namespace = context.location.managers, context.location.namespace
+    path = os.path.abspath(file) if file.startswith("-") else file
+    undo = ["zkv", "admin", "load", path, "--if-absent", "--manager", managers]
+    undo += ["--namespace", namespace] if namespace else []
+    lines = [f"{counted(saved, 'key')} saved; to undo the flush, run: {shlex.join(undo)}"]
     return lines + [f"{counted(remaining, 'key')} written during the flush and not deleted"] * bool(remaining)
