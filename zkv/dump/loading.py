@@ -56,6 +56,11 @@ if TYPE_CHECKING:
 __all__ = ["BATCH_KEYS", "ClusterTime", "DumpSummary", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
 
 CONCURRENT_CALLS: Final = 3
+CONCURRENT_BYTES: Final = 8 * 2**20
+"""Limit on the values of the calls in flight; a larger batch is sent alone.
+
+A node holds several copies of a request until it is committed, and they do not count towards its memory limit.
+"""
 
 
 class Spool:
@@ -181,9 +186,12 @@ def load(
         raise_errors(kv._run(raw_plan(kv, operations.EXISTS, [probe], timeout_s=timeout_s, stored=True)))
     if contents.has_collections and not selection.is_partial:
         require_collections(kv, namespace)
+    max_bytes = CONCURRENT_BYTES // (CONCURRENT_CALLS + 1)  # a batch ends with the block that exceeds this
     with temporary_database() as db:
         collections = SortedCollections(db, now_ms)
-        batches = Batches(source, contents, selection, max_keys=BATCH_KEYS, collections=collections)
+        batches = Batches(
+            source, contents, selection, max_keys=BATCH_KEYS, max_bytes=max_bytes, collections=collections
+        )
         loaded = write_batches(
             kv,
             batches,
@@ -223,14 +231,14 @@ def write_batches(
     `show` receives the number of keys so far.
     """
     put = _BatchWriter(kv, now_ms, operations.PUT_IF_ABSENT if if_absent else operations.PUT, timeout_s)
-    pending: deque[tuple[int, Future[_Outcome]]] = deque()
+    pending: deque[_Sent] = deque()
     errors: list[ZkvError] = []
     total = Loaded(0, 0, 0, 0)
 
-    def collect_results(max_pending: int) -> None:
+    def collect_results(max_pending: int, max_bytes: int = 0) -> None:
         nonlocal total
-        while len(pending) > max_pending:
-            size, future = pending.popleft()
+        while len(pending) > max_pending or sum(sent.value_bytes for sent in pending) > max_bytes:
+            size, _, future = pending.popleft()
             loaded, unknown, error = future.result()
             tally.end(size, WriteCounts(loaded.keys, unknown, loaded.expired + loaded.kept))
             errors.extend([error] if error else [])
@@ -241,11 +249,12 @@ def write_batches(
     try:
         try:
             for batch in batches:
-                collect_results(CONCURRENT_CALLS - 1)
+                value_bytes = sum(map(stored_size, batch.values))
+                collect_results(CONCURRENT_CALLS - 1, max(0, CONCURRENT_BYTES - value_bytes))
                 if errors:
                     break
                 tally.begin(len(batch.keys))
-                pending.append((len(batch.keys), pool.submit(put, batch)))
+                pending.append(_Sent(len(batch.keys), value_bytes, pool.submit(put, batch)))
         except (ZkvError, OSError):  # the file has changed or has become unreadable
             collect_results(0)
             raise
@@ -273,6 +282,14 @@ class _Outcome(NamedTuple):
     unknown: int = 0
     """Number of keys whose outcome is unknown."""
     error: ZkvError | None = None
+
+
+class _Sent(NamedTuple):
+    """A batch in flight."""
+
+    keys: int
+    value_bytes: int
+    outcome: Future[_Outcome]
 
 
 class _BatchWriter:

@@ -27,6 +27,9 @@ _POOLS_AT_ONCE: Final = 16
 _UNUSED_POOLS: Final = 8
 """After this many consecutive pools whose last page is not resident, no previously used pool is assumed to be left."""
 _PR_SET_THP_DISABLE: Final = 41
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+_MAPPED_FROM_BYTES: Final = 4 * 2**20
 _RECYCLED_AT_ONCE: Final = 256
 """Number of pools that are freed together, equal to four arenas."""
 _RECYCLED_FROM: Final = 4096
@@ -53,6 +56,7 @@ def _function(name: str, result: str | None, *arguments: str) -> Any:
 
 
 _malloc_trim = _function("malloc_trim", "c_int", "c_size_t")
+_mallopt = _function("mallopt", "c_int", "c_int", "c_int")
 _madvise = _function("madvise", "c_int", "c_void_p", "c_size_t", "c_int")
 _mincore = _function("mincore", "c_int", "c_void_p", "c_size_t", "c_char_p")
 _prctl = _function("prctl", "c_int", "c_int", *["c_ulong"] * 4)
@@ -64,6 +68,17 @@ def trim_heap() -> None:
     """Release the free pages of the C library's heaps. Only glibc has this function."""
     if _malloc_trim is not None:
         _malloc_trim(0)
+
+
+def map_large_blocks() -> None:
+    """Have glibc give each large block its own mapping, so that freeing it releases its memory at once.
+
+    By default glibc moves blocks of up to 32 MiB into its heaps, where the copies of a large value leave holes faster
+    than they can be trimmed. The price is that the pages of each such block must be faulted in again.
+    """
+    if _mallopt is not None and _malloc_trim is not None:
+        _mallopt(_M_MMAP_THRESHOLD, _MAPPED_FROM_BYTES)
+        _mallopt(_M_TRIM_THRESHOLD, 2 * _MAPPED_FROM_BYTES)  # the ratio that glibc keeps by itself
 
 
 def disable_huge_pages() -> None:

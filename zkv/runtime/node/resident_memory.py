@@ -13,7 +13,7 @@ from typing import Final
 
 from zkv.core.node.storage.memory_port import MemoryPort
 from zkv.runtime.clock import now_ms
-from zkv.runtime.node.allocator import Pools, disable_huge_pages, trim_heap
+from zkv.runtime.node.allocator import Pools, disable_huge_pages, map_large_blocks, trim_heap
 from zkv.runtime.node.cgroup import Cgroup
 from zkv.runtime.system import rss_bytes
 
@@ -72,6 +72,7 @@ class Reclaimer:
         """The lowest waste measured since the last pass finished. Growth is measured from here, because the waste
         includes sessions and queues, which no pass can release.
         """
+        self._maps_large_blocks = False
         self._changes = -1
         """The value of `MemoryPort.change_count` when the last pass began."""
 
@@ -86,6 +87,9 @@ class Reclaimer:
             if time_ms < self._check_ms or not self._base_bytes:
                 return
             self._check_ms = time_ms + (CHECK_MS if heap.limit_bytes else UNLIMITED_CHECK_MS)
+            if heap.limit_bytes and not self._maps_large_blocks:
+                self._maps_large_blocks = True
+                map_large_blocks()
             if not self._is_needed(heap, time_ms):
                 return
             self._pass, self._spent_ms, self._changes = self._reclaim(heap), 0.0, heap.change_count()
