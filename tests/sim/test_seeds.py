@@ -34,7 +34,7 @@ SEEDS = (*range(1, 18), 19, 46, 91, 98, 110, 1004, 1007, 1012)
 `python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
 DUMP_SEEDS = (4, 9, 11, 15, 16, 19)
 """Seeds that cover `DUMP_COUNTERS`, such as `--dumps --cover 5` finds."""
-DISK_SEEDS = (1, 2, 3, 4, 6)
+DISK_SEEDS = (1, 2, 31, 38, 48)
 """Seeds that cover `DISK_COUNTERS`."""
 DISK_RULES = (34, 35, 36, 37, 41)
 """The safety rules that are fully exercised only when nodes restart from disk."""

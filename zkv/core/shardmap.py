@@ -8,8 +8,8 @@ served.
 No version number is used twice. A manager that starts from an old copy of its state, or without its last change, would
 repeat the numbers of its predecessor. Each manager therefore starts a new *timeline*: a range of versions far above the
 newest one that it found. A map lists the timelines that led to it, so that a process can tell whether a new map
-descends from its own. The gap between two timelines is at least 2**20, and a node rejects a map whose timelines do not
-include its own version.
+descends from its own. The gap between two timelines is at least 2**20. A node installs a map whose timelines do not
+include its own version only if that costs no data (`zkv.core.node.abandoned_timeline`).
 """
 
 from __future__ import annotations
@@ -225,6 +225,20 @@ class ShardMap:
     def fork_version(self) -> int:
         """The last version of the previous timeline, or 0 if there is none."""
         return self.timelines[-2] if len(self.timelines) > 1 else 0
+
+    def version_before(self, version: int) -> int:
+        """Return the version from which `version`, this map's or an ancestor's, was derived."""
+        starts = self.timelines[2::2]
+        return self.timelines[2 * starts.index(version) + 1] if version in starts else version - 1
+
+    @property
+    def last_change(self) -> int:
+        """The version of the last map that changed a shard."""
+        return max((shard.changed for shard in self.shards), default=0)
+
+    def has_replica_up(self, shard: Shard) -> bool:
+        """Return whether this map lists one of the shard's replicas as up."""
+        return any(self.members[boot].state == UP for boot in shard.replicas)
 
     def follows(self, other: ShardMap) -> bool:
         """Return whether this map is newer than `other` and descends from it."""

@@ -173,6 +173,15 @@ class SimDisk(list[bytes]):
         """Whether a failing disk can still be marked as incomplete."""
         self.is_marked = False
         """Whether the WAL is marked as incomplete, because appends have failed or it is being rewritten."""
+        self.is_restored = False
+        """Whether this is a copy that has replaced its original, and no node has started on it yet."""
+
+    def backup(self) -> SimDisk:
+        """Return a copy of the WAL as it is now."""
+        copy = SimDisk()
+        copy += self
+        copy.segments += self.segments
+        return copy
 
     def lose(self, first: int) -> None:
         """Discard the appends from index `first` on."""
@@ -239,7 +248,8 @@ class NodeProcess(SimulatedProcess):
         """Whether the node knew cluster time at the last check."""
         self.core = sim.create_node_core(name, self.boot, self.endpoint)
         if self.drive is not None:
-            whole = name not in sim.torn
+            is_restored, self.drive.is_restored = self.drive.is_restored, False
+            whole = name not in sim.torn and not is_restored
             sim.torn.discard(name)
             written = [(place, 0, records) for place, records in enumerate(self.drive)]
             newest = next(((place, self.drive[place]) for place in reversed(self.drive.segments)), None)
@@ -247,6 +257,7 @@ class NodeProcess(SimulatedProcess):
                 written,
                 self.now_ms(),
                 newest=newest,
+                is_restored=is_restored,
                 whole=whole and not self._disk_state,
                 is_incomplete=bool(self._disk_state),
                 read=lambda place: written[place.segment][2][place.begin : place.begin + place.length],
@@ -464,6 +475,8 @@ class ManagerProcess(SimulatedProcess):
                 return
             if isinstance(effect, Persist):
                 self.sim.persist(effect)
+                if not self.alive:
+                    return
             elif isinstance(effect, Send):
                 self.sim.network.send(self.pid, effect.route.decode(), (MANAGER, effect.frame))
             elif isinstance(effect, Publish):

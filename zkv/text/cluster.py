@@ -56,6 +56,10 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
 
 def _remarks(status: Mapping[str, Any]) -> list[str]:
     lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
+    if status.get("diverged") and not status["recovery"]:
+        from zkv.core.manager.state.diverged_nodes import describe_diverged
+
+        lines.append(describe_diverged(status["diverged"]))
     if "leader" in status:
         lines.append(f"leading manager: {status['leader']}")
     problems = [f"{name} is replaying its WAL: {100 * part:.0f} %" for name, part in sorted(status["reading"].items())]

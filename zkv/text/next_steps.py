@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from zkv.core.manager.admin.health import shown_health, stalls_in
-from zkv.text.render import counted
+from zkv.text.render import as_text, counted
 from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
@@ -32,6 +32,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
     if status["reading"]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
+    elif diverged := status.get("diverged"):
+        yield _diverged_step(diverged)
     elif shown_health(status) == "starting":
         yield f"wait until the nodes have started; {_WATCH}"
     elif status["recovery"] and health == "forming":
@@ -45,6 +47,7 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif status["lost_shards"]:
         yield _lost_shard_step(status)
     explained = {*status["reading"], *status.get("starting_nodes", ()), *(stall["node"] for stall in stalls_in(status))}
+    explained.update(status.get("diverged", ()))
     if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained):
         resume = f"zkv launch kill {' '.join(silent[:3])} --signal CONT"
         yield f"check the machines and the network of the nodes that do not respond; if they are paused, run `{resume}`"
@@ -56,19 +59,33 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield _replacement_step(status)
 
 
+def _diverged_step(names: list[str]) -> str:
+    """Return how to choose between the manager's map and that of nodes which keep other data."""
+    from zkv.core.manager.event_log import join_names
+
+    return (
+        f"to continue with the data of {as_text(join_names(names))}, stop the manager and all other nodes, move their "
+        "state and data directories aside, and start them again; to continue without that data, do so with those "
+        "nodes instead. Keep what you move"
+    )
+
+
 def _lost_shard_step(status: Mapping[str, Any]) -> str:
     """Return how to get back shards that have no replica that is up."""
-    from zkv.core.manager.shards.lost_shards import describe_awaited
+    from zkv.core.manager.shards.lost_shards import describe_awaited, describe_offers
 
+    if offering := status.get("offering"):
+        return describe_offers(offering)
     if status["awaited"]:
         return describe_awaited(node["name"] for node in status["awaited"])
-    reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
     held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
     if names := sorted({node["name"] for node in held if node["disk"]}):
         return (
             f"restart {', '.join(names)} (`zkv launch restart {_argument(names)}`), whose disks have the data; if one "
-            f"is already running, its log says why it did not use its data. Only if those disks are lost: {reset}"
+            f"is already running, its log says why it did not use its data. If those disks are lost, see "
+            '"Lost shards" in docs/operating/troubleshooting.md'
         )
+    reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
     return f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
 
 

@@ -548,7 +548,7 @@ def test_restored_manager_with_all_members_down_waits_before_changes() -> None:
     assert managed.get(client, list(KEYS)) == KEYS
 
 
-def test_manager_restored_from_an_abandoned_timeline_changes_nothing_and_names_the_remedy() -> None:
+def test_manager_restored_from_an_unpublished_timeline_continues_with_the_same_nodes() -> None:
     managed, client = _town()
     base = managed.durable
     unpublished = Delta(base.map.cluster, base.map.version, base.map.version + TIMELINE_GAP, {})
@@ -556,12 +556,7 @@ def test_manager_restored_from_an_abandoned_timeline_changes_nothing_and_names_t
     managed.restore_manager(base)
     managed.advance(2000)
     managed.restore_manager(abandoned)
-    managed.advance(NEWER_MAP_WAIT_MS + 2000)
-    assert managed.durable.map.version == abandoned.map.version
-    core = managed.manager.core
-    check_wording(core.recovery.describe_wait(core.roster.members))
-    managed.restore_manager(None)
-    managed.advance(3000)
+    assert managed.until(lambda: managed.manager.core.recovery.is_done, 2000.0)
     _survives_a_death(managed, client, "server1")
 
 

@@ -413,7 +413,8 @@ def _resolve_remote(
     places = DataLocations.read(Path(kept))
     if places is None and not fresh and Path(kept, SPEC_FILE).exists():
         raise SettingError(
-            f"{kept}/{LOCATIONS_FILE}, which records the data's location, is missing: restore it, or pass --fresh"
+            f"{kept}/{LOCATIONS_FILE}, which records the data's location, is missing: restore it. The data is still "
+            "on the hosts; --fresh starts an empty cluster without it"
         )
     if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
         fresh = True  # no earlier cluster has left data

@@ -111,8 +111,8 @@ class ClusterClock:
     def resolve(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
         """Determine cluster time if possible. Call this in each step, after `observe`.
 
-        `living` holds the members that are not proven dead, or is None if the map may be stale and lack some. In the
-        step in which a restarted manager determines the time, return its source for the event log.
+        `living` holds the members that may still know the time, or is None if the map may be stale and lack some. In
+        the step in which a restarted manager determines the time, return its source for the event log.
         """
         if self._offset_ms is not None:
             return None

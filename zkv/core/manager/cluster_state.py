@@ -27,10 +27,11 @@ from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.reconfigure import referenced, subset_violation
 from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
 from zkv.core.manager.shards.starting_shards import StartingShards, expected_after_restart
-from zkv.core.manager.state.map_recovery import MapRecovery
+from zkv.core.manager.state.diverged_nodes import DivergedNodes
+from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, MapRecovery
 from zkv.core.protocol.messages import Active
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, Delta
+from zkv.core.shardmap import DEAD, UP, Delta
 from zkv.core.transport.token_bucket import TokenBuckets
 
 
@@ -69,6 +70,9 @@ class ClusterState:
         self.liveness = LivenessVerdict(set(), set())
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)
+        self.is_relearning = adopted
+        """Whether the features, the users or the time that the stored state lacked are still to come from the nodes."""
+        self.diverged = DivergedNodes(log)
         self.idle_mode = IdleMode(settings, now_ms)
         self.reports = PrimaryReports(self.map, stored.backfilled, adopted=adopted)
         self.placement = PlacementSource(layout_file, stored.layout, settings, log)
@@ -109,12 +113,23 @@ class ClusterState:
     def resolve_time(self, wall_ms: int) -> None:
         """Determine cluster time if it is not known yet."""
         if not self.clock.is_known:
-            living = {boot for boot, member in self.roster.members.items() if member.state != DEAD}
-            source = self.clock.resolve(self.now_ms, wall_ms, living if self.recovery.is_done else None)
+            source = self.clock.resolve(self.now_ms, wall_ms, self._may_know_time() if self.recovery.is_done else None)
             if source is not None:
                 self.log.add("manager", f"recovered cluster time {source}")
             elif warning := self.clock.take_warning(self.now_ms):
                 self.log.add("manager", warning)
+
+    def _may_know_time(self) -> set[int]:
+        """Return the members that are awaited for cluster time (SAFETY 28).
+
+        After a full stop of a cluster with disks, a machine that never returns is not proven dead. It is awaited only
+        for a while, because the others refuse everything that needs the time until then.
+        """
+        members = self.roster.members
+        up = {boot for boot, member in members.items() if member.state == UP}
+        if self.roster.awake_ms >= NO_MEMBERS_WAIT_MS and any(members[boot].disk for boot in up):
+            return up
+        return {boot for boot, member in members.items() if member.state != DEAD}
 
     def evaluate_members(self, *, prune: bool) -> None:
         """Update `liveness` and the states of the members. With `prune`, also remove members that are not needed."""
@@ -123,6 +138,11 @@ class ClusterState:
             self.roster.prune(self.map, self.reports.active)
         if self.roster.dirty:
             self._health = None
+
+    def finish_relearning(self) -> None:
+        """End `is_relearning` if the users and the time are known. Call this once the features are restored."""
+        if self.users.is_decided and self.clock.is_known:
+            self.is_relearning, self._health = False, None
 
     def update_starting(self) -> None:
         """Determine which shards are starting. Call this in each tick, and when the members have changed."""
@@ -157,6 +177,11 @@ class ClusterState:
         busy |= self.memory.lacks_settings(self.settings, roster.members)
         changed = self.pressure.update(self.map, roster.eligible_members(), roster.load, busy, roster.awake_ms)
         return self.pressure.factors if changed else None
+
+    @property
+    def has_changed_settings(self) -> bool:
+        """Whether an operator has changed the settings since the last call of `take_changed_settings`."""
+        return self._stored_settings is not self.settings
 
     def take_changed_settings(self) -> ClusterSettings | None:
         """Return the settings if an operator has changed them since the last call. The caller must store them."""
@@ -199,8 +224,8 @@ class ClusterState:
                 self.scheduler.wanted,
                 can_repair,
             )
-            if report.health == "healthy" and not self.recovery.is_done:
-                report = report._replace(health="healing")  # the manager could not repair a failure yet
+            if report.health == "healthy" and (self.is_relearning or not self.recovery.is_done):
+                report = report._replace(health="healing")  # the manager cannot do everything yet
             self._health = report
         return self._health
 
@@ -214,6 +239,11 @@ class ClusterState:
         if self.users.is_decided or not self.recovery.adopted:
             return False
         return bool(self.disk_rejoin.returning(members, awake_ms) - self.disk_rejoin.offered(members))
+
+    def offers_for(self, shard: int) -> list[str]:
+        """Return the names of the running nodes that offer a copy of a lost shard, which is not used yet."""
+        holders = {*self.map.shards[shard].replicas, *self.reports.backfilled.get(shard, ())}
+        return self.disk_rejoin.offering(shard, holders, self.roster.members)
 
     def is_busy(self) -> bool:
         """Return whether shards are moving, being repaired or waiting for activation, or nodes lack a change.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from zkv.core import features
 from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.manager.admin.bulk_changes import RECORD
 from zkv.core.manager.admin.commands import execute
@@ -90,7 +91,7 @@ class FrameHandler:
             first_contact = header.cluster == 0 and header.kind in _FIRST_CONTACT
             if header.cluster != state.map.cluster and not first_contact:
                 self._adoption.receive_foreign(state, route, header, frame)
-            elif self._adoption.check_version(state, route, header):
+            elif self._adoption.check_version(state, route, header, frame):
                 self._dispatch(state, route, header, frame)
         except FrameRefused as refusal:
             assert header is not None
@@ -144,8 +145,7 @@ class FrameHandler:
             case wire.MAP_PULL:
                 outbox.send_map(route, boot, header.map_version)
             case wire.MAP:
-                self._adoption.receive_map(state, wire.decode_body(frame))
-                state.recovery.record_map_reply(boot)  # matters only if the map was not adopted
+                self._adoption.receive_map(state, boot, wire.decode_body(frame))
             case wire.STATUS_PULL:
                 outbox.reply_deferred(route, boot, Status)
             case wire.DEAD:
@@ -195,7 +195,7 @@ class FrameHandler:
         if request.reading is not None:
             state.disk_rejoin.record_reading(boot, request, roster.awake_ms)
             return
-        release = Release.announced(request.version, request.features)
+        release = Release.announced(request.version, request.features, features.enabled_in(request.settings or {}))
         if boot not in roster.members:
             self._features.check_join(release, has_users=bool(state.users.table.digest))
         admit(roster, boot, request)

@@ -43,6 +43,7 @@ from zkv.core.manager.membership.user_sync import UserSync
 from zkv.core.manager.outbox import Message, Outbox
 from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.scheduler import Scheduler
+from zkv.core.manager.state.diverged_nodes import describe_diverged
 from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol import wire
@@ -126,7 +127,7 @@ class Manager:
 
     def _adopt(self, stored: StoredState) -> None:
         """Replace the state with `stored`, whose map came from a member."""
-        self._replaced_version = max(self._replaced_version, self.map.version)
+        self._replaced_version = max(self._replaced_version, self.map.version, self.state.diverged.highest_version)
         self._load(stored, self.state.now_ms, is_new=False, adopted=True)
         self._unstored = stored
         self._features.enabled = stored.features
@@ -226,6 +227,8 @@ class Manager:
         state.users.is_enabled = features.USERS in self._features.enabled
         if state.map.version and state.recovery.is_done and not state.awaits_users():
             state.users.decide(state.roster.members)
+        if state.is_relearning and knows_members and self._features.knows_releases(state.roster.members):
+            state.finish_relearning()
         anchor = state.clock.renew_anchor(state.now_ms, wall_ms)
         return Persist(
             delta,
@@ -301,7 +304,15 @@ class Manager:
         awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
         health = state.health()
         waiting = state.recovery.describe_wait(members, is_starting=health.starting > 0)
-        optional = {"leader": self._elected, "doubt": self._builder.stale_data_warning}
+        diverged = state.diverged.names(roster.awake_ms, settled=True)
+        if waiting and diverged:
+            waiting = describe_diverged(diverged)
+        optional = {
+            "leader": self._elected,
+            "doubt": self._builder.stale_data_warning,
+            "diverged": diverged,
+            "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),
+        }
         return {
             **status(state.map, state.settings, members.values(), weighted, health, reports),
             **self._features.status(members),

@@ -9,7 +9,7 @@ has finished. From then on a version can contain these changes:
 4. In a step without any of the above, raise the epochs for a load (`zkv.dump.fencing`).
 5. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
 
-Each version also carries all changes of the roster.
+Each version also carries all changes of the roster. A change of the settings makes a version even if nothing else does.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ class MapBuilder:
                 return None
         elif not state.recovery.is_done:
             return self._finish_recovery()
+        elif state.diverged.highest_version > state.map.version:
+            return self._delta(self._timeline_start(), {})  # a node installs only a map with a higher version
         else:
             shards = self._fail_over(version)
             if is_tick or state.lost_shards.reset_requested:
@@ -66,7 +68,8 @@ class MapBuilder:
             if is_tick and not shards:
                 shards = self._schedule_moves()
         delta = self._delta(version, shards)
-        return delta if delta.shards or delta.members or delta.removed else None
+        # New settings get a version too, by which a manager with an older state can tell that it lacks them.
+        return delta if delta.shards or delta.members or delta.removed or state.has_changed_settings else None
 
     def _delta(self, version: int, shards: dict[int, Shard]) -> Delta:
         """Return a delta with these shard entries and all pending changes of the roster."""
@@ -96,13 +99,17 @@ class MapBuilder:
                 self._has_logged_stuck = True
                 state.log.add("manager", text)
             return None
-        # Skip ahead, so as not to reuse a version that a previous manager may have issued.
-        known = max(state.map.version, self._replaced_version)
-        version = max(known + TIMELINE_GAP, first_map_version(state.log.wall_ms)) + self._boot % TIMELINE_GAP
+        version = self._timeline_start()
         shards = self._fail_over(version)
         if recovery.adopted or not recovery.heard_all:
             shards = with_raised_epochs(state.map, shards, version, roster.members, state.reports.active)
         return self._delta(version, shards)
+
+    def _timeline_start(self) -> int:
+        """Return a version that is far above any that a previous manager may have issued."""
+        state = self._state
+        known = max(state.map.version, self._replaced_version, state.diverged.highest_version)
+        return max(known + TIMELINE_GAP, first_map_version(state.log.wall_ms)) + self._boot % TIMELINE_GAP
 
     def _fail_over(self, version: int) -> dict[int, Shard]:
         """Return the entries that must change in map `version` because members have failed or returned."""
@@ -181,8 +188,8 @@ class MapBuilder:
         due = state.lost_shards.due_for_reset(
             state.map, roster.members, state.reports.maybe_backfilled, roster.awake_ms
         )
-        due = [number for number in due if number not in restored]
-        if not due:
+        due = [number for number in due if number not in restored and not state.offers_for(number)]
+        if not due or state.diverged.names(roster.awake_ms):
             return {}
         state.scheduler.update_target(state.view(), at_once=True)
         return state.lost_shards.reset(state.map, roster.members, due, state.scheduler.target)

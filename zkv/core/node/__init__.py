@@ -5,6 +5,7 @@
 - `state`: `NodeState`, through which the components reach the state that they share. Its parts are defined in
   `context`, `outbox`, `stats`, `tick_timer`, `storage.storage`, `replication.peers` and `wal.buffer`.
 - `map_sync` fetches newer shard maps, and `map_installer` applies them.
+- `abandoned_timeline`: what a node does with a map from a manager that never knew its own.
 - `fast_path`: a shortcut for frames that carry a single operation.
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
 - `cluster_clock`: this node's estimate of cluster time.

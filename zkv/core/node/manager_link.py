@@ -56,8 +56,6 @@ class ManagerLink:
         """The fields that each JOIN starts from."""
         self.features: frozenset[str] = frozenset()
         """The features that the manager has enabled. The node uses no others."""
-        self._ever_enabled: frozenset[str] = frozenset()
-        """Also those that an earlier manager had enabled. A manager that has lost its state learns them from here."""
         self._announced_trouble = ""
         """The disk trouble reported in the last announcement."""
         self._announced_stalls = 0
@@ -166,7 +164,7 @@ class ManagerLink:
     def _announce(self, state: NodeState, stalls: Sequence[Stall]) -> None:
         """Send a HELLO that reports this node's release and state, and requests the time, settings and features."""
         self._announced_trouble, self._announced_stalls = state.wal.disk.trouble, len(stalls)
-        supported, enabled = self.join_template.features or (), sorted(self._ever_enabled)
+        supported, enabled = self.join_template.features or (), sorted(state.used_features)
         memory = self._survey.report(state.storage.store)
         settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
         trouble, users = state.wal.disk.trouble, state.users.announce(state.now_ms)
@@ -190,6 +188,14 @@ class ManagerLink:
         """Schedule another JOIN, to tell the manager what this node holds."""
         self._rejoin_due = True
 
+    def send_join(self, state: NodeState) -> None:
+        """Send a JOIN now. A manager that asks for this node's map needs its settings as well."""
+        state.outbox.send(MANAGER, self._make_join(state, lives=False))
+
+    def forget_membership(self) -> None:
+        """Ask to join as a node that has never been a member."""
+        self._was_member = self._draining = False
+
     def on_manager_changed(self, state: NodeState) -> None:
         """Join again at once, because the runtime has switched to another manager."""
         self.heartbeat_endpoint = self.map_endpoint = ""
@@ -200,10 +206,10 @@ class ManagerLink:
     def _make_join(self, state: NodeState, *, lives: bool) -> Join:
         """Return the JOIN to send.
 
-        A node that has a map includes the settings, in case the manager has lost its state. `lives` states that this
-        node is running although the map lists it as dead.
+        A node that has a map includes the settings and features, in case the manager has lost its state. `lives` states
+        that this node is running although the map lists it as dead.
         """
-        settings = state.settings.to_wire() if state.map.version else None
+        settings = state.recorded_settings() if state.map.version else None
         return self.join_template._replace(
             member=self._was_member, lives=lives, settings=settings, sent_ms=state.now_ms
         )
@@ -287,8 +293,8 @@ class ManagerLink:
 
     def leave_cluster(self) -> None:
         """Forget the current cluster, for which this node holds no data, so that it can join the manager's cluster."""
-        self._joined = self._was_member = self._draining = False
-        self._ever_enabled = frozenset()
+        self._joined = False
+        self.forget_membership()
         self._survey = MemorySurvey()
 
     def on_refused(self, code: int, text: str, now_ms: float) -> None:
@@ -306,7 +312,6 @@ class ManagerLink:
         self._joined = True
         self._refused_ms = self.trouble = None
         self.features = features.enabled_in(welcome.settings)
-        self._ever_enabled |= self.features & features.SUPPORTED
         self.heartbeat_endpoint, self.map_endpoint = welcome.heartbeat_endpoint, welcome.map_endpoint
         new = self.record_manager_frame(welcome.manager_boot, now_ms)
         # A WELCOME may also be the reply to a HELLO, in which case a new manager has not seen the recovered shards.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zkv.core.node import abandoned_timeline
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.backup import Backup
@@ -49,8 +50,6 @@ class MapInstaller:
         self.watches = watches
         self.held: dict[int, Shard] = {}
         """The shards of which this node is a replica or learner. It saves a pass over all shards on each map change."""
-        self._held_since = 0
-        """The version of the last map that changed `held`."""
 
     def install(self, new: ShardMap, delta: Delta | None = None) -> None:
         """Install a newer map and update this node's role in each changed shard.
@@ -60,28 +59,21 @@ class MapInstaller:
         state, old = self.state, self.state.map
         if new.version <= old.version or new.cluster != old.cluster:
             return
-        if old.version and not new.follows(old):
-            ours = [entry for entry in self.held.values() if self.boot in entry.replicas]
-            ours += self.recovered.shards.values()
-            if not all(new.descends_from(entry.changed) for entry in ours):
-                self.manager_link.trouble = (
-                    f"the manager never knew map {old.version}, under which this node holds data"
-                )
-                return
-            # The manager has only missed changes to shards that other nodes hold, so the map is safe to install.
         if len(new.shards) != state.settings.shards:
             raise Malformed(f"invalid map: {len(new.shards)} shards, but the settings specify {state.settings.shards}")
+        if old.version and (objection := self._objection_to(new)):
+            self.manager_link.trouble = f'{objection}: see "Diverged maps" in docs/operating/troubleshooting.md'
+            return
         # Send entries under the map they were created in: a batch's map version implies the epochs of its entries.
         self.primary.flush()
         everything = range(len(new.shards))
         candidates = everything if delta is None else sorted(delta.shards)
         # Compare whole entries: a manager that has missed changes may have reused an epoch for a different entry.
         changed = [s for s in candidates if old.shards[s] != new.shards[s]] if old.shards else everything
-        if old.version and not new.follows(old) and new.descends_from(self._held_since):
-            # Peers drop a batch from an abandoned timeline, which would block its stream forever. This node's shards
-            # have been the same since `_held_since`, so it would have sent the same batches under that map (SAFETY 30).
-            for stream in state.peers.outgoing.values():
-                stream.backdate(self._held_since, new.descends_from)
+        if old.version and not new.follows(old):
+            self._leave_timeline(new)
+        if self.recovered.shards and new.timelines[-1] != old.timelines[-1]:
+            self.manager_link.request_rejoin()  # a manager that has replaced its map has forgotten the offer
         state.storage.orphan_tails(shard for shard in changed if shard in self.held)
         state.map = new
         if state.wal.exists:
@@ -94,6 +86,28 @@ class MapInstaller:
         state.peers.leases.on_map_installed(new.version)
         self.primary.refresh_leases()
         self._change_peers(old, new, changed)
+
+    def _objection_to(self, new: ShardMap) -> str | None:
+        """Return why this node must keep its map instead of installing `new`, or None (SAFETY 30, 35)."""
+        old, recovered = self.state.map, self.recovered
+        if not new.follows(old):
+            complete = [shard for shard, entry in self.held.items() if self.boot in entry.replicas]
+            positions = {shard: self.state.storage.store.positions[shard] for shard in (*complete, *recovered.shards)}
+            if abandoned_timeline.would_lose_writes(old, new, positions):
+                return f"the manager never knew map {old.version}, under which this node holds data"
+            if abandoned_timeline.relies_on_cleared_copy(old, new, self.boot, recovered.shards):
+                return f"the manager never knew map {old.version}, under which this node has given up a copy"
+        if recovered.is_restored and abandoned_timeline.would_clear_last_copy(new, self.boot, recovered):
+            return "this node was restored from a backup that is older than the manager's state, and keeps its data"
+        return None
+
+    def _leave_timeline(self, new: ShardMap) -> None:
+        """Prepare for a map that does not descend from this node's (SAFETY 30)."""
+        peers, rewriter = self.state.peers, abandoned_timeline.BatchRewriter(self.state.map, new)
+        for stream in peers.outgoing.values():
+            stream.rewrite(rewriter.rewrite)
+        if self.boot not in new.members and not peers.has_exchanged_batches:
+            self.manager_link.forget_membership()  # it was admitted by an abandoned map, and may join again
 
     def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
         state, boot = self.state, self.boot
@@ -158,9 +172,9 @@ class MapInstaller:
         for shard in changed:
             entry = new.shards[shard]
             if boot in entry.replicas or boot in entry.learners:
-                self.held[shard], self._held_since = entry, new.version
-            elif self.held.pop(shard, None) is not None:
-                self._held_since = new.version
+                self.held[shard] = entry
+            else:
+                self.held.pop(shard, None)
         peers = state.peers
         peers.assign_roles(self.held.values())
         self.backup.distrusted &= peers.primaries

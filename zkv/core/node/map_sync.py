@@ -109,6 +109,8 @@ class MapSync:
     def on_map_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if not self.pull_limiter.take(source, self.state.now_ms):
             return
+        if source == MANAGER:
+            self.manager_link.send_join(self.state)
         if read(MapPull, frame).waits and not isinstance(source, ClientRoute):
             self._follower.defer_pull(source, header)
             self._relay_map()

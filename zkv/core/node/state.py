@@ -6,6 +6,9 @@ and so on) make the decisions, and reach the owners through `NodeState`.
 
 from __future__ import annotations
 
+from typing import Any
+
+from zkv.core import features
 from zkv.core.node.access.node_users import NodeUsers
 from zkv.core.node.cluster_clock import ClusterClock
 from zkv.core.node.context import NodeContext
@@ -35,6 +38,8 @@ class NodeState(NodeContext):
     ) -> None:
         super().__init__(name, boot, settings, shard_map)
         self._limit_bytes = limit_bytes
+        self.used_features: frozenset[str] = frozenset()
+        """The features that any manager of this cluster has enabled, as far as this node and its WAL know."""
         self.timer = TickTimer()
         self.stats = NodeStats()
         self.users = NodeUsers()
@@ -46,6 +51,7 @@ class NodeState(NodeContext):
     def reset(self, settings: ClusterSettings, cluster: int, *, keep_clock: bool) -> None:
         """Discard all data, and start with an empty map of `cluster`. Queued frames and WAL records are kept."""
         self.settings, self.map = settings, ShardMap.empty(cluster)
+        self.used_features = frozenset()
         if not keep_clock:
             self.clock = ClusterClock(settings.drift_margin)
         self.storage = Storage(self, self.wal, self.timer, self._limit_bytes)
@@ -53,6 +59,10 @@ class NodeState(NodeContext):
         self.stats.reset()
         self.peers.reset()
         self.timer.request()
+
+    def recorded_settings(self) -> dict[str, Any]:
+        """Return the settings and the features in use, from which a manager that has lost its state recovers them."""
+        return self.settings.to_wire() | features.as_setting(self.used_features)
 
     def load(self) -> Load:
         """Return the load that this node reports in its heartbeat."""

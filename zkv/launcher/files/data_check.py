@@ -38,9 +38,7 @@ def has_node_data(data_dir: Path) -> bool:
 
 def recovery_advice(data_dir: object) -> str:
     """Return the advice for a data directory that no node can use."""
-    return (
-        f"run `zkv admin recover {shlex.quote(str(data_dir))}` to recover what is readable, or use --fresh to delete it"
-    )
+    return f"run `zkv admin recover {shlex.quote(str(data_dir))}` to recover what is readable"
 
 
 def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:

@@ -62,7 +62,7 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
         with suppress(ZkvError, OSError, ValueError):
             for cluster, settings in _starts(node):
                 if cluster:
-                    return settings
+                    return dict(ClusterSettings.from_wire(settings).to_wire())
     return {}
 
 

@@ -69,5 +69,6 @@ class DataLocations:
             return None
         except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
             raise SettingError(
-                f"{data_dir / LOCATIONS_FILE} cannot be read ({error}): restore it, or delete it and use --fresh"
+                f"{data_dir / LOCATIONS_FILE} cannot be read ({error}): restore it. The data is still on the hosts; "
+                "give another --run-dir to start a separate cluster"
             ) from None

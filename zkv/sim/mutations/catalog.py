@@ -26,14 +26,13 @@ from zkv.core.manager.frame_handler import FrameHandler
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.membership import admission
 from zkv.core.manager.membership.failure_detector import FailureDetector
-from zkv.core.manager.membership.foreign_nodes import ForeignNodes
 from zkv.core.manager.membership.probes import Probes
 from zkv.core.manager.shards import lost_shards, reconfigure
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.state.election import Election
 from zkv.core.manager.state.leadership import Leadership
-from zkv.core.node import map_installer
+from zkv.core.node import abandoned_timeline, map_installer
 from zkv.core.node.cluster_clock import ClusterClock as NodeClock
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.map_installer import MapInstaller
@@ -722,8 +721,8 @@ def rule_30_published_before_durable(patch: Patch) -> None:
 
 @mutation
 def member_refused_for_unrelated_lost_change(patch: Patch) -> None:
-    """The manager refuses a member that knows of a lost map change, even if the change does not concern it."""
-    patch.set(ForeignNodes, "may_still_adopt", lambda self, boot, now_ms: False)
+    """A member that knows of a lost map change keeps its map, even if the change does not concern it."""
+    patch.set(abandoned_timeline, "would_lose_writes", lambda *args: True)
 
 
 @mutation

@@ -4,6 +4,9 @@ The usual faults continue, also during recovery. If the manager crashes with the
 power too, so that their disks lack the last appends. As long as one replica of each shard has everything, no write may
 be lost. At the end, when all nodes have restarted, every key must be readable.
 
+Managers and nodes are also restored from backups (`zkv.sim.faults.backups`). Some runs have a *long outage*, in which a
+restored manager runs alone for long enough to start a timeline of its own before the nodes return.
+
 No key expires in this variant. After a full stop, cluster time advances by the wall clock, and the simulated wall
 clocks differ far more than real ones do.
 """
@@ -11,6 +14,7 @@ clocks differ far more than real ones do.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -18,9 +22,12 @@ from typing import Any, Final
 from zkv.checkers.linearizability import LOG
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.manager.effects import Persist
+from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
 from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, SimDisk, SimulatedProcess
+from zkv.sim.faults.backups import Backups
+from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.run import SimRun
 from zkv.sim.workload import APPEND
 
@@ -36,6 +43,11 @@ CLONE_MS: Final = 40.0
 PADDING: Final = "." * 300
 FULL_STOP_INTERVAL_MS: Final = (500.0, 3500.0)
 """Range of the time between two full stops."""
+LONG_OUTAGE_SHARE: Final = 0.5
+"""The fraction of runs that have a long outage is this times `RESTORE_SHARE`."""
+LONG_OUTAGE_MS: Final = NO_MEMBERS_WAIT_MS + 1500.0
+RESTORE_SHARE: Final = 0.4
+"""The fraction of the manager's crashes in a full stop after which it is restored. The same holds for a node."""
 REJOIN_MS: Final = 20_000.0
 """Time limit after the last fault for every shard to have a live replica again."""
 
@@ -48,7 +60,21 @@ class DiskCluster(SimCluster):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.clones: dict[bytes, int] = {}
         """Route of a node on a cloned machine -> boot id of the original node."""
+        self.is_in_outage = False
+        """Whether no node can be started."""
+        self.on_new_timeline: Callable[[], None] | None = None
+        """Called when the first map of a timeline is durable, and not yet published."""
         super().__init__(*args, **kwargs)
+
+    def start_node(self, name: str) -> NodeProcess:
+        if self.is_in_outage:
+            return self.nodes.get(name) or next(iter(self.nodes.values()))
+        return super().start_node(name)
+
+    def persist(self, effect: Persist) -> None:
+        super().persist(effect)
+        if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
+            self.on_new_timeline()
 
     def step_process(self, process: SimulatedProcess) -> None:
         """Run a step, but let the manager hear a clone only while it also hears the original.
@@ -77,10 +103,17 @@ class DiskCluster(SimCluster):
 class DiskRun(SimRun):
     """A run with several full stops."""
 
+    sim: DiskCluster
+    restore_share = RESTORE_SHARE
+    """Zero in the variants that add their own workload, which then have neither restores nor long outages."""
+
     def __init__(self, seed: int, cluster_class: type[SimCluster] = DiskCluster) -> None:
         super().__init__(seed, cluster_class)
         self.variant_rng = random.Random(seed ^ 0xD15C)
-        self.fault_phase_ms = FAULT_PHASE_MS
+        self.backups = Backups(self.sim, self.variant_rng, lambda: self.in_fault_phase)
+        self.sim.on_new_timeline = self.backups.on_new_timeline if self.restore_share else None
+        self._is_outage_due = self._draw_restore() and self.variant_rng.random() < LONG_OUTAGE_SHARE
+        self.fault_phase_ms = FAULT_PHASE_MS + self._is_outage_due * LONG_OUTAGE_MS
         self.sim.supervised = False  # the supervisor crashes with the nodes
         self.workload.counter_keys = []
         self.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
@@ -101,6 +134,8 @@ class DiskRun(SimRun):
 
     def _form(self) -> None:
         super()._form()
+        if self.restore_share:
+            self.backups.begin()
         self._schedule_full_stop()
 
     def _expire(self, client: ClientProcess, keys: list[str]) -> None:
@@ -115,14 +150,10 @@ class DiskRun(SimRun):
         """Start a node on a copy of the disk of another node, which keeps running (SAFETY 36)."""
         sim, roster = self.sim, self.sim.manager.core.roster
         running = [name for name, process in sorted(sim.nodes.items()) if roster.is_responsive(process.boot)]
-        if self.in_fault_phase and running and sim.manager.alive and sim.drives is not None:
+        if self.in_fault_phase and not sim.is_in_outage and running and sim.manager.alive and sim.drives is not None:
             name = self.variant_rng.choice(running)
-            original = sim.drives[name]
-            copy = sim.drives[CLONE] = SimDisk()
-            copy += original
-            copy.segments += original.segments
+            sim.drives[CLONE] = sim.drives[name].backup()
             sim.start_node(CLONE)
-            assert isinstance(sim, DiskCluster)
             sim.clones[sim.nodes[CLONE].pid.encode()] = sim.nodes[name].boot
             sim.counters["nodes started from a copied disk"] += 1
             sim.clock.after(CLONE_MS, self._stop_clone)
@@ -144,16 +175,32 @@ class DiskRun(SimRun):
             self.sim.clock.after(self.variant_rng.uniform(*FULL_STOP_INTERVAL_MS), self._start_clone)
         sim, rng = self.sim, self.variant_rng
         sim.counters["crashes of all nodes"] += 1
-        at_once = sim.manager.alive and rng.random() < 0.7
+        sim.is_in_outage, self._is_outage_due = self._is_outage_due, False
+        outage_ms = LONG_OUTAGE_MS if sim.is_in_outage else 0.0
+        at_once = sim.manager.alive and (sim.is_in_outage or rng.random() < 0.7)
         if at_once:
             sim.crash_manager()
-            sim.clock.after(rng.choice((1.0, 100.0, 1000.0)), self.faults.revive_manager)
+            is_restored = sim.is_in_outage or self._draw_restore()
+            start = self.backups.restore_manager if is_restored else self.faults.revive_manager
+            sim.clock.after(rng.choice((1.0, 100.0, 1000.0)), start)
         dead = [name for name, process in sorted(sim.nodes.items()) if process.alive]
         for name in dead:
             sim.crash_node(name)
         if at_once:
             self._cut_power(dead)
-        for name in dead:
+            if dead and self._draw_restore():
+                self.backups.restore_node(rng.choice(dead))
+        sim.counters["long outages"] += sim.is_in_outage
+        sim.clock.after(outage_ms, partial(self._end_full_stop, sorted(sim.nodes) if sim.is_in_outage else dead))
+
+    def _draw_restore(self) -> bool:
+        return self.restore_share > 0 and self.variant_rng.random() < self.restore_share
+
+    def _end_full_stop(self, names: list[str]) -> None:
+        """Restart the nodes, each after its own delay."""
+        sim, rng = self.sim, self.variant_rng
+        sim.is_in_outage = False
+        for name in names:
             if not sim.torn or rng.random() < 0.9:  # otherwise it is restarted by another fault or at the end
                 sim.clock.after(rng.choice((5.0, 50.0, 500.0, 3500.0)), partial(self._start, name))
         self._schedule_full_stop()
@@ -164,12 +211,13 @@ class DiskRun(SimRun):
         assert sim.drives is not None
         spared: set[int] = set()
         for shard in sim.map.shards:
-            spared.add(rng.choice(shard.replicas))
+            spared.add(rng.choice(self.backups.intact(shard.replicas) or shard.replicas))
         for name in names:
             if sim.nodes[name].boot not in spared and rng.random() < 0.5:
                 drive, lost = sim.drives[name], rng.randrange(MAX_LOST_APPENDS)
                 drive.lose(max(sim.nodes[name].synced, len(drive) - lost))
                 sim.torn.add(name)
+                self.backups.record_loss(name)
                 sim.counters["power failures"] += 1
 
     def _start(self, name: str) -> None:
@@ -179,6 +227,7 @@ class DiskRun(SimRun):
     def _stop_faults(self) -> None:
         """Restart all nodes, then heal the other faults."""
         self._stop_clone()
+        self.sim.is_in_outage = False
         for name in sorted(self.sim.nodes):
             self._start(name)
         super()._stop_faults()
@@ -194,6 +243,10 @@ class DiskRun(SimRun):
                 f"{self._describe_cluster()}",
             )
         super()._check_liveness()
+        status = self.sim.manager.core.status()
+        if status["features"]["pending"] or "diverged" in status:
+            left = status["features"]["pending"] or status["diverged"]
+            raise Violation("no-convergence", f"the manager has not recovered {left}: {self._describe_cluster()}")
 
     def _lost_shards(self) -> list[int]:
         """Return the shards that have no live replica."""

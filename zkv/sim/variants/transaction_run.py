@@ -82,6 +82,7 @@ class DiskTransactionRun(TransactionRun, DiskRun):
     """A run with transactions and full stops."""
 
     expires = False
+    restore_share = 0.0
 
 
 class StandbyTransactionRun(TransactionRun, StandbyRun):

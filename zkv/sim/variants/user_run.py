@@ -218,7 +218,9 @@ def _rights_of(user: int) -> list[Right]:
 class DiskUserRun(UserRun, DiskRun):
     """A run with users and full stops."""
 
+    sim: DiskUserCluster
     cluster_class = DiskUserCluster
+    restore_share = 0.0
 
 
 class StandbyUserRun(UserRun, StandbyRun):

@@ -22,9 +22,10 @@ from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.manager.membership.roster import label
 from zkv.core.manager.shards.heavy_shards import rearrange_around
-from zkv.core.manager.shards.lost_shards import possible_survivors, remedy
+from zkv.core.manager.shards.lost_shards import describe_offers, possible_survivors, remedy
 from zkv.core.manager.shards.reconfigure import shards_below
 from zkv.core.manager.shards.scheduler import candidates
+from zkv.core.manager.state.diverged_nodes import describe_diverged
 from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import MAX_COUNT, Admin, AdminReply, Load
@@ -199,12 +200,16 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         type(shard) is int and 0 <= shard < len(map.shards) for shard in requested
     ):
         raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {len(map.shards) - 1}")
+    if diverged := state.diverged.names(state.roster.awake_ms):
+        raise CommandRefused(f"cannot reset shards while a node may have their data; {describe_diverged(diverged)}")
     replaced: set[int] = set()
     for number in requested:
         if number in state.starting.shards:
             raise CommandRefused(f"shard {number} is not lost{starting}")
         if number not in state.lost_shards.since_ms:
             raise CommandRefused(f"shard {number} is not lost")
+        if offering := state.offers_for(number):
+            raise CommandRefused(f"cannot reset shard {number}: {describe_offers(offering)}")
         held = possible_survivors(map, members, state.reports.maybe_backfilled.get(number, set()), number)
         replaced.update(boot for boot in held if boot in replaced or state.roster.is_replaced(boot))
         alive = [boot for boot in held if boot not in replaced]
@@ -241,7 +246,7 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
         member = roster.members.get(boot)
         if member is None:
             raise CommandRefused(f"no member has boot id {boot:016x}; `zkv status --json` lists the boot ids")
-        if member.state != DEAD and not roster.is_silent(boot):
+        if member.state != DEAD and (not roster.is_silent(boot) or state.diverged.is_heard(boot, roster.awake_ms)):
             raise CommandRefused(
                 f"{label(member)} is still responding: stop its process first (zkv launch kill {member.name}) and "
                 "repeat this command, or move its data away with zkv admin drain"

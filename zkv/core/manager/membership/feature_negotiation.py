@@ -99,6 +99,10 @@ class FeatureNegotiation:
         self._log.add("features", f"enabled features that all members support: {', '.join(names)}", features=names)
         return self.enabled
 
+    def knows_releases(self, members: Mapping[int, Member]) -> bool:
+        """Return whether every member that is up has announced itself to this manager."""
+        return all(boot in self._releases for boot, member in members.items() if member.state == UP)
+
     def is_undecided(self, members: Mapping[int, Member]) -> bool:
         """Return whether features are disabled that no member is known to lack, as after the loss of the state."""
         pending = features.SUPPORTED - self.enabled

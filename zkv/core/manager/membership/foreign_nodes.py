@@ -26,8 +26,6 @@ CLAIMS_LIMIT: Final = 16
 """Maximum number of claimed clusters that are recorded; further ones are ignored."""
 TRACKED_LIMIT: Final = 1024
 """Maximum number of nodes in each table of `ForeignNodes`."""
-ADOPTION_TIMEOUT_MS: Final = 1000.0
-"""Time allowed for a member whose map has diverged from the manager's to adopt the manager's map."""
 WAITING_TIMEOUT_MS: Final = 5000.0
 """A waiting node sends a frame at least this often."""
 SHOWN_CHARS: Final = 100
@@ -47,8 +45,6 @@ class ForeignNodes:
         self._logged: dict[int, None] = {}
         self._waiting: dict[int, tuple[float, dict[str, Any]]] = {}
         """By node of another cluster, when it was last heard and its entry in STATUS; least recently heard first."""
-        self._diverged_ms: dict[int, float] = {}
-        """By member, when it first showed a map that has diverged from the manager's."""
         self._nodes: set[int] = set()
         """The processes that have shown an unknown map in a frame that no client sends."""
         self._requested_ms = float("-inf")
@@ -96,15 +92,6 @@ class ForeignNodes:
         requests, self._requests = self._requests, []
         return requests
 
-    def may_still_adopt(self, boot: int, now_ms: float) -> bool:
-        """Return whether a member with a diverged map still has time to adopt the manager's map.
-
-        The member adopts it if the differences affect none of its shards.
-        """
-        if len(self._diverged_ms) >= TRACKED_LIMIT:
-            self._diverged_ms.clear()
-        return now_ms - self._diverged_ms.setdefault(boot, now_ms) < ADOPTION_TIMEOUT_MS
-
     def record_waiting(self, header: Header, joining: Join, now_ms: float) -> None:
         """Record that a node of another cluster is waiting at this manager."""
         name, endpoint, cluster = joining.name[:SHOWN_CHARS], joining.endpoint[:SHOWN_CHARS], f"{header.cluster:016x}"
@@ -114,14 +101,14 @@ class ForeignNodes:
         if len(self._waiting) > TRACKED_LIMIT:
             del self._waiting[next(iter(self._waiting))]
         whose = f"cluster {cluster} and is waiting for the manager of that cluster"
-        self.log_once(header.sender, f"{name} at {endpoint} holds data of {whose}")
+        self._log_once(header.sender, f"{name} at {endpoint} holds data of {whose}")
 
     def waiting_nodes(self, now_ms: float) -> list[dict[str, Any]]:
         """Return the nodes of other clusters that are currently waiting, sorted by cluster and name."""
         here = [about for heard_ms, about in self._waiting.values() if now_ms - heard_ms < WAITING_TIMEOUT_MS]
         return sorted(here, key=lambda about: (about["cluster"], about["name"], about["boot"]))
 
-    def log_once(self, boot: int, text: str) -> None:
+    def _log_once(self, boot: int, text: str) -> None:
         """Log `text` about a node, unless something has been logged about it already."""
         if boot not in self._logged:
             self._logged[boot] = None

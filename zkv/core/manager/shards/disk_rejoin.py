@@ -7,6 +7,7 @@ replica.
 
 An incomplete copy, whose WAL has gaps or was not written to the end, is the last resort. It is used only if no replica
 can still return with a complete copy. Only one such copy is used, because equal positions do not imply equal contents.
+A copy that was restored from a backup waits for the other replicas in the same way, because they may be far ahead.
 
 While any in-sync replica of a shard is up, no copy on disk is used, because it may be stale.
 """
@@ -124,6 +125,15 @@ class DiskRejoin:
             for former in claim.formers
         }
 
+    def offering(self, shard: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> list[str]:
+        """Return the names of the nodes that are up and offer the copy that one of `replicas` had of `shard`."""
+        return [
+            members[boot].name
+            for boot, claim in self._claims.items()
+            if boot in members and members[boot].state == UP
+            if shard in claim.positions and not replicas.isdisjoint(claim.formers)
+        ]
+
     def __bool__(self) -> bool:
         return bool(self._claims)
 
@@ -161,7 +171,7 @@ class DiskRejoin:
                 continue
             latest = max(returned.values(), default=0)
             complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
-            if not complete and self._may_be_complete(replicas, members, fresh):
+            if not self._has_current_copy(complete) and self._may_be_complete(replicas, members, fresh):
                 continue
             returned = complete or returned
             furthest = max(returned.values())
@@ -184,6 +194,10 @@ class DiskRejoin:
         """Return whether the node and the map both regard the WAL of its earlier process as complete (SAFETY 35)."""
         claim = self._claims[boot]
         return not claim.is_incomplete and all(members[former].disk for former in claim.formers & replicas)
+
+    def _has_current_copy(self, complete: Iterable[int]) -> bool:
+        """Return whether one of the nodes with a `complete` copy has its own WAL, and not a backup of it."""
+        return any(not self._claims[boot].is_restored for boot in complete)
 
     def _may_be_complete(
         self, replicas: AbstractSet[int], members: Mapping[int, Member], fresh: AbstractSet[int]

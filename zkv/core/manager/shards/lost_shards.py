@@ -141,6 +141,14 @@ def describe_awaited(names: Iterable[str]) -> str:
     return f"{join_names(known)} may still have their data: {remedy(known)}"
 
 
+def describe_offers(names: Iterable[str]) -> str:
+    """Return a message that names the nodes whose copies of lost shards wait for better ones, and says what to do."""
+    return (
+        f"the copy on {join_names(sorted(set(names)))} may lack writes, and waits for the other replicas: restart "
+        "them or, if their data is gone, start empty nodes under their names"
+    )
+
+
 def remedy(names: Iterable[str]) -> str:
     """Return advice on silent nodes whose data is needed, worded as the end of a sentence."""
     known = sorted(set(names))

@@ -3,6 +3,7 @@
 - `pages`: the encoding of the durable state for the state store.
 - `map_recovery`: when a restarted manager may be sure that it has the newest map.
 - `map_adoption`: what the manager does when a node has a different map.
+- `diverged_nodes`: the nodes that keep data which the manager's map does not account for.
 - `election`: leader election by compare-and-swap on the state store.
 - `leadership`: runs a `Manager` while this process leads, and redirects peers while it does not.
 """

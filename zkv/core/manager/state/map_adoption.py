@@ -4,8 +4,9 @@ The header of each frame shows the sender's cluster and map version. There are f
 
 - The manager's map is the sender's or descends from it. This is the normal case.
 - The sender's map is newer, so the manager's stored state is stale. The manager requests that map and adopts it.
-- The maps have diverged: the sender knows a change that the manager has lost. The manager sends its own map, and
-  refuses a member that does not adopt it in time. That member holds data under its own map, and maps cannot be merged.
+- The maps have diverged: each has a version that the other lacks. Maps cannot be merged, so the manager requests the
+  sender's and keeps the one that has changed a shard last (`supersedes`). If that is its own, it sends it, and ignores
+  the node until that has installed it. A node that would lose data by doing so keeps its map (`DivergedNodes`).
 - The sender belongs to another cluster. A manager without a cluster may have lost its state, and adopts the sender's
   cluster. Any other manager refuses the sender.
 
@@ -30,6 +31,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.messages import Join, Welcome, read
 from zkv.core.protocol.wire import Header, Malformed
+from zkv.core.settings import LIVE, ClusterSettings
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
 from zkv.core.users import UserTable
 
@@ -55,39 +57,50 @@ class MapAdoption:
         self._on_adopt = on_adopt
         self._founding = founding
 
-    def check_version(self, state: ClusterState, route: bytes, header: Header) -> bool:
-        """Compare the sender's map version with the manager's, and return whether its frame may be handled.
-
-        Raises `FrameRefused` if the sender is a member that has kept a diverged map for too long.
-        """
-        map, version, boot = state.map, header.map_version, header.sender
-        if map.descends_from(version):
-            if header.target == self._boot:  # any other frame may predate this manager and be stale
-                state.recovery.record_known_map(boot)
+    def check_version(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> bool:
+        """Compare the sender's map version with the manager's, and return whether its frame may be handled."""
+        boot, version = header.sender, header.map_version
+        if state.map.descends_from(version):
+            self._record_known_map(state, header)
+            if header.kind == wire.JOIN and _keeps_lost_shards(state, join := read(Join, frame)):
+                state.diverged.record(boot, state.map, join, state.roster.awake_ms)
+            elif version == state.map.version:
+                state.diverged.forget(boot)
             return True
-        is_member = boot in state.roster.members
         if header.kind not in CLIENT_TO_MANAGER:
             self._foreign.record_node(boot)
-        elif not is_member and not self._foreign.is_node(boot):
+        elif boot not in state.roster.members and not self._foreign.is_node(boot):
             return True  # a client, or a node whose JOIN or heartbeat will follow
-        if version > map.version or _is_abandoned(state):
-            if map.version < version <= MAX_ADOPTED_VERSION:
-                state.recovery.record_newer_map(boot, state.roster.awake_ms)
-            self._foreign.request_map(route, header, state.now_ms)
-            if header.kind == wire.JOIN and not is_member:
-                # It may already be a member in its own map. Its next HELLO gets the time.
-                self._outbox.reply_deferred(route, boot, Welcome)
-                return False
+        if header.kind == wire.MAP:
+            self.receive_map(state, boot, wire.decode_body(frame))
+            return False  # it must not count as a sign that the sender follows the manager
+        return self._check_unknown_map(state, route, header, frame)
+
+    def _record_known_map(self, state: ClusterState, header: Header) -> None:
+        if header.target == self._boot:  # any other frame may predate this manager and be stale
+            state.recovery.record_known_map(header.sender)
+
+    def _check_unknown_map(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> bool:
+        """Do the work of `check_version` for a node whose map is newer than the manager's, or has diverged from it."""
+        boot, version, diverged, awake_ms = header.sender, header.map_version, state.diverged, state.roster.awake_ms
+        is_harmless = diverged.is_harmless(version)
+        if is_harmless and not state.recovery.is_done:
+            self._record_known_map(state, header)
             return True
-        if not is_member:
+        if not is_harmless and version <= MAX_ADOPTED_VERSION:
+            diverged.record(boot, state.map, read(Join, frame) if header.kind == wire.JOIN else None, awake_ms)
+            state.recovery.record_newer_map(boot, awake_ms)
+            if diverged.is_comparison_due(boot, awake_ms):
+                self._foreign.request_map(route, header, state.now_ms)
+        if is_harmless or diverged.is_compared(boot):
+            if version < state.map.version and header.kind in (wire.JOIN, wire.MAP_PULL):
+                self._outbox.send_map(route, boot)
+        elif version > state.map.version and (header.kind != wire.JOIN or boot in state.roster.members):
             return True
-        if self._foreign.may_still_adopt(boot, state.now_ms):
-            self._outbox.send_map(route, boot)
-            return False
-        reason = f"the manager resumed from map {map.fork_version} and does not know this node's map {version}"
-        advice = "to discard its data, restart it without its data directory"
-        self._foreign.log_once(boot, f"{map.name_of(boot)} is refused: {reason}; {advice}")
-        raise FrameRefused(wire.WRONG_BOOT, reason)
+        if header.kind == wire.JOIN:
+            # It may already be a member in its own map. Its next HELLO gets the time.
+            self._outbox.reply_deferred(route, boot, Welcome)
+        return False
 
     def receive_foreign(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Handle a frame from another cluster. Raises `FrameRefused` unless it may be the manager's own, lost one."""
@@ -102,12 +115,12 @@ class MapAdoption:
                 # A node that holds data never joins another cluster, so this one has none of this cluster's data left.
                 state.roster.mark_dead(header.sender, "it has joined another cluster")
         elif header.kind == wire.MAP and header.cluster in self._foreign.claims and not state.map.version:
-            self.receive_map(state, wire.decode_body(frame))
+            self.receive_map(state, header.sender, wire.decode_body(frame))
             return
         raise FrameRefused(wire.WRONG_CLUSTER, f"this is cluster {state.map.cluster:016x}, not {header.cluster:016x}")
 
-    def receive_map(self, state: ClusterState, body: Any) -> None:
-        """Adopt the map in `body` if the manager's own map is older, empty or abandoned."""
+    def receive_map(self, state: ClusterState, boot: int, body: Any) -> None:
+        """Adopt the map in `body`, which node `boot` has sent, if it supersedes the manager's."""
         new, old = ShardMap.from_wire(body), state.map
         new.check()
         if new.version > MAX_ADOPTED_VERSION:
@@ -116,8 +129,12 @@ class MapAdoption:
         settings = state.settings if is_same_cluster else self._foreign.claims.get(new.cluster)
         if settings is None or len(new.shards) != settings.shards:
             return
-        if old.version and not new.follows(old) and not _is_abandoned(state):
+        if old.version and not supersedes(new, state):
+            state.diverged.record_comparison(boot, new, old, state.roster.awake_ms)
+            state.recovery.record_map_reply(boot)
             return
+        if is_same_cluster:
+            settings = with_live_settings(settings, state.diverged.join_of(boot))
         adopted = StoredState(
             new.cluster,
             settings,
@@ -133,6 +150,46 @@ class MapAdoption:
         self._on_adopt(adopted)
         replaced = f"map {old.version}" if old.version else "the lost state"
         state.log.add("manager", f"adopted map {new.version} from a member, replacing {replaced}", version=new.version)
+
+
+def supersedes(new: ShardMap, state: ClusterState) -> bool:
+    """Return whether a node's map must replace the manager's.
+
+    Of two diverged maps, the one that has changed a shard last wins. Either the other has changed none since they
+    forked, and nothing is lost with it. Or both have, and the decisions of the later manager stand.
+
+    A manager that may already change its map gives it up only to regain lost shards, and only if no replica is up that
+    serves under an entry which `new` lacks.
+    """
+    old = state.map
+    if new.follows(old):
+        return True
+    if old.descends_from(new.version):
+        return False
+    if _is_abandoned(state):
+        return True
+    if new.last_change <= old.last_change:
+        return False
+    if not state.recovery.is_done:
+        return True
+    served = [shard for shard in old.shards if old.has_replica_up(shard)]
+    return len(served) < len(old.shards) and all(new.descends_from(shard.changed) for shard in served)
+
+
+def with_live_settings(settings: ClusterSettings, join: Join | None) -> ClusterSettings:
+    """Return stale `settings` with the values that `zkv admin set` has given to the node that sent `join`."""
+    if join is None or not join.settings:
+        return settings
+    theirs = ClusterSettings.from_wire(join.settings)
+    return settings.amended({name: getattr(theirs, name) for name in LIVE})
+
+
+def _keeps_lost_shards(state: ClusterState, join: Join) -> bool:
+    """Return whether a node offers a backup of lost shards that is too old for the manager's map (SAFETY 35)."""
+    if not join.restored:
+        return False
+    lost, formers = state.lost_shards.since_ms.keys() & set(join.shards or ()), set(join.formers or ())
+    return any(formers.isdisjoint(state.map.shards[number].replicas) for number in lost)
 
 
 def _is_abandoned(state: ClusterState) -> bool:

@@ -155,11 +155,6 @@ class MapRecovery:
             return None
         if not missing:
             return "all known members are dead: the manager is waiting in case another node has a newer map"
-        if self._replied.issuperset(missing):
-            return (
-                f"the manager's map has DIVERGED from the newer map of {silent}, and cannot change. Stop the manager, "
-                "move its state away and start it again, so that it takes the map from the nodes"
-            )
         if not self._stuck or is_starting:
             return f"the manager has started and is waiting for {silent} before it changes the map ({heard})"
         return (

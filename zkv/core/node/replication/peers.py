@@ -56,6 +56,11 @@ class Peers:
             self.outgoing.pop(peer, None)
             self.incoming.pop(peer, None)
 
+    @property
+    def has_exchanged_batches(self) -> bool:
+        """Whether any stream has carried a batch, so that its two ends must agree on its position (SAFETY 2)."""
+        return bool(self.incoming) or any(stream.last_seq for stream in self.outgoing.values())
+
     def stream_to(self, peer: int) -> OutStream:
         """Return the outgoing stream to `peer`, creating it if necessary."""
         stream = self.outgoing.get(peer)

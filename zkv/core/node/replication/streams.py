@@ -18,7 +18,6 @@ from typing import Final
 
 from zkv.core.node.replication.flow_control import SendWindow
 from zkv.core.protocol.addresses import DirectPeer
-from zkv.core.protocol.wire import HEADER
 from zkv.core.transport.direct import DIRECT_BYTES, DIRECT_WINDOW_BYTES
 from zkv.core.transport.rtt import RoundTrip
 
@@ -167,15 +166,11 @@ class OutStream:
             self.window.record_sent(self.sent_seq, len(frames[-1]), now_ms)
         return frames
 
-    def backdate(self, version: int, is_known: Callable[[int], bool]) -> None:
-        """Give the unacknowledged batches whose map version is not known to their receiver this earlier version."""
-
-        def dated(frame: bytes) -> bytes:
-            *fields, own_version = HEADER.unpack_from(frame)
-            return frame if is_known(own_version) else HEADER.pack(*fields, version) + frame[HEADER.size :]
-
-        self.unacked = deque((seq, dated(frame)) for seq, frame in self.unacked)
-        self.waiting = deque(map(dated, self.waiting))
+    def rewrite(self, replace: Callable[[bytes], bytes]) -> None:
+        """Replace the frames of the unacknowledged batches. Each must keep its sequence number."""
+        self.unacked = deque((seq, replace(frame)) for seq, frame in self.unacked)
+        self.waiting = deque(frame for _, frame in islice(self.unacked, len(self.unacked) - len(self.waiting), None))
+        self.bytes = sum(len(frame) for _, frame in self.unacked)
 
     def next_seq(self) -> int:
         """Allocate the sequence number of the next batch."""

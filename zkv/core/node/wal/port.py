@@ -15,21 +15,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from zkv.core import features
 from zkv.core.keys import is_internal
 from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import WalLocation, is_tombstone
 from zkv.core.node.wal.disk_health import DiskHealth
-from zkv.core.node.wal.records import CopiesDiscarded, EntryRow, NodeStarted, WalRecord, pack_records, unpack_records
+from zkv.core.node.wal.records import (
+    RESTORED,
+    CopiesDiscarded,
+    EntryRow,
+    NodeStarted,
+    WalRecord,
+    pack_records,
+    unpack_records,
+)
 from zkv.core.node.wal.recovery import ReadValue, RecoveredShards, WalAppend, read_appends, replay
 from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
-from zkv.core.node.wal.rewrite import compact, rewrite, segment_header
+from zkv.core.node.wal.rewrite import compact, header_records, rewrite
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import ShardMap
 
 
 class WalPort:
@@ -94,6 +104,7 @@ class WalPort:
                         self._reset(ClusterSettings.from_wire(began.settings), record.cluster)
                         formers.clear()
                         self.recovered.discarded.clear()
+                    self.state.used_features |= features.SUPPORTED & features.enabled_in(record.settings)
                     formers.update(dict.fromkeys((*record.formers, record.boot)))
                     self.state.storage.sessions.clear()  # the segment header lists all sessions again
                 elif isinstance(record, CopiesDiscarded):
@@ -112,6 +123,7 @@ class WalPort:
                 lowest_bytes = self.state.storage.store.bytes
             lowest_bytes = min(lowest_bytes, self.state.storage.store.bytes)
         drop_replayed_tombstones(self.state.storage)
+        is_restored = is_restored or (isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map))
         self.recovered.is_restored, self.recovered.is_incomplete = is_restored, is_incomplete
         self.recovered.finish_recovery(self.state, list(formers), is_copy=is_copy, whole=whole)
         self.state.storage.store.chores.finish()
@@ -188,7 +200,17 @@ class WalPort:
     def segment_header(self) -> bytes:
         """Return the first append of a new WAL segment. After it, older segments are needed only for their entries."""
         self.needs_header = False
-        return segment_header(self.state, self.recovered)
+        return pack_records(header_records(self.state, self.recovered))
+
+    def record_features(self, enabled: frozenset[str]) -> None:
+        """Remember the `enabled` features across restarts, for a manager that loses its state (SAFETY 30).
+
+        They are part of the segment header, which is repeated within the segment.
+        """
+        if new := (enabled & features.SUPPORTED) - self.state.used_features:
+            self.state.used_features |= new
+            for record in header_records(self.state, self.recovered) if self.state.wal.exists else ():
+                self.state.wal.add(record)
 
     def compact(self, old: Iterable[EntryRow]) -> None:
         """Queue WAL records for those of the `old` entries that are current, so that their segment can be deleted."""
@@ -234,3 +256,9 @@ class WalPort:
     def damage(self) -> WalLocation | None:
         """The location of a value that could not be read back. The runtime must stop the node if there is one."""
         return self.state.storage.overflow.damage
+
+
+def _is_still_restored(start: NodeStarted, map: ShardMap) -> bool:
+    """Return whether a boot that started from a backup has ended before the manager decided on all of its copies."""
+    formers = set(start.formers)
+    return RESTORED in start.settings and any(not formers.isdisjoint(shard.replicas) for shard in map.shards)

@@ -21,6 +21,9 @@ from zkv.core.protocol.codegen import Items, Number, Numbers, U16s, U64s, as_arr
 from zkv.core.protocol.messages import CODECS, PARTS, AdoptPart, BackfillPart, Part, SuffixesPart, WritesPart
 from zkv.core.protocol.wire import Malformed
 
+RESTORED: Final = "restored"
+"""An entry in `NodeStarted.settings`: the data of the earlier boots comes from a backup."""
+
 
 class NodeStarted(NamedTuple):
     """The node has started, joined a cluster or begun a new WAL segment."""
@@ -28,6 +31,7 @@ class NodeStarted(NamedTuple):
     boot: Number
     cluster: Number
     settings: dict[str, Any]
+    """The settings of the cluster, with further entries for the features in use and for `RESTORED`."""
     formers: Numbers
     """The boot ids of the earlier boots whose data it holds."""
 

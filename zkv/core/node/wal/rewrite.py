@@ -14,6 +14,7 @@ from zkv.core.node.storage.entries import columns_of, expires_ms_of, version_of
 from zkv.core.node.wal.records import (
     AT_ONCE,
     AT_ONCE_BYTES,
+    RESTORED,
     CopiesDiscarded,
     Entries,
     EntryRow,
@@ -22,19 +23,17 @@ from zkv.core.node.wal.records import (
     Positions,
     ShardsCleared,
     WalRecord,
-    pack_records,
 )
 from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol.messages import BatchRecord, SessionsPart
 from zkv.core.protocol.messages import Session as SessionRow
 
 
-def segment_header(state: NodeState, recovered: RecoveredShards) -> bytes:
-    """Return the packed records that start a WAL segment: all of the node's durable state except its entries."""
+def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalRecord]:
+    """Return the records that start a WAL segment: all of the node's durable state except its entries."""
     shard_map = state.map
-    records: list[WalRecord] = [
-        NodeStarted(state.boot, shard_map.cluster, state.settings.to_wire(), sorted(recovered.former_boots))
-    ]
+    settings = state.recorded_settings() | ({RESTORED: True} if recovered.is_restored and recovered.shards else {})
+    records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
     if shard_map.version:
         records.append(MapInstalled(shard_map.to_wire()))
         held = [shard for shard, position in state.storage.store.positions.items() if position]
@@ -43,7 +42,7 @@ def segment_header(state: NodeState, recovered: RecoveredShards) -> bytes:
         records.append(ShardsCleared(sorted(set(range(len(shard_map.shards))).difference(held))))
         records.append(Positions(held, [state.storage.store.positions[shard] for shard in held]))
         records.append(SessionsPart(range(len(shard_map.shards)), [0] * len(shard_map.shards), _sessions(state)))
-    return pack_records(records)
+    return records
 
 
 def _sessions(state: NodeState) -> list[SessionRow]:

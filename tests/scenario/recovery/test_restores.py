@@ -1,0 +1,293 @@
+"""Tests of managers and nodes that are restored from backups, in clusters with disks (SAFETY 30, 33, 35)."""
+
+import pytest
+
+from tests.scenario.managed_cluster import ManagedCluster
+from tests.support.wording import check_wording
+from zkv.core import features
+from zkv.core.manager.admin.commands import execute
+from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
+from zkv.core.protocol.messages import Admin
+from zkv.core.shardmap import DEAD
+from zkv.text.next_steps import next_steps
+
+OLD, NEW = ({f"key{number}": value for number in range(20)} for value in ("old", "new"))
+ALONE_MS = NO_MEMBERS_WAIT_MS + 1000.0
+"""After this time, a manager whose nodes are all dead has started a timeline."""
+
+
+class Durable(ManagedCluster):
+    has_drives = True
+
+    def __init__(self, **settings):
+        super().__init__(**settings)
+        self.looks_at_nodes = False
+        self.form()
+        self.write(OLD)
+
+    def write(self, items):
+        client = self.client(f"client{len(self.processes)}")
+        self.put(client, items)
+        client.kill()
+
+    def read(self):
+        client = self.client(f"client{len(self.processes)}")
+        found = self.get(client, list(OLD))
+        client.kill()
+        return found
+
+    def stop_nodes(self, *names):
+        for name in names or sorted(self.alive()):
+            self.crash_node(name)
+
+    def start_nodes(self, *names):
+        for name in names or sorted(self.nodes):
+            self.start_node(name)
+
+    def restart_nodes(self):
+        self.stop_nodes()
+        self.start_nodes()
+        self.advance(100)
+        assert self.until(self.is_healthy)
+
+    def replace_manager(self, stored):
+        self.crash_manager()
+        self.restart_manager_on(stored)
+
+    def restore_node(self, name, backup):
+        self.drives[name] = backup.backup()
+        self.drives[name].is_restored = True
+
+    def status(self):
+        return self.manager.core.status()
+
+    def is_healthy(self):
+        return self.status()["health"] == "healthy" and self.served()
+
+    def command(self, verb, **arguments):
+        """Run a command at once, and return the text of its reply."""
+        return str(execute(self.manager.core.state, Admin(verb, arguments)))
+
+    def abandoned_state(self):
+        """Return a state whose last timeline has changed all shards, and which the cluster has since left behind."""
+        base = self.durable
+        self.replace_manager(None)
+        persist = self.persist
+
+        def crash_before_publishing(effect):
+            persist(effect)
+            if effect.delta is not None:
+                self.crash_manager()
+
+        self.persist = crash_before_publishing
+        assert self.until(lambda: not self.manager.alive)
+        del self.persist
+        abandoned = self.durable
+        self.advance(1000)
+        self.restart_manager_on(base)
+        self.manager.wall_ms += 10**9
+        assert self.until(self.is_healthy)
+        assert abandoned.map.last_change > base.map.version
+        assert not self.map.descends_from(abandoned.map.version)
+        return abandoned
+
+
+@pytest.mark.parametrize("nodes_down_ms", [None, 100.0, ALONE_MS], ids=["running", "restarting", "late"])
+def test_manager_restored_from_an_abandoned_timeline_takes_the_map_from_the_nodes(nodes_down_ms):
+    cluster = Durable()
+    abandoned = cluster.abandoned_state()
+    cluster.restart_nodes()
+    cluster.write(NEW)
+    if nodes_down_ms:
+        cluster.stop_nodes()
+    cluster.replace_manager(abandoned)
+    if nodes_down_ms:
+        cluster.advance(nodes_down_ms)
+        cluster.start_nodes()
+    cluster.advance(100)
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+    assert cluster.alive() == set(cluster.nodes)
+    assert "diverged" not in cluster.status()
+
+
+@pytest.mark.parametrize("has_newcomer", [False, True])
+def test_old_manager_that_has_run_alone_takes_the_map_from_the_nodes_that_return(has_newcomer):
+    cluster = Durable()
+    old = cluster.durable
+    cluster.restart_nodes()
+    cluster.write(NEW)
+    cluster.stop_nodes()
+    cluster.replace_manager(old)
+    if has_newcomer:
+        cluster.start_node("server4")
+    cluster.advance(ALONE_MS)
+    assert cluster.map.fork_version == old.map.version
+    cluster.start_nodes()
+    cluster.advance(100)
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+    assert cluster.until(lambda: all(node.core.primary.active for node in cluster.nodes.values()))
+    assert cluster.alive() == set(cluster.nodes)
+
+
+def split_history(**settings):
+    """Return a cluster whose manager has continued with the old data of server2, while server1 has the newer data."""
+    cluster = Durable(nodes=2, shards=1, **settings)
+    old = cluster.durable
+    cluster.stop_nodes("server2")
+    assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 1 and cluster.served())
+    cluster.write(NEW)
+    cluster.stop_nodes()
+    cluster.replace_manager(old)
+    cluster.start_nodes("server2")
+    assert cluster.until(cluster.served)
+    cluster.start_nodes("server1")
+    cluster.advance(2000)
+    return cluster
+
+
+def test_no_shard_is_reset_while_a_diverged_node_runs():
+    cluster = split_history(on_loss="reset", loss_grace_s=0.0)
+    cluster.start_node("server3").pause()
+    cluster.stop_nodes("server2")
+    cluster.nodes["server3"].resume()
+    cluster.advance(8000)
+    assert cluster.status()["resets"] == 0
+    assert cluster.status()["diverged"] == ["server1"]
+    assert "DIVERGED" in cluster.command("reset")
+    advice = next_steps(cluster.status())
+    check_wording("\n".join(advice))
+    assert "reset" not in str(advice)
+
+
+def test_data_of_a_diverged_node_is_served_once_the_other_history_is_moved_aside():
+    cluster = split_history()
+    assert cluster.read() == OLD
+    assert cluster.status()["diverged"] == ["server1"]
+    cluster.stop_nodes("server2")
+    del cluster.drives["server2"]
+    cluster.replace_manager(None)
+    cluster.start_nodes()
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+
+
+def restore_one_of_two(starts=1):
+    """Return a cluster in which only server1 runs, from a backup, while server2 has newer data on its disk."""
+    cluster = Durable(nodes=2, shards=1)
+    backup = cluster.drives["server1"].backup()
+    cluster.write(NEW)
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    cluster.restore_node("server1", backup)
+    cluster.start_manager()
+    for _ in range(starts - 1):
+        cluster.start_nodes("server1")
+        cluster.advance(300)
+        cluster.stop_nodes()
+    cluster.start_nodes("server1")
+    cluster.advance(20_000)
+    return cluster
+
+
+@pytest.mark.parametrize("starts", [1, 2])
+def test_restored_node_waits_for_the_replica_that_has_newer_data(starts):
+    cluster = restore_one_of_two(starts)
+    assert not cluster.served()
+    cluster.start_nodes("server2")
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+
+
+def test_offered_copy_is_not_reset_and_is_served_once_the_other_node_starts_empty():
+    cluster = restore_one_of_two()
+    assert "cannot reset" in cluster.command("reset")
+    advice = next_steps(cluster.status())
+    check_wording("\n".join(advice))
+    assert "reset" not in str(advice)
+    del cluster.drives["server2"]
+    cluster.start_nodes("server2")
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == OLD
+
+
+def test_nodes_restored_under_a_newer_manager_keep_their_data():
+    cluster = Durable()
+    backups = {name: drive.backup() for name, drive in cluster.drives.items()}
+    cluster.restart_nodes()
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    for name, backup in backups.items():
+        cluster.restore_node(name, backup)
+    cluster.start_manager()
+    cluster.start_nodes()
+    cluster.advance(ALONE_MS + 2000)
+    assert all(node.core.wal.recovered.shards for node in cluster.nodes.values())
+    assert cluster.status()["diverged"] == sorted(cluster.nodes)
+    assert "reset" not in str(next_steps(cluster.status()))
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    cluster.restart_manager_on(None)
+    cluster.start_nodes()
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == OLD
+
+
+@pytest.mark.parametrize("nodes_restart", [False, True])
+def test_features_are_enabled_when_a_cluster_that_lost_its_manager_and_a_node_is_healthy(nodes_restart):
+    """The lost node is never proven dead, so it could be one of an earlier release."""
+    cluster = Durable()
+    cluster.advance(2000)
+    cluster.crash_manager()
+    lost = cluster.nodes["server3"]
+    lost.pause()
+    if nodes_restart:
+        cluster.stop_nodes("server1", "server2")
+    cluster.restart_manager_on(None)
+    cluster.start_nodes("server1", "server2")
+    assert cluster.until(lambda: cluster.manager.core.health().health == "healthy")
+    assert cluster.map.members[lost.boot].state != DEAD
+    assert cluster.durable.features == features.SUPPORTED
+    assert cluster.manager.core.users.is_decided
+    assert cluster.manager.core.clock.is_known
+    assert cluster.read() == OLD
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["old state", "no state"])
+def test_restored_manager_takes_the_settings_from_the_nodes(is_lost):
+    cluster = Durable(memory_limit_bytes=2**20, eviction="lru")
+    old = cluster.durable
+    cluster.send_admin("set", memory_limit_bytes=2**30, eviction="none")
+    cluster.advance(3000)
+    cluster.replace_manager(None if is_lost else old)
+    for _ in range(200):
+        cluster.advance(20)
+        assert {node.core.state.settings.eviction for node in cluster.nodes.values()} == {"none"}
+    assert (cluster.durable.settings.memory_limit_bytes, cluster.durable.settings.eviction) == (2**30, "none")
+
+
+def test_node_with_a_higher_version_of_an_abandoned_timeline_rejoins():
+    """The manager's clock was set back, so that its timeline lies below one that only server3 has seen."""
+    cluster = Durable()
+    base, node = cluster.durable, cluster.nodes["server3"]
+    cluster.replace_manager(base)
+    cluster.manager.wall_ms += 10**9
+    for other in ("server1", "server2"):
+        cluster.network.partition((node.pid, cluster.nodes[other].pid), hold=False)
+    cluster.interceptor = lambda kind, sender, receiver, message: (
+        receiver is not node and sender is cluster.manager and cluster.map.version > base.map.version
+    )
+    assert cluster.until(lambda: node.core.map.version > base.map.version)
+    node.pause()
+    cluster.crash_manager()
+    cluster.advance(100)
+    cluster.interceptor = None
+    cluster.restart_manager_on(base)
+    cluster.manager.wall_ms -= 10**9
+    assert cluster.until(lambda: cluster.manager.core.recovery.is_done)
+    assert cluster.map.version < node.core.map.version
+    cluster.network.heal()
+    node.resume()
+    assert cluster.until(lambda: node.core.map.version == cluster.map.version and node.core.primary.active)
+    assert cluster.read() == OLD

@@ -1,0 +1,115 @@
+"""Decide whether a node may install a map that does not descend from its own, and repair its streams (SAFETY 30).
+
+Such a map comes from a manager that never knew the node's last maps. Those maps are *abandoned*, and so are the shard
+entries that they changed. The node keeps its own map unless both of these hold:
+
+- It gives up no write that was made under an abandoned entry. No other node may have such a write.
+- The new map does not rely on a copy that the node has cleared under an abandoned entry.
+
+A node that keeps its map is marked down and removed from its shards, after which the second condition holds.
+
+A node that was restored from a backup has the opposite problem: the manager may know later maps, in which other boots
+have its shards. It keeps its own map for as long as its copy of such a shard may be the last one (SAFETY 35).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from typing import Any
+
+from zkv.core.node.wal.recovery import RecoveredShards
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import (
+    ActivePart,
+    AdoptPart,
+    BackfillPart,
+    DropPart,
+    HistoryPart,
+    Part,
+    SessionsPart,
+    packed_parts,
+    read_parts,
+)
+from zkv.core.shardmap import ShardMap
+
+
+def would_lose_writes(old: ShardMap, new: ShardMap, positions: Mapping[int, int]) -> bool:
+    """Return whether `new` would void writes that a node with map `old` has. `positions` lists its complete copies."""
+    return any(
+        not new.descends_from(old.shards[number].changed) and not _is_redundant(old, new, number, position)
+        for number, position in positions.items()
+    )
+
+
+def _is_redundant(old: ShardMap, new: ShardMap, number: int, position: int) -> bool:
+    """Return whether a copy under an abandoned entry has only writes that a running replica of `new` has too."""
+    own, theirs = old.shards[number], new.shards[number]
+    is_unwritten = wire.epoch_of(position) < own.epoch and new.descends_from(old.version_before(own.changed))
+    return is_unwritten and theirs.created_epoch == own.created_epoch and new.has_replica_up(theirs)
+
+
+def relies_on_cleared_copy(old: ShardMap, new: ShardMap, boot: int, recovered: Container[int]) -> bool:
+    """Return whether `new` counts on data that node `boot` may have cleared, or would clear as it installs `new`."""
+    for number, (own, theirs) in enumerate(zip(old.shards, new.shards, strict=True)):
+        if own == theirs:
+            continue
+        if boot in theirs.learners and theirs.changed <= old.version:
+            return True  # its primary may have sent chunks already
+        has_copy = boot in own.replicas or boot in own.learners or number in recovered
+        if boot in theirs.replicas and not (has_copy and new.descends_from(own.changed)):
+            return True
+    return False
+
+
+def would_clear_last_copy(new: ShardMap, boot: int, recovered: RecoveredShards) -> bool:
+    """Return whether `new` would make node `boot` clear a recovered shard of which no replica is known to run.
+
+    Only a map that has admitted the node is recent enough to tell that.
+    """
+    entries = (new.shards[number] for number in recovered.shards)
+    cleared = [entry for entry in entries if boot not in entry.replicas and not recovered.is_assigned(entry)]
+    return any(boot not in new.members or not new.has_replica_up(entry) for entry in cleared)
+
+
+class BatchRewriter:
+    """Turns batches that were created under abandoned maps into batches that peers accept.
+
+    Peers drop the originals, which would block their streams forever. The shards whose entries both maps know were
+    written exactly as they would have been under the last map that changed one of them, so the batch gets that version.
+    The node is no replica of the other shards in the new map. It will never commit their rows, and leaves them out.
+    """
+
+    def __init__(self, old: ShardMap, new: ShardMap) -> None:
+        self._new = new
+        self._kept = {number for number, entry in enumerate(old.shards) if new.descends_from(entry.changed)}
+        self._version = max((old.shards[number].changed for number in self._kept), default=new.version)
+
+    def rewrite(self, frame: bytes) -> bytes:
+        """Return the frame to send in place of `frame`."""
+        *fields, version = wire.HEADER.unpack_from(frame)
+        if self._new.descends_from(version):
+            return frame
+        seq, _ = wire.STREAM.unpack_from(frame, wire.HEADER.size)
+        parts = [kept for part in read_parts(frame) if (kept := _restricted(part, self._kept)) is not None]
+        # The commit point is left out, because it may pass rows that the peer has not set aside yet (SAFETY 17).
+        return wire.HEADER.pack(*fields, self._version) + wire.STREAM.pack(seq, 0) + packed_parts(parts)
+
+
+def _restricted(part: Part, shards: Container[int]) -> Part | None:
+    """Return what `part` says about `shards`, or None if it concerns only others."""
+    if isinstance(part, BackfillPart):
+        return part if part.shard in shards else None
+    if isinstance(part, AdoptPart):
+        return AdoptPart([missing for missing in part.missing if missing.shard in shards])
+    rows = [row for row, shard in enumerate(part.shards) if shard in shards]
+    if len(rows) == len(part.shards):
+        return part
+    if not rows:
+        return None
+    if isinstance(part, ActivePart | DropPart | HistoryPart | SessionsPart):
+        # These parts begin with columns by shard. The receiver ignores further data about shards that they do not list.
+        count = 2 if isinstance(part, SessionsPart) else 3
+        fields: list[Any] = list(part)
+        fields[:count] = ([column[row] for row in rows] for column in fields[:count])
+        return type(part)(*fields)
+    return part.pick(rows)

@@ -1,0 +1,82 @@
+"""Define the mutations that break the recovery from a lost or restored manager or node (SAFETY 30, 33, 35)."""
+
+from __future__ import annotations
+
+from zkv.core.manager.cluster_state import ClusterState
+from zkv.core.manager.shards.disk_rejoin import DiskRejoin
+from zkv.core.manager.state import map_adoption
+from zkv.core.manager.state.diverged_nodes import DivergedNodes
+from zkv.core.node import abandoned_timeline
+from zkv.core.node.state import NodeState
+from zkv.sim.mutations.catalog import disk_mutation, mutation
+from zkv.sim.mutations.patch import Patch
+
+
+@disk_mutation
+def rule_30_diverged_map_never_adopted(patch: Patch) -> None:
+    """A manager that was restored from an abandoned timeline keeps its map."""
+    patch.set(map_adoption, "supersedes", lambda new, state: new.follows(state.map))
+
+
+@mutation
+def rule_30_abandoned_batches_resent_unchanged(patch: Patch) -> None:
+    """A node that has left an abandoned timeline keeps sending batches that its peers drop."""
+    patch.set(abandoned_timeline.BatchRewriter, "rewrite", lambda self, frame: frame)
+
+
+@mutation
+def rule_30_abandoned_rows_resent(patch: Patch) -> None:
+    """A node that has left an abandoned timeline sends the rows that it wrote under an abandoned entry."""
+    patch.set(abandoned_timeline, "_restricted", lambda part, shards: part)
+
+
+@mutation
+def rule_30_cleared_copy_counts(patch: Patch) -> None:
+    """A node installs a map that lists it as a replica of a shard which it has cleared under an abandoned map."""
+    patch.set(abandoned_timeline, "relies_on_cleared_copy", lambda *args: False)
+
+
+@mutation
+def rule_30_stale_settings_kept(patch: Patch) -> None:
+    """A restored manager gives the nodes the settings of its backup."""
+    patch.set(map_adoption, "with_live_settings", lambda settings, join: settings)
+
+
+@disk_mutation
+def rule_30_features_not_recorded(patch: Patch) -> None:
+    """A node that restarts has forgotten which features the cluster uses."""
+    patch.set(NodeState, "recorded_settings", lambda self: self.settings.to_wire())
+
+
+@disk_mutation
+def rule_28_lost_machine_awaited_for_ever(patch: Patch) -> None:
+    """After a full stop, the manager has no cluster time until every silent member is proven dead."""
+    patch.set(ClusterState, "_may_know_time", lambda self: {*self.roster.members} - _dead(self))
+
+
+def _dead(state: ClusterState) -> set[int]:
+    return {boot for boot in state.roster.members if state.roster.is_retired(boot)}
+
+
+@disk_mutation
+def rule_33_reset_despite_diverged_node(patch: Patch) -> None:
+    """The manager resets a shard although a running node has its data under another map."""
+    patch.set(DivergedNodes, "names", lambda self, awake_ms, settled=False: [])
+
+
+@disk_mutation
+def rule_33_reset_despite_offered_copy(patch: Patch) -> None:
+    """The manager resets a shard although a running node offers a copy that waits for the other replicas."""
+    patch.set(ClusterState, "offers_for", lambda self, shard: [])
+
+
+@disk_mutation
+def rule_35_restored_copy_does_not_wait(patch: Patch) -> None:
+    """A copy from a backup is served after five seconds, although a replica with newer data may still return."""
+    patch.set(DiskRejoin, "_has_current_copy", lambda self, complete: bool(complete))
+
+
+@disk_mutation
+def rule_35_last_restored_copy_cleared(patch: Patch) -> None:
+    """A restored node clears its copy for the map of a newer manager, although no replica of the shard is up."""
+    patch.set(abandoned_timeline, "would_clear_last_copy", lambda *args: False)
