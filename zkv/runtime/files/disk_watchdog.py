@@ -57,6 +57,9 @@ class DiskWatchdog:
         self.writes = DiskTimer()
         """Times its writes, which the page cache keeps fast for a while even if syncs are slow."""
         self.background = DiskTimer()
+        """Times the syncs of another thread."""
+        self.checks = DiskTimer()
+        """Times the inspection of files."""
         self.slow_ms = 0
         """For how long the disk has been slow without interruption, or 0 if it is not."""
         self.on_blocked: Callable[[int], None] | None = None
@@ -74,7 +77,7 @@ class DiskWatchdog:
 
     def observe(self, time_ms: float) -> None:
         """Update `slow_ms`, and log when the disk becomes slow, stays slow, or recovers."""
-        timers = self.event_loop, self.writes, self.background
+        timers = self.event_loop, self.writes, self.background, self.checks
         hangs = any(timer.hangs(time_ms) for timer in timers)
         if not hangs and all(time_ms >= timer.slow_until_ms for timer in timers):
             if self.slow_ms > OBSERVE_MS:

@@ -504,17 +504,20 @@ class WalWriter:
         with self._segments_lock:
             needed = [(self.number, self._size), *self.segments]
             written = os.fstat(self._fd)
-        if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
-            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-        # An idle node does little else, so build the paths as text, which takes half the time.
-        if not self._holds_lock() or not _is_same(written, f"{self.path}/{segment_name(needed[0][0], self.format)}"):
-            raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
-        for name in ("format", "extent"):
-            os.stat(f"{self.path}/{name}")
+        with self.watchdog.checks:
+            if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
+                raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+            # An idle node does little else, so build the paths as text, which takes half the time.
+            active = f"{self.path}/{segment_name(needed[0][0], self.format)}"
+            if not self._holds_lock() or not _is_same(written, active):
+                raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
+            for name in ("format", "extent"):
+                os.stat(f"{self.path}/{name}")
         for number, size in needed:
             name = segment_name(number, self.format)
-            if number >= self._rewritten_from and os.stat(f"{self.path}/{name}").st_size < size:
-                raise OSError(errno.EIO, f"{name} was truncated")
+            with self.watchdog.checks:  # one by one, because in a busy node each call waits for the interpreter's lock
+                if number >= self._rewritten_from and os.stat(f"{self.path}/{name}").st_size < size:
+                    raise OSError(errno.EIO, f"{name} was truncated")
 
     def check(self) -> None:
         """Check the files and sync now, as the background thread does every second. An error sets `failure`."""
@@ -533,10 +536,11 @@ class WalWriter:
             self._wake.clear()
             if self._is_closing:
                 return
-            with self.watchdog.background, self._files_lock, self._catch_io_errors():
+            with self._files_lock, self._catch_io_errors():
                 if self.failure is None:
                     self._check_files()
-                    self._sync_and_record()
+                    with self.watchdog.background:
+                        self._sync_and_record()
                 elif self._holds_lock():
                     self._delete_retired(everything=True)
                 self.is_full = self.free_bytes() < SPARE_BYTES
