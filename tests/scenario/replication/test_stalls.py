@@ -9,8 +9,12 @@ from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.transaction_calls import write_both
 from tests.scenario.transactions.test_transaction_client import ManagedRunner, Stopped, at_call
 from zkv.core import operations
+from zkv.core.node.context import NodeContext
 from zkv.core.node.events import DiskReport
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.storage.overflow import Overflow
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import shard_of
 from zkv.core.stalls import STALL_MS
 from zkv.sim.checks.true_health import check_blocked_stream
@@ -129,6 +133,34 @@ def test_fenced_primary_that_gets_no_newer_map_is_reported():
     primary.core.primary.fence(shard_of(KEY, 2))
     assert managed.until(lambda: stalls(managed))
     assert (health(managed), stalls(managed)) == ("unavailable", [(primary.name, "fenced", "", 1)])
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value", "cause", "shards"),
+    [
+        (Primary, "is_out_of_versions", True, "epochs", 1),
+        (NodeContext, "cluster_ms", 0, "clock", 0),
+        (Overflow, "is_reading", True, "read", 0),
+    ],
+)
+def test_wait_for_the_manager_or_the_disk_is_reported(monkeypatch, owner, name, value, cause, shards):
+    managed = formed(nodes=1, replicas=1, shards=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, value)
+        managed.ask(managed.client(), operations.GET, [KEY])
+        assert managed.until(lambda: stalls(managed))
+        assert stalls(managed) == [("server1", cause, "", shards)]
+    check_recovers(managed)
+
+
+def test_node_that_lacks_the_table_of_users_is_reported():
+    managed = formed(nodes=1, replicas=1, shards=1)
+    state = managed.nodes["server1"].core.state
+    state.stats.process, state.users.is_current = Load(secrets=1), False
+    drop(managed, wire.WELCOME)
+    assert managed.until(lambda: stalls(managed))
+    assert (health(managed), stalls(managed)) == ("unavailable", [("server1", "users", "", 1)])
+    check_recovers(managed)
 
 
 def test_idle_node_reports_its_slow_disk_and_the_recovery_at_once():

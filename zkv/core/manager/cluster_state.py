@@ -216,13 +216,7 @@ class ClusterState:
             members, graceful = self.roster.members.values(), self.graceful_moves.since_ms.keys()
             can_repair = make_repair_check(self.roster.eligible_members(on_probation=True), self.placement.layout)
             report = assess_health(
-                self.map,
-                members,
-                self.reports.active,
-                graceful,
-                self.starting.shards,
-                self.scheduler.wanted,
-                can_repair,
+                self.map, members, self.reports.active, graceful, self.starting.shards, self._copies_needed, can_repair
             )
             if report.health == "healthy" and (self.is_relearning or not self.recovery.is_done):
                 report = report._replace(health="healing")  # the manager cannot do everything yet
@@ -232,6 +226,10 @@ class ClusterState:
     def estimate_cluster_ms(self) -> int:
         """Return cluster time, or its estimate from the wall clock while it is unknown. It is only for display."""
         return self.clock.at(self.now_ms) or max(0, self.clock.anchor.by_wall_clock(self.log.wall_ms))
+
+    def _copies_needed(self, shard: int) -> int:
+        """Return the copies of a healthy shard. A placement file may assign fewer than a write needs."""
+        return max(self.scheduler.wanted(shard), self.settings.min_in_sync)
 
     def awaits_users(self) -> bool:
         """Return whether the stored state was stale, and a node that is still starting may have newer users."""

@@ -1,5 +1,7 @@
 """The manager collects the stalls of the nodes, adds its own, and derives the health from them."""
 
+import json
+
 import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
@@ -106,6 +108,13 @@ def test_slow_disk_of_the_manager_degrades_the_cluster():
     harness.run(200)
     assert found(harness) == ("degraded", [("manager", "sync")])
     assert "drain" not in status_text(harness.manager.status())
+
+
+def test_shard_that_the_placement_file_keeps_below_min_in_sync_is_not_healthy():
+    layout = json.dumps({"nodes": ["A", "B"], "shards": {"0": ["A", "B"], "1": ["B"]}})
+    harness = ManagerHarness("AB", working=True, layout=layout, replicas=2, min_in_sync=2)
+    harness.run(200)
+    assert (found(harness), harness.manager.status()["short_shards"]) == (("degraded", []), 1)
 
 
 def test_rolling_upgrade_has_no_stall():
