@@ -15,6 +15,7 @@ from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.storage.entries import ABSENT, location_of, pack_entry, unpack_entry
 from zkv.core.node.storage.overflow import with_content
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, expand
+from zkv.core.node.wal import replayed_tombstones
 from zkv.core.node.wal.records import entries_in, unpack_records
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import SuffixesPart
@@ -56,6 +57,11 @@ class Log:
         written = [(number, 0, body) for number, body in self.bodies.items()]
         node.wal.recover(written, 0.0, newest=max(self.bodies.items()), read=self.read, **how)
         return node
+
+    def is_whole(self):
+        with suppress(wire.Malformed):
+            return bool(self.restart())
+        return False
 
     def replayed(self, **how):
         entry = self.restart(**how).state.storage.store.tables[SHARD].get(S, ABSENT)
@@ -253,6 +259,28 @@ def test_replayed_chain_survives_compaction():
         restarted.wal.compact(entries)
     log.bodies[1], log.bodies[5] = b"\x90", restarted.wal.take_records()
     assert log.replayed() == bench.held_by("B", S)
+
+
+@pytest.mark.parametrize("end", ["expiry", "delete", "put and delete"])
+def test_wal_is_whole_although_replay_drops_the_tombstone_of_a_chain(monkeypatch, end):
+    """Compaction removes the base, and logs nothing in its place because the key is gone."""
+    monkeypatch.setattr(replayed_tombstones, "KEPT_BYTES", 0)
+    bench = cluster()
+    log = chain(bench)
+    if end == "put and delete":
+        bench.put("P", S, "short")
+    if end == "expiry":
+        bench.touch("P", S, 10)
+        append(bench, "c")
+        bench.advance(300)
+    else:
+        bench.delete("P", S)
+    log.write()
+    log.compact_oldest()
+    assert log.is_whole()
+    restarted = log.restart().state
+    assert restarted.counters["suffixes replayed without a base"]
+    assert S not in restarted.storage.store.tables[SHARD]
 
 
 def test_replay_never_extends_another_version():

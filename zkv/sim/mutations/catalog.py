@@ -1061,4 +1061,10 @@ def rule_41_bases_compacted_away(patch: Patch) -> None:
     patch.set(Chains, "take", lambda self, shard, key: None)
 
 
+@disk_mutation
+def rule_41_dropped_tombstones_break_chains(patch: Patch) -> None:
+    """Replay takes a suffix without a base for damage, because it has dropped the tombstone that followed it."""
+    patch.set(Chains, "forget_if_replaced", lambda self, shard, key: None)
+
+
 __all__ = ["MUTATIONS", "REQUIRED_VARIANT", "Patch", "mutated"]

@@ -112,6 +112,12 @@ class Chains:
         """Forget the broken chains of shards that were cleared."""
         self._broken = {name: version for name, version in self._broken.items() if name[0] not in shards}
 
+    def forget_if_replaced(self, shard: int, key: str | bytes) -> None:
+        """Forget the broken chain of a key that has a later entry. Call this before dropping the key's tombstone."""
+        version = self._broken.get((shard, key))
+        if version is not None and version_of(self._store.entry(shard, key)) >= version:
+            del self._broken[shard, key]
+
     def take_broken(self) -> list[Name]:
         """Return the keys whose newest write replay could not rebuild. Call this once, after the last record."""
         broken, self._broken = self._broken, {}

@@ -7,6 +7,9 @@ A replayed tombstone is not needed for safety. No read waits for its version, be
 an activation, which commits all of it (SAFETY 17, 37). No older entry can replace it, because the WAL has the writes
 and chunks of a key in the order of their versions (SAFETY 20). Only a conditional write can refer to it, and that is
 refused if the tombstone is gone. The newest tombstones of client deletes are therefore kept while there is room.
+
+A tombstone may also be the only proof that a suffix without a base is obsolete, and that the WAL is therefore not
+damaged (SAFETY 41). `Chains` takes note of that before the drop.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core.node.storage.storage import Storage
-from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tombstones import TombstoneBatch
 from zkv.core.protocol import wire
 
@@ -29,15 +31,16 @@ def drop_replayed_tombstones(storage: Storage) -> None:
     store, tombstones = storage.store, storage.tombstones
     for queue in (tombstones.removed, tombstones.removed_at_backup):
         while queue:
-            _drop(store, queue.popleft())
+            _drop(storage, queue.popleft())
     excess_bytes = sum(store.tombstone_bytes.values()) - KEPT_BYTES
     while tombstones.deleted and (excess_bytes > 0 or storage.is_under_pressure):
-        excess_bytes -= _drop(store, tombstones.deleted.popleft())
+        excess_bytes -= _drop(storage, tombstones.deleted.popleft())
 
 
-def _drop(store: Store, batch: TombstoneBatch) -> int:
+def _drop(storage: Storage, batch: TombstoneBatch) -> int:
     """Drop the tombstones of a batch that still exist, and return the memory that this has freed."""
-    before = store.bytes
+    store, before = storage.store, storage.store.bytes
     for shard, version, key in zip(*wire.unpack(batch.columns), strict=True):
+        storage.chains.forget_if_replaced(shard, key)
         store.drop_tombstone(shard, key, version)
     return before - store.bytes
