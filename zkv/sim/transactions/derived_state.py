@@ -102,6 +102,9 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
         due_ms, implied_ms = registry.trims.due_ms.get(anchor, 0), trims.get(anchor, 0)
         is_postponed = 0 < implied_ms < due_ms <= process.core.state.cluster_ms + POSTPONED_MS
         _compare(process, f"time to trim {anchor!r}", implied_ms if is_postponed else due_ms, implied_ms)
+    for name in set(anchors.values()):
+        generations = sorted(anchor for anchor in anchors if anchors[anchor] == name)
+        _compare(process, f"generations of {name!r}", sorted(registry.anchors_of(shard, name)), generations)
     spilled: Counter[bytes] = Counter()
     for key in members:
         spilled[anchor_of(key)] += spilled_length(table[key])

@@ -36,6 +36,7 @@ class Registry:
 
     __slots__ = (
         "_entry_of",
+        "_former",
         "_live",
         "_names",
         "_queue_bytes",
@@ -63,6 +64,8 @@ class Registry:
         """Shard -> key of a collection -> the number of its anchors."""
         self.garbage: dict[int, dict[bytes, None]] = {}
         """Shard -> the anchors of the generations that no header names."""
+        self._former: defaultdict[int, dict[Key, list[bytes]]] = defaultdict(dict)
+        """The same anchors by shard and by the key of their collection."""
         self.garbage_bytes: dict[int, int] = {}
         """Shard -> the size of those generations."""
         self.queue_bytes = 0
@@ -96,9 +99,7 @@ class Registry:
     def anchors_of(self, shard: int, name: Key) -> list[bytes]:
         """Return the anchors of all generations of the collection under a key, including garbage."""
         live = [anchor] if (anchor := self.live_anchor(shard, name)) else []
-        if self.anchors.get(shard, {}).get(name, 0) == len(live):
-            return live
-        return live + [anchor for anchor in self.garbage[shard] if self._names[shard][anchor] == name]
+        return live + self._former[shard].get(name, [])
 
     def size_of(self, shard: int, name: Key) -> int:
         """Return the memory of the members of the collection under a key, or 0 if there is none."""
@@ -187,10 +188,10 @@ class Registry:
             return
         if former is not None:
             self._end_life(shard, name)
-            self._list_as_garbage(shard, former)
+            self._list_as_garbage(shard, former, name)
         if named is not None and self._names[shard].get(named) == name:
             self._live[shard][name] = named
-            self._unlist_as_garbage(shard, named)
+            self._unlist_as_garbage(shard, named, name)
             if header is not None and header.kind == STREAM:
                 self.trims.set(shard, named, header.cursor)
             if header is not None and header.kind == QUEUE:
@@ -211,7 +212,7 @@ class Registry:
         name = self._names[shard][anchor] = value_of(self._entry_of(shard, anchor))
         self.trims.set(shard, anchor, 0)  # it may still be scheduled from before its shard was cleared
         add_to(self.anchors.setdefault(shard, {}), name, 1)
-        self._list_as_garbage(shard, anchor)
+        self._list_as_garbage(shard, anchor, name)
         self._follow_header(shard, name)
 
     def _remove_anchor(self, shard: int, anchor: bytes) -> None:
@@ -219,16 +220,20 @@ class Registry:
         if self.live_anchor(shard, name) == anchor:
             self._end_life(shard, name)
         else:
-            self._unlist_as_garbage(shard, anchor)
+            self._unlist_as_garbage(shard, anchor, name)
         add_to(self.anchors[shard], name, -1)
         if not self.anchors[shard]:
             del self.anchors[shard]
 
-    def _list_as_garbage(self, shard: int, anchor: bytes) -> None:
+    def _list_as_garbage(self, shard: int, anchor: bytes, name: Key) -> None:
+        self._former[shard].setdefault(name, []).append(anchor)
         self.garbage.setdefault(shard, {})[anchor] = None
         add_to(self.garbage_bytes, shard, self._sizes.get(shard, {}).get(anchor, 0))
 
-    def _unlist_as_garbage(self, shard: int, anchor: bytes) -> None:
+    def _unlist_as_garbage(self, shard: int, anchor: bytes, name: Key) -> None:
+        self._former[shard][name].remove(anchor)
+        if not self._former[shard][name]:
+            del self._former[shard][name]
         del self.garbage[shard][anchor]
         if not self.garbage[shard]:
             del self.garbage[shard]
@@ -240,7 +245,7 @@ class Registry:
         size = KEY_BYTES * self.members.clear(shard, chores) + ANCHOR_BYTES * len(names)
         if names:
             chores.add(self._unschedule(shard, names))
-        for by_shard in (self.anchors, self._live, self.garbage, self._sizes, self.spilled):
+        for by_shard in (self.anchors, self._live, self._former, self.garbage, self._sizes, self.spilled):
             if table := by_shard.pop(shard, None):
                 chores.free(table, table.popitem)
         if queues := self._queues.pop(shard, None):
