@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Collection
 from typing import Final
 
 from zkv.core import namespaces
@@ -67,17 +68,21 @@ class ProtectedKeys:
     def _is_ephemeral(self, shard: int, key: Key) -> bool:
         return key in self._ephemeral and self._expiries[shard][key] > self._state.cluster_ms
 
-    def ephemeral_table(self, shard: int) -> dict[Key, StoredEntry]:
-        """Return a table of a shard's ephemeral keys, in which each value tells whether the key still exists.
+    def ephemeral_keys(self, shard: int) -> Collection[Key]:
+        """Return the keys of a shard that may be ephemeral. There are at most `MAX_EPHEMERAL_KEYS`."""
+        return self._expiries[shard].keys()
+
+    def ephemeral_entry(self, shard: int, key: Key) -> StoredEntry | None:
+        """Return an entry whose value tells whether an ephemeral key still exists, or None if it is not ephemeral.
 
         A key that has been overwritten with another lifetime is not ephemeral any more.
         """
-        table = {}
-        for key, renewed_ms in self._expiries[shard].items():
-            _, value, expires_ms = unpack_entry(self._state.storage.store.entry(shard, key))
-            if self._is_ephemeral(shard, key) and (value is None or abs(expires_ms - renewed_ms) <= RENEWAL_SLACK_MS):
-                table[key] = pack_entry(0, value is not None, 0)
-        return table
+        if key not in self._expiries[shard] or not self._is_ephemeral(shard, key):
+            return None
+        _, value, expires_ms = unpack_entry(self._state.storage.store.entry(shard, key))
+        if value is not None and abs(expires_ms - self._expiries[shard][key]) > RENEWAL_SLACK_MS:
+            return None
+        return pack_entry(0, value is not None, 0)
 
     def includes(self, shard: int, key: Key) -> bool:
         """Return whether an existing key must not be evicted."""

@@ -70,7 +70,7 @@ class Dispatcher:
         self.order = RequestOrder(self._read_queued)
         lock_queue = LockQueue(primary, self.order, self._handle_after_lock)
         admission = self.admission = Admission(primary, memory, self.order, deferred, lock_queue)
-        self.scans = Scans(state, memory.evictor.protected.ephemeral_table)
+        self.scans = Scans(state, memory.evictor.protected)
         self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
         self.collections = CollectionExecutor(self.steps)
         self.subscriptions = Subscriptions(self.steps, watches)

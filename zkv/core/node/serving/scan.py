@@ -30,8 +30,8 @@ import xxhash
 from zkv.core.keys import EPHEMERAL_LIST, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
+from zkv.core.node.eviction.protected import ProtectedKeys
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
 from zkv.core.node.storage.sizes import size_of_all
 from zkv.core.node.storage.store import TableView
@@ -94,8 +94,9 @@ class ShardScan:
         "_overflow",
         "_part_bits",
         "_parts",
+        "_rows",
+        "_rows_part",
         "_selects",
-        "_sorted",
         "_unlearned",
         "_unsorted",
         "epoch",
@@ -111,7 +112,7 @@ class ShardScan:
     ) -> None:
         self._chores = state.storage.store.chores
         copy, self.epoch, self.position, self.mark, has_members = source
-        self._copy: TableCopy | None = copy
+        self._copy = copy
         self.mode = mode
         self.prefix = prefix
         self.used_ms = state.now_ms
@@ -126,17 +127,24 @@ class ShardScan:
         """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
         self._part_bits = _part_bits(copy.count)
         """A hash belongs to part `hash >> _part_bits`. A small table has a single part."""
-        self._parts: defaultdict[int, list[Ranked]] = defaultdict(list)
-        self._sorted: set[int] = set()
+        self._parts: defaultdict[int, list[Any]] = defaultdict(list)
+        """Part -> its keys and entries in alternation. As rows, they would take seven times the memory."""
+        self._rows: list[Ranked] = []
+        self._rows_part = 0 if self._part_bits == WHOLE_BITS else -1
+        """The part that is in `_rows`, which is the one that was read last. A single part is never in `_parts`."""
         self._counted = 0
 
     def __del__(self) -> None:
-        self._chores.free_all(self._parts.values())
+        self._chores.free_all([self._rows, *self._parts.values()])
         self._members.forget(self._chores)
+
+    def read_instead(self, items: Iterator[tuple[Key, StoredEntry | None]]) -> None:
+        """Make a new frozen scan read items that are computed as it sorts them, in place of those of its snapshot."""
+        self._unlearned, self._unsorted = None, items
 
     def sort(self, table: TableView, cluster_ms: int, max_keys: int) -> int:
         """Distribute up to `max_keys` more keys into their parts. Return the number examined."""
-        if self._unsorted is None or self._copy is None or not self._copy.is_complete:
+        if self._unsorted is None or not self._copy.is_complete:
             return 0
         if self._unlearned is not None:
             self._members.learn(items := list(islice(self._unlearned, LEARNED_PER_SORTED * max_keys)))
@@ -162,14 +170,16 @@ class ShardScan:
                 keys = []
             rows = [(_hash_of(key), key, None) for key in keys]
         parts, cursor = self._parts, self._cursor
-        if not cursor and self._part_bits == WHOLE_BITS:
-            parts[0] += rows
+        if cursor:
+            rows = [row for row in rows if row[0] >= cursor]
+        if self._part_bits == WHOLE_BITS:
+            self._rows += rows
         else:
             for row in rows:
-                if row[0] >= cursor:
-                    parts[row[0] >> self._part_bits].append(row)
+                parts[row[0] >> self._part_bits] += row[1:]
         if len(chunk) < max_keys:
-            self._unsorted = self._copy = None
+            self._unsorted = None
+            self._rows.sort(key=_row_hash)
             self._members.forget(self._chores)
         return len(chunk)
 
@@ -218,12 +228,12 @@ class ShardScan:
     def _parts_from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
         """Yield, in order, each sorted part with the index of its first hash at or above `cursor`."""
         for number in range(cursor >> self._part_bits, 1 << WHOLE_BITS - self._part_bits):
-            if not (part := self._parts.get(number)):
-                continue
-            if number not in self._sorted:
-                part.sort(key=_row_hash)
-                self._sorted.add(number)
-            yield part, bisect_left(part, cursor, key=_row_hash)
+            if number != self._rows_part:
+                if not (part := self._parts.get(number)):
+                    continue
+                rows = zip(map(_hash_of, part[::2]), part[::2], part[1::2], strict=True)
+                self._rows, self._rows_part = sorted(rows, key=_row_hash), number
+            yield self._rows, bisect_left(self._rows, cursor, key=_row_hash)
 
 
 def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | None:
@@ -274,10 +284,10 @@ def _skip_ties(rows: list[Ranked], end: int) -> int:
 class Scans:
     """The open scans of one node."""
 
-    def __init__(self, state: NodeState, ephemeral_table: Callable[[int], dict[Key, StoredEntry]]) -> None:
-        """`ephemeral_table` returns what a frozen scan of `EPHEMERAL_LIST` reads in a shard."""
+    def __init__(self, state: NodeState, protected: ProtectedKeys) -> None:
+        """`protected` has the ephemeral keys, which a frozen scan of `EPHEMERAL_LIST` reads."""
         self.state = state
-        self._ephemeral_table = ephemeral_table
+        self._protected = protected
         self.dumps = DumpBarrier(state)
         self._scans: dict[tuple[int, int, int], ShardScan] = {}
         """(client, scan id, shard) -> scan, least recently used first."""
@@ -320,9 +330,7 @@ class Scans:
                 return 0, retry_page
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page
-            mode = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1)
-            source = self._source(client, shard, prefix, mode, is_dump=bool(is_dump))
-            scan = ShardScan(state, source, prefix, mode, cursor, is_dump=bool(is_dump))
+            scan = self._start(client, shard, prefix, cursor, scan_id)
         table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
@@ -354,14 +362,22 @@ class Scans:
             self._scans[name] = scan
         return position, result
 
-    def _source(self, client: int, shard: int, prefix: Key, mode: int, *, is_dump: bool) -> Snapshot:
-        """Return the snapshot that a new scan reads. Unless the scan is frozen, it has only the keys."""
+    def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan:
+        """Return a new scan. Unless it is frozen, it needs a copy of only the keys."""
+        mode, is_dump = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), bool(scan_id & wire.FOR_DUMP)
         copier, is_frozen = self.state.storage.store.copier, mode == wire.SCAN_FROZEN
         if prefix == EPHEMERAL_LIST:
-            return self.dumps.present(shard, copier.copy_of(self._ephemeral_table(shard), with_entries=is_frozen))
-        if is_frozen and is_dump and (pinned := self.dumps.snapshot(client, shard)) is not None:
-            return pinned
-        return self.dumps.present(shard, copier.copy_entries(shard) if is_frozen else copier.copy_keys(shard))
+            source = self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
+        elif is_frozen:
+            pinned = self.dumps.snapshot(client, shard) if is_dump else None
+            source = pinned or self.dumps.present(shard, copier.copy_entries(shard))
+        else:
+            source = self.dumps.present(shard, copier.copy_keys(shard))
+        scan = ShardScan(self.state, source, prefix, mode, cursor, is_dump=is_dump)
+        if prefix == EPHEMERAL_LIST and is_frozen:
+            entry_of = partial(self._protected.ephemeral_entry, shard)
+            scan.read_instead((key, entry_of(key)) for key in source.copy.take_keys())
+        return scan
 
     def _make_room(self) -> bool:
         """Drop the least recently used scan unless it is still in use. Return whether one was dropped.

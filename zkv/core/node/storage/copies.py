@@ -11,9 +11,10 @@ writes until its round begins, and the round reverts them in the copy.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain
+from weakref import WeakSet
 
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, fits_into_step, pop_portion, portions
 from zkv.core.node.storage.entries import StoredEntry
@@ -26,7 +27,7 @@ class TableCopy:
     Its holders simply drop it. A chore then frees it, because that too takes time for each key.
     """
 
-    __slots__ = ("_chores", "_entries", "_keys", "count", "is_complete", "undo_log")
+    __slots__ = ("__weakref__", "_chores", "_entries", "_keys", "count", "is_complete", "undo_log")
 
     def __init__(self, chores: Chores, count: int, *, with_entries: bool) -> None:
         self._chores = chores
@@ -89,6 +90,7 @@ class Copier:
         self._chores = chores
         self._waiting: dict[int, tuple[LayeredTable, list[TableCopy]]] = {}
         """Shard -> the table and the copies of its next round."""
+        self._in_use: defaultdict[int, WeakSet[TableCopy]] = defaultdict(WeakSet)
         self.layered = 0
         """The number of chores for which a `LayeredTable` may stand in `tables`. Read-only for other classes."""
 
@@ -100,10 +102,10 @@ class Copier:
         """Begin a copy of the present entries of a shard."""
         return self._copy(shard, with_entries=True)
 
-    def copy_of(self, table: Mapping[Key, StoredEntry], *, with_entries: bool = True) -> TableCopy:
-        """Return a complete copy of a small table."""
-        copy = TableCopy(self._chores, len(table), with_entries=with_entries)
-        copy.extend(tuple(table), tuple(table.values()) if with_entries else ())
+    def copy_of(self, keys: Collection[Key], entries: Iterable[StoredEntry] | None = None) -> TableCopy:
+        """Return a complete copy of a limited number of keys, and of their entries if these are given."""
+        copy = TableCopy(self._chores, len(keys), with_entries=entries is not None)
+        copy.extend(tuple(keys), () if entries is None else tuple(entries))
         copy.is_complete = True
         return copy
 
@@ -111,10 +113,18 @@ class Copier:
         """Return the number of copies that wait for a round. Callers that act for clients must limit it."""
         return len(self._waiting[shard][1]) if shard in self._waiting else 0
 
+    def count_in_use(self, shard: int) -> int:
+        """Return the number of copies of a shard that have not been dropped, and so keep its objects in memory."""
+        return len(self._in_use.get(shard, ()))
+
     def _copy(self, shard: int, *, with_entries: bool) -> TableCopy:
+        self._in_use[shard].add(copy := self._begin(shard, with_entries=with_entries))
+        return copy
+
+    def _begin(self, shard: int, *, with_entries: bool) -> TableCopy:
         table = self._tables[shard]
         if fits_into_step(len(table)):
-            return self.copy_of(table, with_entries=with_entries)
+            return self.copy_of(table, table.values() if with_entries else None)
         if shard not in self._waiting or self._waiting[shard][0] is not table:  # the shard may have been cleared
             self._waiting[shard] = self._acquire(shard), []
             self._chores.add(self._round(shard, *self._waiting[shard]))

@@ -502,15 +502,18 @@ class Store:
         The generator yields after each short portion, and the store may be modified in between. The allocators fill
         partly used pages first, so the copies end up close together and other pages become free. The contents, the
         memory accounting and the expiries never change.
+
+        A shard is skipped while a scan or the like has a copy of it, which would keep the originals in memory as well.
         """
         for shard in range(len(self.tables)):
-            if self.index.count_in(shard) + self.collections.members.count_in(shard) > MAX_MOVED_ORDERED_KEYS:
+            ordered = self.index.count_in(shard) + self.collections.members.count_in(shard)
+            if ordered > MAX_MOVED_ORDERED_KEYS or self.copier.count_in_use(shard):
                 continue
             copy = self.copier.copy_keys(shard)
             yield from (0 for _ in self.chores.catch_up())
             for keys in copy.take_portions():
                 keys.reverse()
-                while keys and isinstance(self.tables[shard], dict):  # a table that is being copied keeps its objects
+                while keys and self.copier.count_in_use(shard) == 1:
                     yield self._move(shard, keys)
                 yield 0
             self.copier.shrink(shard)

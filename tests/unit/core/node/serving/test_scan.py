@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zkv.core.keys import EPHEMERAL_LIST
+from zkv.core.node.eviction.protected import ProtectedKeys
 from zkv.core.node.serving import scan as scan_module
 from zkv.core.node.serving.scan import Budget, Scans
 from zkv.core.node.state import NodeState
@@ -26,7 +29,7 @@ class Node:
     def __init__(self, shards: int = 1) -> None:
         settings = ClusterSettings(nodes=1, replicas=1, shards=shards)
         self.state = NodeState("a", 1, settings, ShardMap(7, 1, {}, (Shard(1, 1, (1,)),) * shards))
-        self.scans = Scans(self.state, lambda _: {})
+        self.scans = Scans(self.state, ProtectedKeys(self.state))
         self.version = 0
         self.pass_time(1000.0)
         self.state.clock.record_request(self.state.now_ms)
@@ -110,7 +113,7 @@ def test_scan_returns_stable_keys_once_despite_writes_and_failovers(seed: int, m
         if rng.random() < 0.2:
             node.drop_tombstones()
         if rng.random() < 0.1 and next(failovers, None) is not None:  # the scan restarts from its cursor
-            node.scans = Scans(node.state, lambda _: {})
+            node.scans = Scans(node.state, ProtectedKeys(node.state))
 
     seen = node.scan_all("", mode, between)
     assert len(seen) == len(set(seen)), "a key was returned twice"
@@ -355,3 +358,17 @@ def test_throttled_scan_finishes(monkeypatch: pytest.MonkeyPatch, max_keys: int)
         if cursor is None:
             break
     assert sorted(seen) == sorted(f"k{number}" for number in range(20))
+
+
+def test_list_of_ephemeral_keys_looks_up_a_limited_number_in_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan_module, "SORTED_AT_ONCE", 10)
+    node, keys, lookups = Node(), [f"worker{number}" for number in range(95)], Counter[float]()
+    protected = node.scans._protected
+    for key in keys:
+        protected.record_renewal(0, key, node.cluster_ms + 5000)
+    entry_of = protected.ephemeral_entry
+    monkeypatch.setattr(
+        protected, "ephemeral_entry", lambda *name: lookups.update([node.state.now_ms]) or entry_of(*name)
+    )
+    assert sorted(node.scan_all(EPHEMERAL_LIST, wire.SCAN_FROZEN)) == sorted(keys)
+    assert max(lookups.values()) == 10

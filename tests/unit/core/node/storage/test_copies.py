@@ -186,3 +186,13 @@ def test_move_to_back_in_drained_dict_moves_more_keys():
 def test_new_table_is_tracked_by_collector_while_it_is_empty():
     assert new_table() == {}
     assert gc.is_tracked(new_table())
+
+
+def test_defragment_leaves_shard_alone_while_a_copy_is_in_use():
+    store = filled(10)
+    copy, entry = store.copier.copy_entries(0), store.entry(0, "key0")
+    list(store.defragment())
+    assert store.entry(0, "key0") is entry
+    del copy
+    list(store.defragment())
+    assert store.entry(0, "key0") is not entry
