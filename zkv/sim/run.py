@@ -415,9 +415,12 @@ class SimRun:
         sim, manager = self.sim, self.sim.manager
         if manager.alive and manager.core.recovery.is_stuck:
             members = manager.core.roster.members.values()
-            gone = [member.boot for member in members if member.state != DEAD and not sim.by_boot[member.boot].alive]
+            gone = [member.boot for member in members if member.state != DEAD and self._may_declare_dead(member.boot)]
             if gone:
                 sim.send_admin("declare-dead", boots=gone)
+
+    def _may_declare_dead(self, boot: int) -> bool:
+        return not self.sim.by_boot[boot].alive
 
     def _busy_clients(self) -> list[ClientProcess]:
         """Return the clients that have calls in flight, except for watchers."""

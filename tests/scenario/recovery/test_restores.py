@@ -131,6 +131,23 @@ def test_old_manager_that_has_run_alone_takes_the_map_from_the_nodes_that_return
     assert cluster.alive() == set(cluster.nodes)
 
 
+def test_old_manager_that_has_run_alone_waits_for_a_newer_map_before_it_restores_a_shard():
+    """server1 returns first, and has missed the restart of server2 just as the manager's backup has."""
+    cluster = Durable(nodes=2, replicas=1, scatter_width=0)
+    old = cluster.durable
+    cluster.stop_nodes()
+    cluster.start_nodes("server2")
+    assert cluster.until(lambda: cluster.nodes["server2"].core.primary.active)
+    cluster.stop_nodes()
+    cluster.replace_manager(old)
+    cluster.advance(ALONE_MS)
+    cluster.start_nodes("server1")
+    cluster.advance(3000)
+    cluster.start_nodes("server2")
+    assert cluster.until(cluster.served)
+    assert cluster.read() == OLD
+
+
 def split_history(**settings):
     """Return a cluster whose manager has continued with the old data of server2, while server1 has the newer data."""
     cluster = Durable(nodes=2, shards=1, **settings)

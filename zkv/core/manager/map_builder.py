@@ -100,6 +100,7 @@ class MapBuilder:
                 state.log.add("manager", text)
             return None
         version = self._timeline_start()
+        state.disk_rejoin.is_map_unconfirmed = not recovery.heard_any
         shards = self._fail_over(version)
         if recovery.adopted or not recovery.heard_all:
             shards = with_raised_epochs(state.map, shards, version, roster.members, state.reports.active)

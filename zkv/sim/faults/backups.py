@@ -28,8 +28,10 @@ class Backups:
         self._sim = sim
         self._rng = rng
         self._may_inject = may_inject
-        self._disks: dict[str, list[SimDisk]] = {}
-        """Node name -> the copies of its disk."""
+        self._disks: dict[str, list[tuple[float, SimDisk]]] = {}
+        """Node name -> the copies of its disk, each with the time at which it was made."""
+        self.erased: set[int] = set()
+        """The boot ids that started after a backup which has since replaced their disk."""
         self._damaged: set[int] = set()
         """The boot ids whose disks have lost some of their writes."""
 
@@ -37,7 +39,7 @@ class Backups:
         """Copy the disks of all nodes now, and again from time to time."""
         if self._may_inject():
             for name, drive in (self._sim.drives or {}).items():
-                self._disks.setdefault(name, []).append(drive.backup())
+                self._disks.setdefault(name, []).append((self._sim.clock.now_ms, drive.backup()))
             self._sim.clock.after(self._rng.uniform(*BACKUP_INTERVAL_MS), self.begin)
 
     def on_new_timeline(self) -> None:
@@ -68,7 +70,10 @@ class Backups:
         if name in self._disks and all(
             any(sim.by_boot[boot].name != name for boot in self.intact(replicas)) for replicas in entries
         ):
-            drive = sim.drives[name] = self._rng.choice(self._disks[name]).backup()
+            made_ms, copy = self._rng.choice(self._disks[name])
+            later = (node for node in sim.by_boot.values() if node.name == name and node.born_ms > made_ms)
+            self.erased.update(node.boot for node in later)
+            drive = sim.drives[name] = copy.backup()
             drive.is_restored = True
             self.record_loss(name)
             sim.counters["nodes restored from a backup"] += 1

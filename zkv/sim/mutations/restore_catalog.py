@@ -18,6 +18,12 @@ def rule_30_diverged_map_never_adopted(patch: Patch) -> None:
     patch.set(map_adoption, "supersedes", lambda new, state: new.follows(state.map))
 
 
+@disk_mutation
+def rule_30_unconfirmed_map_used_at_once(patch: Patch) -> None:
+    """A manager that has heard no member serves the first shard that returns, without waiting for a newer map."""
+    patch.set(DiskRejoin, "_awaits_newer_map", lambda *args: False)
+
+
 @mutation
 def rule_30_abandoned_batches_resent_unchanged(patch: Patch) -> None:
     """A node that has left an abandoned timeline keeps sending batches that its peers drop."""
@@ -73,7 +79,7 @@ def rule_33_reset_despite_offered_copy(patch: Patch) -> None:
 @disk_mutation
 def rule_35_restored_copy_does_not_wait(patch: Patch) -> None:
     """A copy from a backup is served after five seconds, although a replica with newer data may still return."""
-    patch.set(DiskRejoin, "_has_current_copy", lambda self, complete: bool(complete))
+    patch.set(DiskRejoin, "_has_current_copy", lambda self, boots: bool(boots))
 
 
 @disk_mutation

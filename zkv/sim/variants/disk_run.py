@@ -232,8 +232,9 @@ class DiskRun(SimRun):
             self._start(name)
         super()._stop_faults()
 
-    def _declare_dead(self) -> None:
-        """Declare no node dead, because all of them restart with their data."""
+    def _may_declare_dead(self, boot: int) -> bool:
+        """Return whether a restore has erased the boot from its disk. The restart of any other proves its death."""
+        return boot in self.backups.erased
 
     def _check_liveness(self) -> None:
         if not self._wait(lambda: not self._lost_shards(), REJOIN_MS):

@@ -15,12 +15,13 @@ While any in-sync replica of a shard is up, no copy on disk is used, because it 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
 from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.shards.reconfigure import next_entry
+from zkv.core.manager.shards.starting_shards import expected_after_restart
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
@@ -72,6 +73,8 @@ class DiskRejoin:
         """By node name."""
         self._progress_ms = float("-inf")
         """When a node last reported progress or made a new claim, on the awake clock."""
+        self.is_map_unconfirmed = False
+        """Whether the manager has started its timeline without hearing any member, and has restored no shard since."""
         self.incomplete: list[int] = []
         """The shards that the last call of `restore` assigned to incomplete copies."""
 
@@ -158,6 +161,7 @@ class DiskRejoin:
             del self._claims[boot]
         changes: dict[int, Shard] = {}
         self.incomplete = []
+        has_absent = bool(expected_after_restart(members))
         load = Counter(shard.primary for shard in map.shards)
         for number in lost:
             shard = map.shards[number]
@@ -168,6 +172,8 @@ class DiskRejoin:
                 if boot in fresh and number in claim.positions and not replicas.isdisjoint(claim.formers)
             }
             if not returned or not self._may_resume(replicas, returned, members, awake_ms):
+                continue
+            if has_absent and self._awaits_newer_map(returned, awake_ms):
                 continue
             latest = max(returned.values(), default=0)
             complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
@@ -188,16 +194,26 @@ class DiskRejoin:
             if any(self._claims[boot].is_restored for boot in chosen):
                 epoch = epoch_after_backup(epoch, wall_ms)
             changes[number] = entry._replace(epoch=epoch)
+        self.is_map_unconfirmed &= not changes
         return changes
+
+    def _awaits_newer_map(self, returned: Collection[int], awake_ms: float) -> bool:
+        """Return whether to wait for nodes that are no replicas, because the map may be stale (SAFETY 30).
+
+        Once a shard has been served under a stale map, the manager can no longer adopt theirs.
+        """
+        since_ms = min(self._claims[boot].since_ms for boot in returned)
+        may_be_stale = self.is_map_unconfirmed or not self._has_current_copy(returned)
+        return may_be_stale and awake_ms - since_ms < REJOIN_WAIT_MS
 
     def _is_complete(self, boot: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> bool:
         """Return whether the node and the map both regard the WAL of its earlier process as complete (SAFETY 35)."""
         claim = self._claims[boot]
         return not claim.is_incomplete and all(members[former].disk for former in claim.formers & replicas)
 
-    def _has_current_copy(self, complete: Iterable[int]) -> bool:
-        """Return whether one of the nodes with a `complete` copy has its own WAL, and not a backup of it."""
-        return any(not self._claims[boot].is_restored for boot in complete)
+    def _has_current_copy(self, boots: Iterable[int]) -> bool:
+        """Return whether one of these nodes has its own WAL, and not a backup of it."""
+        return any(not self._claims[boot].is_restored for boot in boots)
 
     def _may_be_complete(
         self, replicas: AbstractSet[int], members: Mapping[int, Member], fresh: AbstractSet[int]

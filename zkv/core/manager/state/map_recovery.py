@@ -133,6 +133,11 @@ class MapRecovery:
         ]
 
     @property
+    def heard_any(self) -> bool:
+        """Whether any member has confirmed the map."""
+        return bool(self._heard)
+
+    @property
     def is_stuck(self) -> bool:
         """Whether the recovery cannot finish until silent members return or are declared dead."""
         return self._stuck and not self.is_done
