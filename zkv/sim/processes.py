@@ -263,8 +263,7 @@ class NodeProcess(SimulatedProcess):
                 read=lambda place: written[place.segment][2][place.begin : place.begin + place.length],
             )
             self.core.wal.allow_suffixes()
-            self.drive.segments.append(len(self.drive))
-            self.drive.append(self.core.wal.segment_header())
+            self._roll(self.drive)
             self.synced = len(self.drive)
             sim.counters["nodes restarted with data"] += bool(self.core.wal.recovered.shards)
         self.wake_in(0.0)
@@ -330,8 +329,9 @@ class NodeProcess(SimulatedProcess):
             if core.wal.take_sync_request():
                 sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._sync, len(drive), core.state.wal.appends))
             if sim.disk_rng.random() < ROLL_RATE:
-                drive.segments.append(len(drive))
-                drive.append(core.wal.segment_header())
+                self._roll(drive)
+        if core.wal.needs_header and not (self._disk_state or drive.is_failing):
+            self._roll(drive)
         if self._disk_state and not drive.is_failing:
             self._rewrite(drive)
         elif not drive.is_failing:
@@ -342,6 +342,11 @@ class NodeProcess(SimulatedProcess):
             sim.counters["values read from disks"] += 1
             sim.clock.after(sim.disk_rng.uniform(*READ_MS), partial(self._finish_read, drive, name, place))
 
+    def _roll(self, drive: SimDisk) -> None:
+        """Start a new segment."""
+        drive.segments.append(len(drive))
+        drive.append(self.core.wal.segment_header())
+
     def _disk_report(self, drive: SimDisk) -> DiskReport:
         return DiskReport(self._disk_state, False, drive.is_marked, self.is_strict, self._synced_appends)
 
@@ -350,8 +355,7 @@ class NodeProcess(SimulatedProcess):
         if self._rewriting is None:
             self._disk_state, self._rewriting, drive.is_marked = REWRITING, self.core.wal.rewrite(), True
             self._rewritten_from = len(drive)
-            drive.segments.append(len(drive))
-            drive.append(self.core.wal.segment_header())
+            self._roll(drive)
         for _ in self._rewriting:
             if records := self.core.wal.take_records():
                 drive.append(records)
