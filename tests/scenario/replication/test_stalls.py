@@ -191,3 +191,21 @@ def test_idle_and_busy_clusters_and_a_long_backfill_have_no_stall(round_trip_ms)
             break
     assert managed.clock.now_ms - began_ms > 2 * STALL_MS
     assert "stall" not in events(managed)
+
+
+def test_shard_that_is_not_served_after_a_move_ends_health_as_soon_as_a_stall_would():
+    """The new primary does not learn of its role, so no node waits for anything."""
+    managed = formed(nodes=1, replicas=1, scatter_width=0)
+    node = managed.start_node("server2")
+
+    def has_moved():
+        return any(shard.primary == node.boot for shard in managed.map.shards)
+
+    managed.interceptor = lambda kind, _, receiver, __: (
+        kind in (wire.MAP, wire.MAP_DELTA) and receiver is node and has_moved()
+    )
+    assert managed.until(has_moved)
+    managed.advance(STALL_MS + 1000.0)
+    assert not managed.served()
+    assert health(managed) == "healing"
+    check_recovers(managed)

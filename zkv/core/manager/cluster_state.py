@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from zkv.core.manager.admin.backup_reports import BackupReports
 from zkv.core.manager.admin.durations import DurationTracker
-from zkv.core.manager.admin.health import GracefulMoves, HealthReport, assess_health, make_repair_check
+from zkv.core.manager.admin.health import GracefulMoves, HealthReport, assess_health, make_repair_check, move_timeout_ms
 from zkv.core.manager.admin.preview import PlanPreview
 from zkv.core.manager.admin.stall_reports import StallReports
 from zkv.core.manager.cluster_clock import ClusterClock
@@ -90,7 +90,7 @@ class ClusterState:
         self.preview = PlanPreview()
         self.durations = DurationTracker(log)
         self.stalls = StallReports(settings, self.roster, log)
-        self.graceful_moves = GracefulMoves(settings.dead_ms)
+        self.graceful_moves = GracefulMoves(move_timeout_ms(settings))
         self._health: HealthReport | None = None
         """The cached result of `health`; None after any change that may affect it."""
         self._checked = self.map

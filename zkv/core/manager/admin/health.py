@@ -17,8 +17,9 @@ from collections.abc import Set as AbstractSet
 from typing import Any, NamedTuple
 
 from zkv.core.placement.layout import Layout
+from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, ShardMap
-from zkv.core.stalls import SYNC
+from zkv.core.stalls import SYNC, limit_ms
 
 RepairCheck = Callable[[int, frozenset[int]], bool]
 """Given a shard and its replicas that are up, return whether some node could take another copy."""
@@ -145,6 +146,11 @@ def make_repair_check(eligible: Collection[Member], layout: Layout | None) -> Re
         return lambda _, living: not boots <= living
     names = {member.name: member.boot for member in eligible}
     return lambda number, living: any(names.get(name, 0) not in (0, *living) for name in layout.shards[number])
+
+
+def move_timeout_ms(settings: ClusterSettings) -> float:
+    """Return how long a shard that has moved may be inactive in a healthy cluster."""
+    return min(settings.dead_ms, limit_ms(settings))
 
 
 class GracefulMoves:
