@@ -111,9 +111,9 @@ def test_no_shard_moves_while_the_nodes_learn_of_a_higher_limit():
     manager, late = cluster.processes[MANAGER_PID].core, next(iter(cluster.nodes.values())).core
     late._update_settings = lambda _: None
     cluster.write(500)
-    version = manager.map.version
+    shards = manager.map.shards
     assert execute(manager.state, Admin("set", {"memory_limit_bytes": 10 * LIMIT})).ok
     for _ in range(20):
         cluster.write(5)
         cluster.advance(500)
-    assert manager.map.version == version
+    assert manager.map.shards == shards
