@@ -481,7 +481,8 @@ def _print_ready(
             lines.append(as_typed("For Redis clients, grant `redis`; the password is: zkv admin secret text FILE"))
     if (backup := spec.backup) is not None:
         every = exact_duration(backup.every_s or 0)
-        lines.append(f"A backup is written to {backup.directory} every {every}, and the last {backup.keep} are kept.")
+        kept = "one is" if backup.keep == 1 else f"{backup.keep} are"
+        lines.append(f"A backup is written to {backup.directory} every {every}, and the last {kept} kept.")
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:
