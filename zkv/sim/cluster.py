@@ -470,7 +470,8 @@ class SimCluster:
         self.manager_state = apply_persist(before, effect)
         self.state_history.append(self.manager_state)
         new, old = self.manager_state.map, self.map
-        if old.version and effect.delta is None and new.version <= old.version:
+        is_abandoned = new.cluster == old.cluster and not new.follows(old)
+        if old.version and effect.delta is None and (new.version <= old.version or is_abandoned):
             return  # the manager lost its state, and has no map yet or one that it recovered from a member
         if old.version and new.version and new.cluster != old.cluster:
             # This is a new cluster. It is a violation if any replica of the former one is alive.

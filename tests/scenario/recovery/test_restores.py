@@ -68,10 +68,14 @@ class Durable(ManagedCluster):
         """Run a command at once, and return the text of its reply."""
         return str(execute(self.manager.core.state, Admin(verb, arguments)))
 
-    def abandoned_state(self):
-        """Return a state whose last timeline has changed all shards, and which the cluster has since left behind."""
+    def abandoned_state(self, ahead_ms=0):
+        """Return a state whose last timeline has changed all shards, and which the cluster has since left behind.
+
+        The clock of the manager that made it was fast by `ahead_ms`.
+        """
         base = self.durable
         self.replace_manager(None)
+        self.manager.wall_ms += ahead_ms
         persist = self.persist
 
         def crash_before_publishing(effect):
@@ -109,6 +113,43 @@ def test_manager_restored_from_an_abandoned_timeline_takes_the_map_from_the_node
     assert cluster.read() == NEW
     assert cluster.alive() == set(cluster.nodes)
     assert "diverged" not in cluster.status()
+
+
+@pytest.mark.parametrize("has_newcomer", [False, True])
+def test_manager_restored_from_an_abandoned_timeline_with_higher_versions_takes_the_map_from_the_nodes(has_newcomer):
+    cluster = Durable()
+    abandoned = cluster.abandoned_state(ahead_ms=10**10)
+    cluster.restart_nodes()
+    cluster.write(NEW)
+    assert cluster.map.version < abandoned.map.last_change
+    cluster.stop_nodes()
+    cluster.replace_manager(abandoned)
+    if has_newcomer:  # it installs the abandoned map, and shows it to the manager again
+        cluster.start_node("server4")
+        cluster.advance(500)
+    cluster.start_nodes("server1", "server2", "server3")
+    cluster.advance(100)
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+
+
+def test_node_restored_from_a_backup_with_an_abandoned_map_rejoins():
+    cluster = Durable(nodes=3, shards=1, replicas=3)
+    backup, abandoned = cluster.drives["server1"].backup(), cluster.abandoned_state()
+    current = cluster.durable
+    cluster.stop_nodes()
+    cluster.restore_node("server1", backup)
+    cluster.replace_manager(abandoned)
+    cluster.start_nodes("server1")
+    assert cluster.until(lambda: cluster.nodes["server1"].core.map.version == abandoned.map.version)
+    cluster.stop_nodes()
+    cluster.replace_manager(current)
+    cluster.start_nodes("server2", "server3")
+    assert cluster.until(cluster.served)
+    cluster.write(NEW)
+    cluster.start_nodes("server1")
+    assert cluster.until(lambda: cluster.nodes["server1"].boot in cluster.map.shards[0].replicas)
+    assert cluster.read() == NEW
 
 
 @pytest.mark.parametrize("has_newcomer", [False, True])

@@ -200,7 +200,8 @@ class FrameHandler:
             self._features.check_join(release, has_users=bool(state.users.table.digest))
         admit(roster, boot, request)
         self._features.record(boot, route, release)
-        state.disk_rejoin.claim(boot, request, roster.awake_ms)
+        if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
+            state.disk_rejoin.claim(boot, request, roster.awake_ms)
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header, request.sent_ms)

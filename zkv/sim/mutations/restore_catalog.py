@@ -19,6 +19,18 @@ def rule_30_diverged_map_never_adopted(patch: Patch) -> None:
 
 
 @disk_mutation
+def rule_30_unused_changes_win(patch: Patch) -> None:
+    """A restored manager keeps its map because of its version, although no replica has ever installed it."""
+    patch.set(map_adoption, "never_took_effect", lambda *args: False)
+
+
+@disk_mutation
+def rule_35_diverged_backup_not_admitted(patch: Patch) -> None:
+    """A restored node with an abandoned map waits to be admitted, while the manager waits for it to follow."""
+    patch.set(map_adoption, "needs_admission", lambda *args: False)
+
+
+@disk_mutation
 def rule_30_unconfirmed_map_used_at_once(patch: Patch) -> None:
     """A manager that has heard no member serves the first shard that returns, without waiting for a newer map."""
     patch.set(DiskRejoin, "_awaits_newer_map", lambda *args: False)

@@ -11,6 +11,7 @@ from typing import Final
 
 from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.protocol.messages import Join
+from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import ShardMap
 
 TRACKED_LIMIT: Final = 1024
@@ -27,6 +28,8 @@ class _Node:
     name: str
     since_ms: float
     heard_ms: float
+    version: int = 0
+    """The version of its map."""
     compared_ms: float = float("-inf")
     """When its map was last compared with the manager's."""
     join: Join | None = None
@@ -41,16 +44,17 @@ class DivergedNodes:
         self._nodes: dict[int, _Node] = {}
         """By boot id."""
         self._harmless: set[int] = set()
-        """The versions of unknown maps that have no change of a shard that the manager's map lacks."""
+        """The versions of unknown maps under which no shard has writes that the manager's map would void."""
         self.highest_version = 0
         """The highest version of a node's map that the manager has not adopted. Its next map must exceed that."""
 
-    def record(self, boot: int, map: ShardMap, join: Join | None, awake_ms: float) -> None:
+    def record(self, header: Header, map: ShardMap, join: Join | None, awake_ms: float) -> None:
         """Record a frame of such a node. `map` is the manager's, and `join` the frame's body if it is a JOIN."""
+        boot = header.sender
         if boot not in self._nodes and len(self._nodes) >= TRACKED_LIMIT:
             del self._nodes[next(iter(self._nodes))]
         node = self._nodes.setdefault(boot, _Node(map.name_of(boot), awake_ms, awake_ms))
-        node.heard_ms = awake_ms
+        node.heard_ms, node.version = awake_ms, header.map_version
         if join is not None:
             node.name, node.join = join.name[:NAME_CHARS], join
         if not node.is_logged and awake_ms - node.since_ms >= SETTLING_MS:
@@ -61,19 +65,19 @@ class DivergedNodes:
         """Record that a process follows the manager's map."""
         self._nodes.pop(boot, None)
 
-    def record_comparison(self, boot: int, theirs: ShardMap, own: ShardMap, awake_ms: float) -> None:
-        """Record that the manager keeps its `own` map after it has seen the map of `boot`."""
-        self.highest_version = max(self.highest_version, theirs.version)
-        if own.descends_from(theirs.last_change):
+    def record_comparison(self, boot: int, version: int, awake_ms: float, *, is_harmless: bool) -> None:
+        """Record that the manager keeps its own map after it has seen the map of `boot`, which has this version."""
+        self.highest_version = max(self.highest_version, version)
+        if is_harmless:
             if len(self._harmless) >= TRACKED_LIMIT:
                 self._harmless.clear()
-            self._harmless.add(theirs.version)
+            self._harmless.add(version)
             self.forget(boot)
         elif boot in self._nodes:
             self._nodes[boot].compared_ms = awake_ms
 
     def is_harmless(self, version: int) -> bool:
-        """Return whether the manager knows every change of a shard in the map with this version."""
+        """Return whether the map with this version has no change of a shard that was used and is unknown here."""
         return version in self._harmless
 
     def is_compared(self, boot: int) -> bool:
@@ -87,6 +91,17 @@ class DivergedNodes:
     def join_of(self, boot: int) -> Join | None:
         """Return the last JOIN of `boot`, if one was recorded."""
         return self._nodes[boot].join if boot in self._nodes else None
+
+    def followers_of(self, map: ShardMap) -> set[int]:
+        """Return the boots, and former boots, of the nodes that have `map` or an ancestor of it.
+
+        A node that was restored from a backup is left out, because its former boots may have had any later map.
+        """
+        followers: set[int] = set()
+        for boot, node in self._nodes.items():
+            if node.join is not None and not node.join.restored and map.descends_from(node.version):
+                followers.update((boot, *(node.join.formers or ())))
+        return followers
 
     def is_heard(self, boot: int, awake_ms: float) -> bool:
         """Return whether `boot` is such a node, and is running. The roster takes it for silent."""

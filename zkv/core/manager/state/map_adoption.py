@@ -5,8 +5,9 @@ The header of each frame shows the sender's cluster and map version. There are f
 - The manager's map is the sender's or descends from it. This is the normal case.
 - The sender's map is newer, so the manager's stored state is stale. The manager requests that map and adopts it.
 - The maps have diverged: each has a version that the other lacks. Maps cannot be merged, so the manager requests the
-  sender's and keeps the one that has changed a shard last (`supersedes`). If that is its own, it sends it, and ignores
-  the node until that has installed it. A node that would lose data by doing so keeps its map (`DivergedNodes`).
+  sender's and keeps the one that has changed a shard last, unless those changes never took effect (`supersedes`). If it
+  keeps its own, it sends it, and ignores the node until that has installed it. A node that would lose data by doing so
+  keeps its map (`DivergedNodes`).
 - The sender belongs to another cluster. A manager without a cluster may have lost its state, and adopts the sender's
   cluster. Any other manager refuses the sender.
 
@@ -19,6 +20,7 @@ manager also requests the map in reply to its other frames, which a client could
 from __future__ import annotations
 
 from collections.abc import Callable
+from collections.abc import Set as AbstractSet
 from typing import Any
 
 from zkv.core.manager.cluster_state import ClusterState
@@ -56,6 +58,8 @@ class MapAdoption:
         self._outbox = outbox
         self._on_adopt = on_adopt
         self._founding = founding
+        self._unused_change = 0
+        """The last change of a map that was replaced because it never took effect. Nodes may still show that map."""
 
     def check_version(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> bool:
         """Compare the sender's map version with the manager's, and return whether its frame may be handled."""
@@ -63,7 +67,7 @@ class MapAdoption:
         if state.map.descends_from(version):
             self._record_known_map(state, header)
             if header.kind == wire.JOIN and _keeps_lost_shards(state, join := read(Join, frame)):
-                state.diverged.record(boot, state.map, join, state.roster.awake_ms)
+                state.diverged.record(header, state.map, join, state.roster.awake_ms)
             elif version == state.map.version:
                 state.diverged.forget(boot)
             return True
@@ -88,13 +92,15 @@ class MapAdoption:
             self._record_known_map(state, header)
             return True
         if not is_harmless and version <= MAX_ADOPTED_VERSION:
-            diverged.record(boot, state.map, read(Join, frame) if header.kind == wire.JOIN else None, awake_ms)
+            diverged.record(header, state.map, read(Join, frame) if header.kind == wire.JOIN else None, awake_ms)
             state.recovery.record_newer_map(boot, awake_ms)
             if diverged.is_comparison_due(boot, awake_ms):
                 self._foreign.request_map(route, header, state.now_ms)
         if is_harmless or diverged.is_compared(boot):
             if version < state.map.version and header.kind in (wire.JOIN, wire.MAP_PULL):
                 self._outbox.send_map(route, boot)
+            if header.kind == wire.JOIN and needs_admission(state, boot):
+                return True
         elif version > state.map.version and (header.kind != wire.JOIN or boot in state.roster.members):
             return True
         if header.kind == wire.JOIN:
@@ -129,10 +135,14 @@ class MapAdoption:
         settings = state.settings if is_same_cluster else self._foreign.claims.get(new.cluster)
         if settings is None or len(new.shards) != settings.shards:
             return
-        if old.version and not supersedes(new, state):
-            state.diverged.record_comparison(boot, new, old, state.roster.awake_ms)
+        is_unused = new.last_change == self._unused_change
+        if old.version and (is_unused or not supersedes(new, state)):
+            is_harmless = is_unused or old.descends_from(new.last_change)
+            state.diverged.record_comparison(boot, new.version, state.roster.awake_ms, is_harmless=is_harmless)
             state.recovery.record_map_reply(boot)
             return
+        if old.version and never_took_effect(old, new, state.diverged.followers_of(new)):
+            self._unused_change = old.last_change
         if is_same_cluster:
             settings = with_live_settings(settings, state.diverged.join_of(boot))
         adopted = StoredState(
@@ -156,7 +166,8 @@ def supersedes(new: ShardMap, state: ClusterState) -> bool:
     """Return whether a node's map must replace the manager's.
 
     Of two diverged maps, the one that has changed a shard last wins. Either the other has changed none since they
-    forked, and nothing is lost with it. Or both have, and the decisions of the later manager stand.
+    forked, and nothing is lost with it. Or both have, and the decisions of the later manager stand. The
+    versions tell which that is only by the managers' clocks, so the manager also gives up changes that were never used.
 
     A manager that may already change its map gives it up only to regain lost shards, and only if no replica is up that
     serves under an entry which `new` lacks.
@@ -168,12 +179,34 @@ def supersedes(new: ShardMap, state: ClusterState) -> bool:
         return False
     if _is_abandoned(state):
         return True
-    if new.last_change <= old.last_change:
+    if new.last_change <= old.last_change and not never_took_effect(old, new, state.diverged.followers_of(new)):
         return False
     if not state.recovery.is_done:
         return True
     served = [shard for shard in old.shards if old.has_replica_up(shard)]
     return len(served) < len(old.shards) and all(new.descends_from(shard.changed) for shard in served)
+
+
+def never_took_effect(old: ShardMap, new: ShardMap, followers: AbstractSet[int]) -> bool:
+    """Return whether both maps have changed shards since they forked, but no write was acknowledged under `old` alone.
+
+    That holds if each entry which `new` lacks was made by the first map after the fork, and names a replica among the
+    `followers` of `new`. A write needs all replicas, and a node does not leave a map under which it has one.
+    """
+    own = [entry for entry in old.shards if not new.descends_from(entry.changed)]
+    if not own or old.descends_from(new.last_change):
+        return False
+    is_first = all(new.descends_from(old.version_before(version)) for version in {entry.changed for entry in own})
+    return is_first and not any(followers.isdisjoint(entry.replicas) for entry in own)
+
+
+def needs_admission(state: ClusterState, boot: int) -> bool:
+    """Return whether a diverged node can install the manager's map only after it has been admitted.
+
+    A node that was restored from a backup clears its copies only for a map that lists it (SAFETY 35).
+    """
+    join = state.diverged.join_of(boot)
+    return join is not None and bool(join.restored) and state.recovery.is_done and boot not in state.roster.members
 
 
 def with_live_settings(settings: ClusterSettings, join: Join | None) -> ClusterSettings:
