@@ -33,7 +33,7 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     if status["reading"]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
     elif diverged := status.get("diverged"):
-        yield _diverged_step(diverged)
+        yield _diverged_step(status, diverged)
     elif shown_health(status) == "starting":
         yield f"wait until the nodes have started; {_WATCH}"
     elif status["recovery"] and health == "forming":
@@ -59,15 +59,31 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield _replacement_step(status)
 
 
-def _diverged_step(names: list[str]) -> str:
-    """Return how to choose between the manager's map and that of nodes which keep other data."""
+def _diverged_step(status: Mapping[str, Any], names: list[str]) -> str:
+    """Return how to choose between the manager's map and that of nodes which keep other data.
+
+    There may be nothing to choose once the stopped replicas of the lost shards are back.
+    """
     from zkv.core.manager.event_log import join_names
 
+    running = {node["name"] for node in status["nodes"] if node["state"] == "up"}.union(names)
+    stopped = [name for name in _stopped_with_data(status) if name not in running]
+    if stopped and status["lost_shards"]:
+        return (
+            f"restart {', '.join(stopped)} (`zkv launch restart {_argument(stopped)}`), whose disks have data that "
+            'may be newer. If those disks are lost, see "Diverged maps" in docs/operating/troubleshooting.md'
+        )
     return (
         f"to continue with the data of {as_text(join_names(names))}, stop the manager and all other nodes, move their "
         "state and data directories aside, and start them again; to continue without that data, do so with those "
         "nodes instead. Keep what you move"
     )
+
+
+def _stopped_with_data(status: Mapping[str, Any]) -> list[str]:
+    """Return the names of the dead nodes that the map still lists as replicas, and that had a disk."""
+    held = (node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"])
+    return sorted({node["name"] for node in held if node["disk"]})
 
 
 def _lost_shard_step(status: Mapping[str, Any]) -> str:
@@ -78,8 +94,7 @@ def _lost_shard_step(status: Mapping[str, Any]) -> str:
         return describe_offers(offering)
     if status["awaited"]:
         return describe_awaited(node["name"] for node in status["awaited"])
-    held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
-    if names := sorted({node["name"] for node in held if node["disk"]}):
+    if names := _stopped_with_data(status):
         return (
             f"restart {', '.join(names)} (`zkv launch restart {_argument(names)}`), whose disks have the data; if one "
             f"is already running, its log says why it did not use its data. If those disks are lost, see "

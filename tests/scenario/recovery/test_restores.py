@@ -270,6 +270,26 @@ def test_offered_copy_is_not_reset_and_is_served_once_the_other_node_starts_empt
     assert cluster.read() == OLD
 
 
+def test_status_asks_for_the_stopped_replicas_before_it_offers_the_data_of_a_restored_node():
+    cluster = Durable()
+    backup = cluster.drives["server1"].backup()
+    cluster.restart_nodes()
+    cluster.write(NEW)
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    cluster.restore_node("server1", backup)
+    cluster.start_manager()
+    cluster.start_nodes("server1")
+    cluster.advance(20_000)
+    assert cluster.status()["diverged"] == ["server1"]
+    (advice,) = next_steps(cluster.status())
+    check_wording(advice)
+    assert advice.startswith("what to do: restart server2, server3 ")
+    cluster.start_nodes("server2", "server3")
+    assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == NEW
+
+
 def test_nodes_restored_under_a_newer_manager_keep_their_data():
     cluster = Durable()
     backups = {name: drive.backup() for name, drive in cluster.drives.items()}
@@ -283,7 +303,9 @@ def test_nodes_restored_under_a_newer_manager_keep_their_data():
     cluster.advance(ALONE_MS + 2000)
     assert all(node.core.wal.recovered.shards for node in cluster.nodes.values())
     assert cluster.status()["diverged"] == sorted(cluster.nodes)
-    assert "reset" not in str(next_steps(cluster.status()))
+    advice = next_steps(cluster.status())
+    check_wording("\n".join(advice))
+    assert "reset" not in str(advice)
     cluster.crash_manager()
     cluster.stop_nodes()
     cluster.restart_manager_on(None)
