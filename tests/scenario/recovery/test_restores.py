@@ -347,6 +347,28 @@ def test_restored_manager_takes_the_settings_from_the_nodes(is_lost):
     assert (cluster.durable.settings.memory_limit_bytes, cluster.durable.settings.eviction) == (2**30, "none")
 
 
+@pytest.mark.parametrize("case", ["same shards", "changed shards", "second start"])
+def test_old_manager_that_has_run_alone_takes_the_settings_from_the_nodes(case):
+    cluster = Durable(memory_limit_bytes=2**20, eviction="lru")
+    old = cluster.durable
+    if case == "changed shards":
+        cluster.restart_nodes()
+    cluster.send_admin("set", memory_limit_bytes=2**30, eviction="none")
+    cluster.advance(3000)
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    cluster.restart_manager_on(old)
+    cluster.advance(ALONE_MS)
+    if case == "second start":
+        cluster.replace_manager(cluster.durable)
+    cluster.start_nodes()
+    for _ in range(500):
+        cluster.advance(4)
+        assert {node.core.state.settings.eviction for node in cluster.nodes.values()} == {"none"}
+    assert cluster.until(cluster.is_healthy)
+    assert (cluster.durable.settings.memory_limit_bytes, cluster.durable.settings.eviction) == (2**30, "none")
+
+
 def test_node_with_a_higher_version_of_an_abandoned_timeline_rejoins():
     """The manager's clock was set back, so that its timeline lies below one that only server3 has seen."""
     cluster = Durable()

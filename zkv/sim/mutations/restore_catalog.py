@@ -61,6 +61,18 @@ def rule_30_stale_settings_kept(patch: Patch) -> None:
 
 
 @disk_mutation
+def rule_30_settings_taken_only_with_a_map(patch: Patch) -> None:
+    """A restored manager that has run alone keeps its settings if no shard has changed since its backup."""
+    patch.set(map_adoption, "has_newer_settings", lambda theirs, state: False)
+
+
+@disk_mutation
+def rule_30_settings_sent_before_comparison(patch: Patch) -> None:
+    """A restored manager that has run alone gives a node its stale settings before it has seen the node's map."""
+    patch.set(map_adoption, "takes_settings", lambda version, own: False)
+
+
+@disk_mutation
 def rule_30_features_not_recorded(patch: Patch) -> None:
     """A node that restarts has forgotten which features the cluster uses."""
     patch.set(NodeState, "recorded_settings", lambda self: self.settings.to_wire())

@@ -96,14 +96,15 @@ class MapAdoption:
             state.recovery.record_newer_map(boot, awake_ms)
             if diverged.is_comparison_due(boot, awake_ms):
                 self._foreign.request_map(route, header, state.now_ms)
-        if is_harmless or diverged.is_compared(boot):
+        is_decided = is_harmless or diverged.is_compared(boot)
+        if is_decided:
             if version < state.map.version and header.kind in (wire.JOIN, wire.MAP_PULL):
                 self._outbox.send_map(route, boot)
             if header.kind == wire.JOIN and needs_admission(state, boot):
                 return True
         elif version > state.map.version and (header.kind != wire.JOIN or boot in state.roster.members):
             return True
-        if header.kind == wire.JOIN:
+        if header.kind == wire.JOIN and (is_decided or not takes_settings(version, state.map)):
             # It may already be a member in its own map. Its next HELLO gets the time.
             self._outbox.reply_deferred(route, boot, Welcome)
         return False
@@ -137,6 +138,8 @@ class MapAdoption:
             return
         is_unused = new.last_change == self._unused_change
         if old.version and (is_unused or not supersedes(new, state)):
+            if has_newer_settings(new, state):
+                state.settings = with_live_settings(settings, state.diverged.join_of(boot))
             is_harmless = is_unused or old.descends_from(new.last_change)
             state.diverged.record_comparison(boot, new.version, state.roster.awake_ms, is_harmless=is_harmless)
             state.recovery.record_map_reply(boot)
@@ -207,6 +210,23 @@ def needs_admission(state: ClusterState, boot: int) -> bool:
     """
     join = state.diverged.join_of(boot)
     return join is not None and bool(join.restored) and state.recovery.is_done and boot not in state.roster.members
+
+
+def has_newer_settings(theirs: ShardMap, state: ClusterState) -> bool:
+    """Return whether to take the settings of a node whose map the manager does not adopt.
+
+    A restored manager that has started its timeline alone keeps its map if the node's has changed no shard since the
+    backup. The versions that the manager lacks may still have changed the settings.
+    """
+    own = state.map
+    is_ahead = not own.descends_from(theirs.version) and theirs.version > state.diverged.highest_version
+    is_doubtful = state.disk_rejoin.is_map_unconfirmed or not state.recovery.is_done
+    return is_ahead and is_doubtful and own.last_change == theirs.last_change
+
+
+def takes_settings(version: int, own: ShardMap) -> bool:
+    """Return whether a WELCOME would replace the settings of a node with map `version`, which may be the only copy."""
+    return version <= own.version
 
 
 def with_live_settings(settings: ClusterSettings, join: Join | None) -> ClusterSettings:
