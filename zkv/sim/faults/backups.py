@@ -60,8 +60,11 @@ class Backups:
             sim.counters["managers restored from an abandoned timeline"] += 1
         sim.restart_manager_on(rng.choice(abandoned or formed) if abandoned or rng.random() < 0.8 else None)
 
-    def restore_node(self, name: str) -> None:
-        """Replace the disk of a stopped node with an older copy, unless it has the only intact copy of a shard."""
+    def restore_node(self, name: str) -> bool:
+        """Replace the disk of a stopped node with an older copy, unless it has the only intact copy of a shard.
+
+        Return whether the disk was replaced.
+        """
         sim = self._sim
         assert sim.drives is not None
         # A restored manager may continue from the map of any node.
@@ -77,6 +80,8 @@ class Backups:
             drive.is_restored = True
             self.record_loss(name)
             sim.counters["nodes restored from a backup"] += 1
+            return True
+        return False
 
     def record_loss(self, name: str) -> None:
         """Record that the disk of a node lacks writes of its earlier boots."""

@@ -22,6 +22,7 @@ from typing import Any, Final
 from zkv.checkers.linearizability import LOG
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.epochs import MAPS_PER_MS_BITS, ORIGIN_MS
 from zkv.core.manager.effects import Persist
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.settings import ClusterSettings
@@ -64,6 +65,8 @@ class DiskCluster(SimCluster):
         """Whether no node can be started."""
         self.on_new_timeline: Callable[[], None] | None = None
         """Called when the first map of a timeline is durable, and not yet published."""
+        self.restored_pids: set[str] = set()
+        """The node processes whose disks have since been replaced by a backup."""
         super().__init__(*args, **kwargs)
 
     def start_node(self, name: str) -> NodeProcess:
@@ -75,6 +78,13 @@ class DiskCluster(SimCluster):
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
             self.on_new_timeline()
+
+    def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
+        """Deliver a frame, unless it has outlived the restore of its sender's disk, which takes far longer.
+
+        Such frames could make the manager keep that node as the only replica, after its data is gone.
+        """
+        return sender not in self.restored_pids and super()._deliver(sender, receiver, message)
 
     def step_process(self, process: SimulatedProcess) -> None:
         """Run a step, but let the manager hear a clone only while it also hears the original.
@@ -97,6 +107,10 @@ class DiskCluster(SimCluster):
     def start_manager(self) -> ManagerProcess:
         manager = super().start_manager()
         manager.wall_ms = max(manager.wall_ms, int(self.clock.now_ms) + WALL_MS)
+        # Clients ignore lower versions, so the clock must not be behind that of a manager whose map they have.
+        seen = (process.core.map.version for process in self.processes.values() if isinstance(process, ClientProcess))
+        if (version := max(seen, default=0)) > manager.core.map.version:
+            manager.wall_ms = max(manager.wall_ms, ORIGIN_MS + (version >> MAPS_PER_MS_BITS) + 1)
         return manager
 
 
@@ -188,8 +202,8 @@ class DiskRun(SimRun):
             sim.crash_node(name)
         if at_once:
             self._cut_power(dead)
-            if dead and self._draw_restore():
-                self.backups.restore_node(rng.choice(dead))
+            if dead and self._draw_restore() and self.backups.restore_node(name := rng.choice(dead)):
+                sim.restored_pids.update(node.pid for node in sim.by_boot.values() if node.name == name)
         sim.counters["long outages"] += sim.is_in_outage
         sim.clock.after(outage_ms, partial(self._end_full_stop, sorted(sim.nodes) if sim.is_in_outage else dead))
 
