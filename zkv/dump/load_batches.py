@@ -46,6 +46,8 @@ class DumpSummary(NamedTuple):
     """The keys that are marked as ephemeral. Earlier releases mark none."""
     epochs: list[int]
     """For each shard, the epoch of its last write."""
+    data_bytes: int
+    """`bytes` without the blocks of abandoned attempts."""
 
 
 class Loaded(NamedTuple):
@@ -84,9 +86,12 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
     head: Head | None = None
     ends: dict[int, End] = {}
     counts: dict[int, _AttemptCounts] = {}
+    attempt_bytes: Counter[tuple[int, int]] = Counter()
     keys, has_tuples, has_collections = 0, False, False
     reader = Reader(source)
     for offset, content in reader:
+        if isinstance(content, Entries | Members):
+            attempt_bytes[content.shard, content.attempt] += reader.offset - offset
         if isinstance(content, Entries):
             has_tuples = has_tuples or any_special(content.keys)
             has_collections = has_collections or has_headers(content.values)
@@ -117,6 +122,8 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
         dict(sorted(namespaces.items())),
         frozenset(key for end in ends.values() for key in end.ephemeral),
         [wire.epoch_of(ends[shard].position) for shard in sorted(ends)],
+        reader.offset
+        - sum(count for (shard, attempt), count in attempt_bytes.items() if attempt != ends[shard].attempt),
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,12 +17,16 @@ def backup_lines(status: Mapping[str, Any]) -> list[str]:
 
 def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
     directory = schedule["directory"]
-    every = f" every {exact_duration(schedule['every_s'])}" if schedule["every_s"] else ""
     last = "there is no good one yet"
     if schedule["file"]:
         size = f"{counted(schedule['keys'], 'key')}, {byte_count(schedule['bytes'])}"
-        last = f"the last good one is {_age(schedule['age_s'])} old ({size})"
-    yield f"backups{every} to {directory}: {last}"
+        age = _age(schedule["age_s"])
+        last = f"the last good one {f'is {age} old' if schedule['every_s'] else f'was made {age} ago'} ({size})"
+    if schedule["every_s"]:
+        yield f"backups every {exact_duration(schedule['every_s'])} to {directory}: {last}"
+    else:
+        forget = shlex.join(["zkv", "admin", "backup", "--forget", "--name", schedule["name"]])
+        yield f"single backups to {directory}: {last}; `{forget}` removes this line"
     if schedule["error"]:
         yield f"the last backup FAILED: {schedule['error']}"
     elif schedule["overdue"]:
@@ -33,8 +38,14 @@ def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
         earlier = schedule["protected"] - 1
         others = f", like {counted(earlier, 'earlier backup')}," if earlier else ""
         yield (
-            f"the cluster has LOST DATA or shrunk since the backup {schedule['newest_protected']}, which{others} is "
-            "not removed: load it, or delete it if that was intended"
+            f"the cluster has LOST DATA or shrunk since the backup {schedule['newest_protected']}, which{others} "
+            "stays until you delete it: see what is missing with `zkv admin load FILE --dry-run`, and load only those "
+            "keys with --key, --prefix or --if-absent"
+        )
+    if schedule["protected"] >= schedule["protected_limit"]:
+        yield (
+            f"the limit of {schedule['protected_limit']} protected backups is reached, so the last backup before a "
+            "further loss is NOT PROTECTED: delete those that you do not need"
         )
     if schedule["foreign"]:
         yield f"{directory} also holds {counted(schedule['foreign'], 'backup')} of other clusters; none is removed"

@@ -86,7 +86,7 @@ def test_backup_is_private_has_all_namespaces_and_can_be_loaded(cluster, tmp_pat
         shop.delete("cart")
     assert [os.stat(path).st_mode & 0o777 for path in (made["file"], tmp_path / "new/backups")] == [0o600, 0o700]
     assert made["keys"] == status_of(cluster)["keys"] == len(KEYS) + 1
-    assert "the last good one is" in succeed("admin", "status", *flags_of(cluster))
+    assert "the last good one was made" in succeed("admin", "status", *flags_of(cluster))
 
 
 def test_secret_of_a_user_is_refused_because_its_backup_would_be_partial(cluster, tmp_path):
@@ -96,18 +96,30 @@ def test_secret_of_a_user_is_refused_because_its_backup_would_be_partial(cluster
 
 
 def test_only_old_backups_of_this_cluster_are_removed_and_only_on_request(cluster, tmp_path):
-    foreign = {"notes.txt": b"a", "backup.zkv": b"b", name_of(1, "20200101T000000Z", 7, 0, 5): b"c"}
+    foreign = {"notes.txt": b"a", "backup.zkv": b"b", name_of(1, "20200101T000000Z", 7, 0, 5, 1): b"c"}
     for name, content in foreign.items():
         (tmp_path / name).write_bytes(content)
-    link = tmp_path / name_of(0, "20200101T000000Z", int(cluster.health()["cluster"], 16), 0, 5)
+    link = tmp_path / name_of(0, "20200101T000000Z", int(cluster.health()["cluster"], 16), 0, 5, 1)
     link.symlink_to("notes.txt")
     for _ in range(3):
-        assert back_up(cluster, f"--backup-dir={tmp_path}").returncode == 0
+        assert back_up(cluster, f"--backup-dir={tmp_path}", "--backup-keep=9").returncode == 0
     assert numbers_in(tmp_path) == [1, 2, 3, 4]
     assert back_up(cluster, f"--backup-dir={tmp_path}", "--backup-keep=2").returncode == 0
     assert numbers_in(tmp_path) == [1, 4, 5]
     assert contents_of(tmp_path).items() >= (foreign | {link.name: b"a"}).items()
     assert status_of(cluster)["foreign"] == 1
+
+
+def test_manual_backup_stays_beside_a_schedule_and_does_not_count_for_it(cluster, tmp_path):
+    assert "stays until you delete it" in back_up(cluster, f"--backup-dir={tmp_path}").stdout
+    process = process_for(cluster, tmp_path)
+    process.step()
+    assert numbers_in(tmp_path) == [1, 2]
+    process.run_once(), process.run_once()
+    assert (numbers_in(tmp_path), process.report.foreign) == ([1, 3, 4], 0)
+    assert "--forget --name manual" in succeed("admin", "status", *flags_of(cluster))
+    back_up(cluster, "--forget", "--name", "manual")
+    assert status_of(cluster)["name"] == "test"
 
 
 def fill_disk(file, data):
@@ -208,9 +220,14 @@ def test_backups_of_an_emptied_cluster_do_not_displace_the_last_full_one(cluster
     assert numbers_in(tmp_path) == [1, 4, 5]
     assert full in succeed("admin", "status", *flags_of(cluster))
     assert any(event.get("file") == full and "lost data" in event["text"] for event in cluster.events())
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        kv.mput(KEYS)
+    process = process_for(cluster, tmp_path)
+    process.run_once(), process.run_once()
+    assert (numbers_in(tmp_path), status_of(cluster)["newest_protected"]) == ([1, 6, 7], full)
     (tmp_path / full).unlink()
-    process.step()
-    assert status_of(cluster)["protected"] == 0
+    process.run_once()
+    assert (status_of(cluster)["protected"], list(tmp_path.glob("*.protected"))) == (0, [])
 
 
 def test_lost_shards_fail_the_backup_and_their_reset_protects_the_last_one(tmp_path):

@@ -4,18 +4,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.dump.backups.retention import name_of, parse_name, protected, removable
+from zkv.core.manager.admin.backup_reports import PROTECTED_LIMIT
+from zkv.dump.backups.directory import BackupDirectory
+from zkv.dump.backups.retention import name_of, parse_name, removable, to_protect
+from zkv.dump.format import DumpWriter, Entries, Head
 
 
 def backup(number, keys, *, lineage=0, size=1000):
-    return parse_name(name_of(number, "20261229T095200Z", 7, lineage, keys), size)
+    return parse_name(name_of(number, "20261229T095200Z", 7, lineage, keys, size))
 
 
 def rotate(backups, keep):
     """Add the backups one by one to a directory, and return what it holds at the end."""
     held = []
     for new in backups:
-        held.append(new)
+        marked = to_protect(held, new)
+        held = [old._replace(is_protected=old.is_protected or old in marked) for old in held] + [new]
+        assert not any(old.is_protected for old in removable(held, keep))
         held = [old for old in held if old not in removable(held, keep)]
     return held
 
@@ -33,9 +38,9 @@ def keys_after(counts, keep):
         ([99, 100, 0, 0, 0, 1, 2], [100, 1, 2]),
         ([100, 60, 0, 0, 0], [100, 60, 0, 0]),
         ([1000, 100, 100, 100, 0, 0, 0], [1000, 100, 0, 0]),
-        ([100, 0, 0, 0, 100, 101], [100, 101]),
+        ([100, 0, 0, 0, 100, 101], [100, 100, 101]),
     ],
-    ids=["growth", "empty", "slow decline", "flush", "dump during a flush", "two losses", "data is back"],
+    ids=["growth", "empty", "slow decline", "flush", "dump during a flush", "two losses", "other data has grown"],
 )
 def test_rotation_keeps_the_newest_backups_and_those_before_a_loss(counts, kept):
     assert keys_after(counts, 2) == kept
@@ -43,7 +48,38 @@ def test_rotation_keeps_the_newest_backups_and_those_before_a_loss(counts, kept)
 
 def test_loss_of_one_large_collection_is_noticed_by_size():
     large = backup(1, 10, size=10**6)
-    assert protected([large, backup(2, 9), backup(3, 9)]) == [large]
+    assert to_protect([large], backup(2, 9)) == [large]
+
+
+def test_long_decline_protects_only_its_start():
+    held = rotate([backup(number, keys) for number, keys in enumerate([100, *range(100, 10, -10)])], 24)
+    assert [kept.number for kept in held if kept.is_protected] == [1]
+
+
+def test_deleting_a_protected_backup_does_not_protect_the_one_before():
+    assert to_protect([backup(1, 100), backup(3, 10)], backup(4, 9)) == []
+
+
+def test_limit_keeps_the_backups_that_are_already_protected():
+    held = rotate([backup(number, 0 if number % 2 else 100) for number in range(50)], 1)
+    assert [kept.number for kept in held] == [*range(0, 2 * PROTECTED_LIMIT, 2), 49]
+
+
+def test_abandoned_attempts_of_a_dump_do_not_count_as_data(tmp_path):
+    def write(sink, attempts):
+        writer = DumpWriter(sink)
+        writer.head(Head(7, 1, 0, "test"))
+        for attempt in range(1, attempts + 1):
+            writer.entries(Entries(0, attempt, ["key"], bytes(8), ["x" * 1000], bytes(8)))
+        writer.end(0, attempts, 0)
+        writer.foot()
+        return 0
+
+    directory = BackupDirectory(str(tmp_path))
+    _, inflated = directory.add(lambda sink: write(sink, 4))
+    _, plain = directory.add(lambda sink: write(sink, 1))
+    assert inflated.bytes > 3 * plain.bytes
+    assert [(each.data_bytes, each.is_protected) for each in directory.backups()] == [(plain.bytes, False)] * 2
 
 
 def test_last_backup_before_a_reset_is_kept_although_few_keys_were_lost():
@@ -52,17 +88,17 @@ def test_last_backup_before_a_reset_is_kept_although_few_keys_were_lost():
 
 
 def test_backups_sort_by_number_whatever_the_clock_said():
-    names = [name_of(999_999, "20301229T095200Z", 7, 0, 1), name_of(1_000_000, "19700101T000000Z", 7, 0, 1)]
-    assert [found.name for found in sorted(parse_name(name, 0) for name in reversed(names))] == names
+    names = [name_of(999_999, "20301229T095200Z", 7, 0, 1, 1), name_of(1_000_000, "19700101T000000Z", 7, 0, 1, 1)]
+    assert [found.name for found in sorted(parse_name(name) for name in reversed(names))] == names
 
 
 @pytest.mark.parametrize("pattern", ["{}.gz", "{}.partial", "old-{}", "{}\n", "backup.zkv"])
 def test_similar_name_is_not_a_backup(pattern):
-    assert parse_name(pattern.format(backup(1, 1).name), 0) is None
+    assert parse_name(pattern.format(backup(1, 1).name)) is None
 
 
 @given(st.lists(st.integers(0, 10**6), min_size=1, max_size=60), st.integers(1, 5))
-def test_newest_backups_stay_and_the_protected_ones_have_a_bounded_size(counts, keep):
+def test_newest_backups_stay_and_the_protected_ones_are_bounded(counts, keep):
     kept = keys_after(counts, keep)
     assert kept[-keep:] == counts[-keep:]
-    assert sum(kept[:-keep]) <= 5 * max(counts)
+    assert len(kept) <= keep + PROTECTED_LIMIT

@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 
 EPILOG: Final = """\
 Each backup is a dump of all namespaces, which `zkv-admin load` restores. It gets its name only after it was read back
-and verified, and only then are old backups removed. Other files, the backups of other clusters, and the last backup
-before a loss of data are never removed. `zkv-admin status` shows the age of the last good backup, and any failure.
+and verified, and only then are old backups removed. Other files, the backups of other clusters, manual backups and
+protected backups are never removed. The last backup before a loss of data is protected, up to a limit of 10.
+`zkv-admin status` shows the age of the last good backup, and any failure.
 
 With --backup-every, the command runs until it is stopped, and repeats a backup that has failed. Otherwise it makes one
 backup, and exits with status 3 if that fails. If the cluster has a secret, the command needs the member secret.
@@ -34,7 +35,7 @@ backup, and exits with status 3 if that fails. If the cluster has a secret, the 
 Examples:
 
   zkv-admin backup --backup-dir /srv/backups --backup-every 1h --backup-keep 24
-  zkv-admin backup --backup-dir /srv/backups                            make one backup now, and remove none
+  zkv-admin backup --backup-dir /srv/backups                            make a manual backup, which stays
   zkv-admin backup --backup-dir /srv/backups --backup-every 1d --once   in a daily cron job
   zkv-admin backup --forget                                             after backups were ended on purpose
 """
@@ -79,7 +80,7 @@ def backup(
     if ready_fd is not None:
         os.write(ready_fd, b"\n")
     if once or backup_every is None:
-        _run_once(process, schedule.directory, json_)
+        _run_once(process, schedule, json_)
     else:
         _run_until_stopped(process)
 
@@ -92,7 +93,7 @@ def _forget(name: str | None, manager: str | None, timeout_s: float, json_: bool
     echo(as_json({"forgotten": directories}) if json_ else text if directories else "No such backups are known.")
 
 
-def _run_once(process: BackupProcess, directory: str, json_: bool) -> None:
+def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> None:
     with exit_on_signal(lambda: "the backup is complete" if process.report.good else "no backup was made or removed"):
         process.run_once()
     report, good = process.report, process.report.good
@@ -100,13 +101,14 @@ def _run_once(process: BackupProcess, directory: str, json_: bool) -> None:
         echo(f"Warning: `zkv status` does not show this backup, because {process.report_trouble}", err=True)
     if report.protected:
         echo(f"Warning: the cluster has lost data or shrunk since {report.newest_protected}, which is kept", err=True)
-    file = good and os.path.join(directory, good.file)
+    file = good and os.path.join(schedule.directory, good.file)
     if json_:
         sizes = {"keys": good and good.keys, "bytes": good and good.bytes, "seconds": good and good.duration_s}
         print_result(as_json({"file": file, **sizes, "removed": process.removed, "error": report.error or None}))
     elif good:
-        size, removed = byte_count(good.bytes), counted(len(process.removed), "old backup")
-        print_result(f"{counted(good.keys, 'key')} ({size}) dumped to {file} and verified; {removed} removed")
+        removed = f"{counted(len(process.removed), 'old backup')} removed"
+        rest = "it stays until you delete it" if schedule.keep is None else removed
+        print_result(f"{counted(good.keys, 'key')} ({byte_count(good.bytes)}) dumped to {file} and verified; {rest}")
     if report.error:
         message = report.error if good else f"the backup failed, and no older one was removed: {report.error}"
         raise CommandFailure(message, EXIT_UNAVAILABLE)

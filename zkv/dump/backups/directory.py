@@ -2,7 +2,8 @@
 
 Invariant: a file has the name of a backup (`zkv.dump.backups.retention`) only after it was synced, read back and
 verified. Until then it has a fixed hidden name, so the next backup replaces whatever a killed process has left. No file
-with another name is read, changed or removed.
+with another name is read, changed or removed, except for the empty files that mark backups as protected. Such a mark is
+durable before the backup that shows the loss gets its name, so a crash cannot hide a loss.
 
 A process holds the directory's lock while it adds and removes backups. The kernel releases the lock if it dies.
 """
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from zkv.dump.atomic_file import AtomicFile
-from zkv.dump.backups.retention import Backup, name_of, parse_name
+from zkv.dump.backups.retention import Backup, name_of, parse_name, scheduled, to_protect
 from zkv.dump.format import Sink
 from zkv.dump.load_batches import DumpSummary, verify
 from zkv.runtime.files.atomic import sync_path
@@ -25,6 +26,8 @@ from zkv.runtime.files.lock import open_locked
 
 LOCK_FILE: Final = ".zkv-backup.lock"
 UNVERIFIED_FILE: Final = ".zkv-backup.unverified"
+PROTECTED_SUFFIX: Final = ".protected"
+"""Is appended to the name of a backup to name its mark."""
 
 
 class BackupDirectory:
@@ -51,16 +54,13 @@ class BackupDirectory:
 
     def backups(self) -> list[Backup]:
         """Return the backups of all clusters, from the oldest to the newest."""
-        found = []
         with os.scandir(self.path) as entries:
-            for entry in entries:
-                if parse_name(entry.name, 0) and entry.is_file(follow_symlinks=False):
-                    with suppress(FileNotFoundError):  # another process has just removed it
-                        found.append(parse_name(entry.name, entry.stat().st_size))
-        return sorted(filter(None, found))
+            names = {entry.name for entry in entries if entry.is_file(follow_symlinks=False)}
+        found = filter(None, map(parse_name, names))
+        return sorted(backup._replace(is_protected=backup.name + PROTECTED_SUFFIX in names) for backup in found)
 
-    def add(self, write: Callable[[Sink], int]) -> tuple[Backup, DumpSummary]:
-        """Add a backup and return it. The caller must hold the lock.
+    def add(self, write: Callable[[Sink], int], *, is_manual: bool = False) -> tuple[Backup, DumpSummary]:
+        """Add a backup and return it, and protect the last one before a loss. The caller must hold the lock.
 
         `write` writes a dump and returns the cluster's lineage. Raises its errors, and BadDump.
         """
@@ -71,15 +71,28 @@ class BackupDirectory:
                 lineage = write(file)
                 file.commit()
             summary = self.verify(UNVERIFIED_FILE)
-            number = 1 + max((backup.number for backup in self.backups()), default=0)
-            name = name_of(number, utc, summary.head.cluster, lineage, summary.keys)
+            backups, cluster = self.backups(), summary.head.cluster
+            number = 1 + max((backup.number for backup in backups), default=0)
+            name = name_of(number, utc, cluster, lineage, summary.keys, summary.data_bytes, is_manual=is_manual)
+            new = Backup(number, name, cluster, lineage, summary.keys, summary.data_bytes, is_manual)
+            if not is_manual:
+                self._protect(to_protect(scheduled(backups, cluster), new))
             unverified.rename(self.path / name)
         except BaseException:
             with suppress(OSError):
                 unverified.unlink()
             raise
         sync_path(self.path)  # otherwise a power failure could undo the rename, but not the removals that follow
-        return Backup(number, name, summary.head.cluster, lineage, summary.keys, summary.bytes), summary
+        return new, summary
+
+    def _protect(self, backups: list[Backup]) -> None:
+        """Mark backups as protected, and remove the marks of those that an operator has deleted."""
+        for backup in backups:
+            os.close(os.open(self.path / (backup.name + PROTECTED_SUFFIX), os.O_CREAT | os.O_NOFOLLOW, 0o600))
+            sync_path(self.path)
+        for mark in self.path.glob(f"*{PROTECTED_SUFFIX}"):
+            if parse_name(mark.stem) and not mark.with_suffix("").exists():
+                mark.unlink(missing_ok=True)
 
     def verify(self, name: str) -> DumpSummary:
         """Read a dump to its end, from the disk if the system can bypass its cache. Raises BadDump."""

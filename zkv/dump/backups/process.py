@@ -23,7 +23,7 @@ from zkv.core.backups import TEXT_LIMIT, BackupReport, BackupSchedule, GoodBacku
 from zkv.core.shardmap import ShardMap
 from zkv.core.text import one_line
 from zkv.dump.backups.directory import BackupDirectory
-from zkv.dump.backups.retention import Backup, protected, removable
+from zkv.dump.backups.retention import Backup, removable, scheduled
 from zkv.dump.dumping import dump
 from zkv.dump.format import BadDump, Sink
 from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, ZkvError
@@ -142,7 +142,7 @@ class BackupProcess:
 
     def _postpone(self, cluster_ms: int, then_s: float) -> bool:
         """Return whether a good backup is recent enough at `cluster_ms`, and if so, set the time of the next one."""
-        own = [backup for backup in self._directory.backups() if backup.cluster == self._cluster]
+        own = scheduled(self._directory.backups(), self._cluster)
         if not own or (own[-1] != self._checked and not self._adopt(own[-1])):
             return False
         good = self.report.good
@@ -176,17 +176,17 @@ class BackupProcess:
         return _lineage_of(shard_map)
 
     def _add_backup(self, write: Callable[[Sink], int], started_s: float) -> None:
-        backup, summary = self._directory.add(write)
+        backup, summary = self._directory.add(write, is_manual=self._schedule.keep is None)
         duration_s = round(now_s() - started_s, 3)
         self._checked, self._due_s = backup, started_s + self._every_s
-        self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, backup.keys, backup.bytes, duration_s))
-        size = f"{counted(backup.keys, 'key')}, {byte_count(backup.bytes)}"
+        self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, backup.keys, summary.bytes, duration_s))
+        size = f"{counted(backup.keys, 'key')}, {byte_count(summary.bytes)}"
         log.info("wrote and verified %s: %s in %.1f s", self._directory.path / backup.name, size, duration_s)
 
     def _remove_old_backups(self) -> None:
         if self._schedule.keep is None:
             return
-        own = [backup for backup in self._directory.backups() if backup.cluster == self._cluster]
+        own = scheduled(self._directory.backups(), self._cluster)
         for backup in removable(own, self._schedule.keep):
             try:
                 self._directory.remove(backup)
@@ -237,13 +237,14 @@ class BackupProcess:
             self._due_s = 0.0
         if backups is None or self._schedule.keep is None:
             return
-        own = [backup for backup in backups if backup.cluster == self._cluster]
-        spared = protected(own)
+        spared = [backup for backup in scheduled(backups, self._cluster) if backup.is_protected]
         newest = spared[-1].name if spared else ""
         if newest > self.report.newest_protected:
             path = self._directory.path / newest
-            log.warning("the cluster has lost data or shrunk since the backup %s, so that is not removed", path)
-        foreign = len(backups) - len(own)
+            log.warning(
+                "the cluster has lost data or shrunk since the backup %s, which stays until you delete it", path
+            )
+        foreign = sum(backup.cluster != self._cluster for backup in backups)
         self.report = self.report._replace(protected=len(spared), newest_protected=newest, foreign=foreign)
 
 

@@ -1,18 +1,19 @@
-"""Names the files of backups, and decides which of them may be removed. This module is pure.
+"""Names the files of backups, and decides which of them are protected or may be removed. This module is pure.
 
-A name says all that the decision needs, so there is no index that could be lost or disagree with the directory:
+A name says all that the decisions need, so there is no index that could be lost or disagree with the directory:
 
-    zkv-000017-20261229T095200Z-3f2a9c0d11e45b67-9be01c72-1234keys.zkv
+    zkv-000017-20261229T095200Z-3f2a9c0d11e45b67-9be01c72-1234keys-56789bytes.zkv
         number time (UTC)       cluster          lineage
 
-Backups are ordered by their numbers. The time is only for people, because a clock can jump.
+Backups are ordered by their numbers. The time is only for people, because a clock can jump. The bytes exclude the
+attempts that the dump has abandoned, which can make up most of its file. The name of a *manual* backup ends with
+`-manual.zkv`. Such a backup belongs to no schedule, so it is neither counted, compared nor removed.
 
-A backup is *protected* if the cluster has lost data since, so that backups of the damaged cluster cannot displace it:
+When a new backup shows that data may have been lost, the last one before the loss becomes *protected*, so that backups
+of the damaged cluster cannot displace it.
 
-- It is the last one before shards were reset. The *lineage* changes with each reset.
-- It has more than `SHRINK_FACTOR` times the keys or bytes of the newest backup. Of several such backups, an older one
-  is protected only if it exceeds the newer protected ones by `STEP_FACTOR`, which bounds their total size. This
-  protection ends when the data is back.
+Invariant: a protected backup is never removed. Later growth does not end the protection, because the new data may be
+other data. Their number is bounded by protecting no further ones.
 """
 
 from __future__ import annotations
@@ -21,9 +22,14 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-SHRINK_FACTOR: Final = 2
-STEP_FACTOR: Final = 1.25
-_NAME: Final = re.compile(r"zkv-([0-9]{6,})-[0-9]{8}T[0-9]{6}Z-([0-9a-f]{16})-([0-9a-f]{8})-([0-9]+)keys\.zkv")
+from zkv.core.manager.admin.backup_reports import PROTECTED_LIMIT
+
+LOSS_FACTOR: Final = 2
+DECLINE_FACTOR: Final = 1.01
+"""A smaller difference between two backups is taken for the usual fluctuation."""
+_NAME: Final = re.compile(
+    r"zkv-([0-9]{6,})-[0-9]{8}T[0-9]{6}Z-([0-9a-f]{16})-([0-9a-f]{8})-([0-9]+)keys-([0-9]+)bytes(-manual)?\.zkv"
+)
 
 
 class Backup(NamedTuple):
@@ -33,40 +39,69 @@ class Backup(NamedTuple):
     name: str
     cluster: int
     lineage: int
+    """Changes with each reset of shards."""
     keys: int
-    bytes: int
+    data_bytes: int
+    is_manual: bool
+    is_protected: bool = False
 
 
-def name_of(number: int, utc: str, cluster: int, lineage: int, keys: int) -> str:
+def name_of(
+    number: int, utc: str, cluster: int, lineage: int, keys: int, data_bytes: int, *, is_manual: bool = False
+) -> str:
     """Return the name of a backup. `utc` is a time such as 20261229T095200Z."""
-    return f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}-{keys}keys.zkv"
+    return f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}-{keys}keys-{data_bytes}bytes{'-manual' * is_manual}.zkv"
 
 
-def parse_name(name: str, size: int) -> Backup | None:
-    """Return the backup in a file of `size` bytes, or None if `name_of` has not produced its name."""
-    found = _NAME.fullmatch(name)
-    return found and Backup(int(found[1]), name, int(found[2], 16), int(found[3], 16), int(found[4]), size)
+def parse_name(name: str) -> Backup | None:
+    """Return the backup in a file, or None if `name_of` has not produced its name."""
+    if not (found := _NAME.fullmatch(name)):
+        return None
+    return Backup(
+        int(found[1]), name, int(found[2], 16), int(found[3], 16), int(found[4]), int(found[5]), bool(found[6])
+    )
 
 
-def protected(backups: Sequence[Backup]) -> list[Backup]:
-    """Return those of one cluster's sorted backups that are protected, from the oldest to the newest."""
+def scheduled(backups: Sequence[Backup], cluster: int) -> list[Backup]:
+    """Return the backups of one cluster, without the manual ones."""
+    return [backup for backup in backups if backup.cluster == cluster and not backup.is_manual]
+
+
+def to_protect(backups: Sequence[Backup], new: Backup) -> list[Backup]:
+    """Return those of one cluster's sorted backups that become protected when `new` is added.
+
+    The last one does if shards were reset since, or if it has more than `LOSS_FACTOR` times the data of `new`. A loss
+    can also span backups, as when one is made during a flush. So the start of an unbroken decline is compared too.
+    """
     if not backups:
         return []
-    found = []
-    newer = backups[-1]
-    keys_limit: float = SHRINK_FACTOR * newer.keys
-    bytes_limit: float = SHRINK_FACTOR * newer.bytes
-    for backup in reversed(backups[:-1]):
-        if backup.lineage != newer.lineage or backup.keys > keys_limit or backup.bytes > bytes_limit:
-            found.append(backup)
-            keys_limit = max(keys_limit, STEP_FACTOR * backup.keys)
-            bytes_limit = max(bytes_limit, STEP_FACTOR * backup.bytes)
-        newer = backup
-    return found[::-1]
+    start, last = _start_of_decline(backups, new), backups[-1]
+    found = {backup for backup in (start, last) if _exceeds(backup, new, LOSS_FACTOR)}
+    if last.lineage != new.lineage:
+        found.add(last)
+    room = max(0, PROTECTED_LIMIT - sum(backup.is_protected for backup in backups))
+    return sorted(backup for backup in found if not backup.is_protected)[:room]
+
+
+def _start_of_decline(backups: Sequence[Backup], new: Backup) -> Backup:
+    """Return the backup since which each has been smaller than the one before it, or `new` if there is none.
+
+    The search ends at a protected backup or an earlier loss, so that each decline protects only one backup.
+    """
+    start = new
+    for earlier in reversed(backups):
+        is_earlier_loss = start is not new and _exceeds(earlier, start, LOSS_FACTOR)
+        if start.is_protected or is_earlier_loss or not _exceeds(earlier, start, DECLINE_FACTOR):
+            break
+        start = earlier
+    return start
+
+
+def _exceeds(backup: Backup, other: Backup, factor: float) -> bool:
+    return backup.keys > factor * other.keys or backup.data_bytes > factor * other.data_bytes
 
 
 def removable(backups: Sequence[Backup], keep: int) -> list[Backup]:
     """Return those of one cluster's sorted backups that are neither among the newest `keep` nor protected."""
     assert keep >= 1
-    spared = set(protected(backups))
-    return [backup for backup in backups[:-keep] if backup not in spared]
+    return [backup for backup in backups[:-keep] if not backup.is_protected]

@@ -16,6 +16,8 @@ from zkv.core.manager.event_log import EventLog
 
 SCHEDULES_KEPT: Final = 16
 """Maximum number of schedules. A further one replaces the one that has been silent for longest."""
+PROTECTED_LIMIT: Final = 10
+"""Maximum number of protected backups of a cluster in one directory."""
 MIN_GRACE_S: Final = 60.0
 GRACE_FRACTION: Final = 0.25
 """The part of the interval by which a backup may be late before it is overdue, if that exceeds `MIN_GRACE_S`."""
@@ -65,7 +67,8 @@ class BackupReports:
             text = f"backups to {directory} work: {new.good.file} is verified"
             self._log.add("backup", text, directory=directory, file=new.good.file)
         if new.newest_protected > old.newest_protected:  # the names sort by age
-            text = f"the cluster has lost data since the backup {new.newest_protected} in {directory}, so that is kept"
+            backup = f"{new.newest_protected} in {directory}"
+            text = f"the cluster has lost data or shrunk since the backup {backup}, which stays until you delete it"
             self._log.add("backup", text, directory=directory, file=new.newest_protected)
 
     def forget(self, name: str | None) -> list[str]:
@@ -96,6 +99,7 @@ def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:
         "error": report.error or None,
         "overdue": report.every_s is not None and waited_s > _allowed_age_s(report.every_s, good and good.duration_s),
         "protected": report.protected,
+        "protected_limit": PROTECTED_LIMIT,
         "newest_protected": report.newest_protected or None,
         "foreign": report.foreign,
     }
