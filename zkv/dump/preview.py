@@ -43,6 +43,15 @@ class Rewound(NamedTuple):
     length: int = 0
 
 
+class KeptCollection(NamedTuple):
+    """A collection or queue of which a load with `if_absent` restores no item, because its key exists."""
+
+    key: Key
+    """In stored form."""
+    kind: int
+    dumped_length: int
+
+
 class Preview(NamedTuple):
     """What a load would do."""
 
@@ -52,6 +61,11 @@ class Preview(NamedTuple):
     rewound: list[Rewound]
     """At most `REWOUND_LISTED`, with those that exist first."""
     rewound_count: int
+    kept_collections: list[KeptCollection]
+    """The `REWOUND_LISTED` longest ones."""
+    kept_collections_count: int
+    kept_items: int
+    """The number of items that the dump has in all of them."""
 
     @property
     def created(self) -> int:
@@ -71,7 +85,8 @@ def preview(
 ) -> Preview:
     """Compare a verified dump with the cluster, without writing. `now_ms` is the cluster time. Raises ZkvError."""
     batches = Batches(source, contents, selection)
-    written = expired = kept = overwritten = rewound_count = 0
+    written = expired = kept = overwritten = rewound_count = kept_count = kept_items = 0
+    longest: list[KeptCollection] = []
     rewound: list[Rewound] = []
     for batch in batches:
         put = prepare_put(batch, now_ms)
@@ -86,9 +101,19 @@ def preview(
             found = [each for row in rows if (each := _rewound(*row)) and not (each.exists and keeps_existing)]
             rewound_count += len(found)
             rewound = nsmallest(REWOUND_LISTED, rewound + found, key=lambda each: (not each.exists, repr(each.key)))
+        if keeps_existing and has_headers(put.values):
+            skipped = [
+                KeptCollection(key, header.kind, header.length)
+                for key, header, kind in zip(put.keys, map(header_of, put.values), kinds, strict=True)
+                if header and header.length and kind is not None
+            ]
+            kept_count += len(skipped)
+            kept_items += sum(each.dumped_length for each in skipped)
+            longest = nsmallest(REWOUND_LISTED, longest + skipped, key=lambda each: -each.dumped_length)
         show(written + expired + kept + batches.skipped, contents.keys)
     outcome = Loaded(written, expired, kept, batches.left_out, batches.coordination)
-    return Preview(outcome, overwritten, [_with_length(kv, each) for each in rewound], rewound_count)
+    rewound = [_with_length(kv, each) for each in rewound]
+    return Preview(outcome, overwritten, rewound, rewound_count, longest, kept_count, kept_items)
 
 
 def _rewound(key: Key, value: Any, kind: int | None) -> Rewound | None:

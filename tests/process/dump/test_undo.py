@@ -217,6 +217,31 @@ def test_flush_prints_a_command_that_undoes_it(zkv, shop):
     assert shop.get("tmp:a") == 1
 
 
+def test_undo_command_has_the_secret_that_the_flush_was_given(zkv, cluster, shop):
+    shop.put("tmp:a", 1)
+    secret = cluster.add_user("undoer", write="shop")
+    printed = zkv("client", "flush", "tmp:", "--yes", "--namespace", "shop", "--save=file.zkv", "--secret", secret)
+    undo = shlex.split(printed.partition("run: zkv ")[2])
+    assert undo[-2:] == ["--secret", secret]
+    zkv(*undo)
+    assert shop.get("tmp:a") == 1
+
+
+def test_undo_names_the_collections_that_were_created_again(zkv, kv, monkeypatch):
+    kv.queue("mail").put_many([1, 2, 3]), kv.deque("line").extend([1, 2]), kv.stream("log").add(1)
+    kv.hash("quiet").put("field", 1), kv.put("plain", 1)
+    flush(zkv, "--all", "--save", "file.zkv")
+    kv.queue("mail").put(4), kv.put("line", "another kind"), kv.stream("log").add(2), kv.put("plain", 2)
+    result = load(zkv, "--if-absent", "--dry-run")
+    listed = [(each["kind"], each["length_in_file"]) for each in result["kept_collections"]]
+    assert (listed, result["items_not_loaded"]) == ([("queue", 3), ("deque", 2), ("stream", 1)], 6)
+    monkeypatch.setattr(preview, "REWOUND_LISTED", 2)
+    text = zkv("admin", "load", "file.zkv", "--if-absent")
+    for part in "queue 'mail'", "3 jobs", "deque 'line'", "1 item of 1 more collection", "--into":
+        assert part in text
+    assert load(zkv)["kept_collections"] == []
+
+
 def test_keys_that_are_written_after_the_save_are_not_deleted(zkv, kv, monkeypatch):
     kv.mput({"same": 1, "changed": 1, "deleted": 1})
     kv.hash("hash").put("field", 1), kv.deque("deque").append(1), kv.sorted_set("scores").add("ann", 1)

@@ -26,7 +26,7 @@ from zkv.cli.common.dump_context import (
     read_cluster_ms,
     resolve_managers_for,
 )
-from zkv.cli.common.load_text import describe_effect, preview_fields, rewound_lines
+from zkv.cli.common.load_text import describe_effect, preview_fields, warning_lines
 from zkv.cli.common.options import (
     CONTEXT,
     Command,
@@ -176,7 +176,7 @@ def load(
             assert preview is not None
             effect = "" if if_absent else f", {describe_effect(preview)}"
             what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)}) in {seconds:.1f} s"
-            echo("\n".join([what + effect + _describe_skipped(selection, done), *rewound_lines(preview, is_done=True)]))
+            echo("\n".join([what + effect + _describe_skipped(selection, done), *warning_lines(preview, is_done=True)]))
 
 
 TIME_POLL_S: Final = 0.1
@@ -321,7 +321,7 @@ def _preview(
 def _confirm(manager: str, preview: Preview) -> None:
     """On a terminal, ask whether to load into a cluster that is in use, and exit if the user declines."""
     if sys.stdin.isatty() and preview.outcome.keys and ((held := describe_key_count(manager)) or preview.rewound):
-        for line in rewound_lines(preview):
+        for line in warning_lines(preview):
             echo(line)
         what = f"{counted(preview.outcome.keys, 'key')} into the cluster at {manager}, which holds {held or 'no keys'}"
         effect = f"{preview.created} would be created and {preview.overwritten} overwritten"
@@ -415,7 +415,7 @@ def _format_dry_run(dump: _Dump, selection: Selection, done: Loaded, preview: Pr
         f"{contents.expiring} with a TTL, {byte_count(contents.bytes)}{when}, written by {head.writer}",
         f"{counted(done.keys, 'key')} would be loaded{effect}{_describe_skipped(selection, done)}",
     ]
-    notes = rewound_lines(preview) if preview else [f"The keys were not compared with a cluster, because {obstacle}"]
+    notes = warning_lines(preview) if preview else [f"The keys were not compared with a cluster, because {obstacle}"]
     return "\n".join(lines + notes)
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from zkv.core.key_names import name_of
-from zkv.core.protocol.collections import KIND_NAMES, QUEUE
+from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
 from zkv.text.render import counted
 from zkv.text.tuple_keys import key_to_json
 
 if TYPE_CHECKING:
-    from zkv.dump.preview import Preview, Rewound
+    from zkv.core.namespaces import Key
+    from zkv.dump.preview import KeptCollection, Preview, Rewound
 
 
 def describe_effect(preview: Preview) -> str:
@@ -18,18 +19,38 @@ def describe_effect(preview: Preview) -> str:
     return f"{preview.created} created and {preview.overwritten} overwritten"
 
 
-def rewound_lines(preview: Preview, *, is_done: bool = False) -> list[str]:
-    """Return a warning for each queue and stream that a load sets back, or has set back."""
+def warning_lines(preview: Preview, *, is_done: bool = False) -> list[str]:
+    """Return a warning for each queue and stream that a load sets back, and for each collection that it skips."""
     lines = [_describe_rewound(each, "were" if is_done else "would be") for each in preview.rewound]
     if others := preview.rewound_count - len(lines):
         lines.append(f"the same applies to {counted(others, 'more queue or stream', 'more queues or streams')}")
+    lines += _describe_kept(preview, "not restored" if is_done else "would not be restored")
     return [f"Warning: {line}" for line in lines]
 
 
+def _describe_kept(preview: Preview, outcome: str) -> list[str]:
+    lines = [
+        f"{_title(each.key, each.kind)} already exists: {counted(each.dumped_length, *_nouns(each.kind))} {outcome}"
+        for each in preview.kept_collections
+    ]
+    if others := preview.kept_collections_count - len(lines):
+        items = preview.kept_items - sum(each.dumped_length for each in preview.kept_collections)
+        lines.append(f"{counted(items, 'item')} of {counted(others, 'more collection')} {outcome}")
+    advice = "--if-absent adds nothing to an existing key: to get these items, load the dump with --into NAME"
+    return lines + [f"{advice}, and copy them from that unused namespace"] * bool(lines)
+
+
+def _title(key: Key, kind: int) -> str:
+    name = name_of(key)
+    return name.describe() if name.recipe else f"{KIND_NAMES[kind]} {name.describe()}"
+
+
+def _nouns(kind: int) -> tuple[str, str]:
+    return {QUEUE: ("job", "jobs"), STREAM: ("entry", "entries")}.get(kind, ("item", "items"))
+
+
 def _describe_rewound(rewound: Rewound, be: str) -> str:
-    name = name_of(rewound.key)
-    title = name.describe() if name.recipe else f"{KIND_NAMES[rewound.kind]} {name.describe()}"
-    nouns = ("job", "jobs") if rewound.kind == QUEUE else ("entry", "entries")
+    title, nouns = _title(rewound.key, rewound.kind), _nouns(rewound.kind)
     lengths = f"{title} ({counted(rewound.length, *nouns)} in the cluster, {rewound.dumped_length or 0} in the dump)"
     if rewound.dumped_length is None:
         return f"{lengths}: all its {nouns[1]} {be} deleted, because the dump has another kind of value"
@@ -40,17 +61,21 @@ def _describe_rewound(rewound: Rewound, be: str) -> str:
 
 def preview_fields(preview: Preview | None) -> dict[str, Any]:
     """Return a preview for JSON output. Without one, the fields are null."""
-    names = "created", "overwritten", "queues_and_streams", "queues_and_streams_total"
+    names = ["created", "overwritten", "queues_and_streams", "queues_and_streams_total"]
+    names += ["kept_collections", "kept_collections_total", "items_not_loaded"]
     if preview is None:
         return dict.fromkeys(names)
-    listed = [
-        {
-            "key": key_to_json(name_of(each.key).key),
-            "namespace": name_of(each.key).namespace,
-            "kind": KIND_NAMES[each.kind],
-            "length": each.length,
-            "length_in_file": each.dumped_length,
-        }
-        for each in preview.rewound
-    ]
-    return dict(zip(names, (preview.created, preview.overwritten, listed, preview.rewound_count), strict=True))
+    rewound = [_fields_of(each) | {"length": each.length} for each in preview.rewound]
+    kept = list(map(_fields_of, preview.kept_collections))
+    values = [preview.created, preview.overwritten, rewound, preview.rewound_count]
+    return dict(zip(names, [*values, kept, preview.kept_collections_count, preview.kept_items], strict=True))
+
+
+def _fields_of(collection: Rewound | KeptCollection) -> dict[str, Any]:
+    name = name_of(collection.key)
+    return {
+        "key": key_to_json(name.key),
+        "namespace": name.namespace,
+        "kind": KIND_NAMES[collection.kind],
+        "length_in_file": collection.dumped_length,
+    }

@@ -239,6 +239,11 @@ def resolve_location(named: str | None) -> Location:
     return location
 
 
+def named_secret(location: Location) -> str | None:
+    """Return the secret file that --secret or else the cluster's URL names, if one does."""
+    return os.environ[SECRET_ENV] if _is_flag(click.get_current_context(), "secret") else location.secret
+
+
 def _is_flag(ctx: click.Context, name: str) -> bool:
     """Return whether the option is on the command line, before or after the name of the subcommand."""
     is_here = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE

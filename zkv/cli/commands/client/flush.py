@@ -13,7 +13,7 @@ import click
 
 from zkv.cli.commands.client.scans import bytes_option, parse_prefix, prefix_argument
 from zkv.cli.common.client_context import ClientContext, operation, tuple_option
-from zkv.cli.common.options import UserPath, confirm_or_exit, yes_option
+from zkv.cli.common.options import UserPath, confirm_or_exit, named_secret, yes_option
 from zkv.cli.common.progress_line import counter
 from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
@@ -145,5 +145,6 @@ def _describe_saved(context: ClientContext, file: str, saved: int, remaining: in
     path = os.path.abspath(file) if file.startswith("-") else file
     undo = ["zkv", "admin", "load", path, "--if-absent", "--manager", managers]
     undo += ["--namespace", namespace] if namespace else []
+    undo += [] if (secret := named_secret(context.location)) is None else ["--secret", secret]
     lines = [f"{counted(saved, 'key')} saved; to undo the flush, run: {shlex.join(undo)}"]
     return lines + [f"{counted(remaining, 'key')} written during the flush and not deleted"] * bool(remaining)
