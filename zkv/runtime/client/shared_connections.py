@@ -22,8 +22,9 @@ from typing import Any, Final, TypeVar
 
 import zmq
 
-from zkv.core.client.calls import OUT_OF_DESCRIPTORS, Call
+from zkv.core.client.calls import DENIED, OUT_OF_DESCRIPTORS, Call
 from zkv.core.client.client import ClientCore
+from zkv.core.client.pending_peers import Denial
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import Unavailable, UsageError
@@ -220,6 +221,8 @@ class BaseConnection:
                 core.on_probe_result(peer, diagnosis.why)
                 diagnoses.append((peer, diagnosis))
         out = core.step(frames, time_ms)
+        if diagnoses:
+            self._fail_if_features_are_denied()
         try:
             for peer, diagnosis in diagnoses:
                 if self.links.apply_diagnosis(peer, diagnosis) and peer == MANAGER:
@@ -243,6 +246,13 @@ class BaseConnection:
             self.failed = True
         self.is_batching = len(core.finished) >= MANY_CALLS
         return time_ms
+
+    def _fail_if_features_are_denied(self) -> None:
+        """Fail all calls if one waits to learn the cluster's features from a manager that rejects the secret."""
+        core = self.core
+        reason = core.pending_peers.absent.get(MANAGER)
+        if isinstance(reason, Denial) and any(map(core.state.gate.missing, core.calls)):
+            core.fail_all(DENIED, reason)
 
     def _on_probe_result(self, peer: int, diagnosis: Diagnosis) -> None:
         """Queue a probe result for the next step. This runs in the probe's thread."""

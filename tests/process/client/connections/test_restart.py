@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
+import shutil
 import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,6 +32,37 @@ CLUSTER_NODES = 1
 def small_cluster(port: int, nodes: int = 1, **options: Any) -> LocalCluster:
     """Return a small cluster, which starts quickly."""
     return LocalCluster(nodes, replicas=nodes, shards=16, port=port, **options)
+
+
+def test_user_of_a_replaced_cluster_is_told_that_its_secret_is_rejected(port: int, tmp_path: Path) -> None:
+    """A manager that is starting sends its map to the old user, and rejects that user before it lists the features."""
+    cluster_secret, user_secret = str(tmp_path / "cluster.secret"), str(tmp_path / "user.secret")
+    stop = threading.Event()
+    outcomes: list[ZkvError | None] = []
+
+    def use() -> None:
+        while not stop.wait(0.01):
+            try:
+                kv.hash("cart").put("lamp", 1)
+                outcomes.append(None)
+            except ZkvError as error:
+                outcomes.append(error)
+
+    with ExitStack() as stack:
+        with small_cluster(port, secure=True) as first:
+            shutil.copy(first.secret, cluster_secret)
+            shutil.copy(first.add_user("shop", write="shop"), user_secret)
+            kv = stack.enter_context(Client(first.manager, secret=user_secret, namespace="shop"))
+            user = threading.Thread(target=use)
+            user.start()
+            stack.callback(user.join)
+            stack.callback(stop.set)
+            eventually(lambda: None in outcomes, "it works")
+        with small_cluster(port, secret=cluster_secret) as second:
+            new_secret = second.add_user("shop", write="shop")
+            eventually(lambda: "rejected the secret" in str(outcomes[-1]), "the error names the secret")
+            os.replace(shutil.copy(new_secret, tmp_path / "new.secret"), user_secret)
+            eventually(lambda: outcomes[-1] is None, "the client uses its new secret")
 
 
 def test_clients_reconnect_to_replaced_cluster(port: int) -> None:
