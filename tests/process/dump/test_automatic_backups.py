@@ -29,6 +29,7 @@ from zkv.dump.backups.directory import LOCK_FILE, BackupDirectory
 from zkv.dump.backups.process import BackupProcess
 from zkv.dump.backups.retention import name_of
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.clock import now_ms
 
 pytestmark = pytest.mark.process
 KEYS = {f"key{number}": number for number in range(20)}
@@ -144,6 +145,22 @@ def test_failed_backup_is_reported_and_changes_no_file(cluster, tmp_path, monkey
     assert all(reason in text for text in texts)
     assert back_up(cluster, *arguments).returncode == 0
     assert (numbers_in(tmp_path), status_of(cluster)["error"]) == ([2], None)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(AtomicFile, "write"), (AtomicFile, "commit"), (os, "scandir")])
+def test_disk_that_hangs_is_logged_while_it_hangs(cluster, tmp_path, monkeypatch, caplog, owner, name):
+    process, operation = process_for(cluster, tmp_path), getattr(owner, name)
+
+    def hang(*arguments):
+        for _ in range(2):
+            process.watchdog.observe(now_ms() + 60_000)
+        return operation(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, hang)
+        process.step()
+    assert f"the disk of the backups in {tmp_path} has been slow for 2 s (a sync hangs)" in caplog.text
+    assert numbers_in(tmp_path) == [1]
 
 
 @pytest.mark.parametrize("step", ["AtomicFile.commit", "BackupDirectory.verify", "BackupDirectory.remove"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -120,6 +120,8 @@ def _run_until_stopped(process: BackupProcess) -> None:
     start_logging()
     if not hangup_means_exit():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    with suppress(click.exceptions.Exit), exit_on_signal():  # a signal is the normal end, so the exit status is 0
+    process.watchdog.start()
+    # A signal is the normal end, so the exit status is 0.
+    with closing(process.watchdog), suppress(click.exceptions.Exit), exit_on_signal():
         while not parent_is_gone():
             time.sleep(process.step())

@@ -13,15 +13,16 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, cast
 
 from zkv.dump.atomic_file import AtomicFile
 from zkv.dump.backups.retention import Backup, name_of, parse_name, scheduled, to_protect
 from zkv.dump.format import Sink
 from zkv.dump.load_batches import DumpSummary, verify
 from zkv.runtime.files.atomic import sync_path
+from zkv.runtime.files.disk_watchdog import DiskTimer
 from zkv.runtime.files.lock import open_locked
 
 LOCK_FILE: Final = ".zkv-backup.lock"
@@ -30,11 +31,28 @@ PROTECTED_SUFFIX: Final = ".protected"
 """Is appended to the name of a backup to name its mark."""
 
 
+class _TimedFile:
+    """Times each read or write of a file, because a whole backup may take long on a healthy disk too."""
+
+    def __init__(self, file: Any, timer: DiskTimer) -> None:
+        self._file, self._timer = file, timer
+
+    def read(self, size: int, /) -> bytes:
+        with self._timer:
+            return cast(bytes, self._file.read(size))
+
+    def write(self, data: bytes, /) -> None:
+        with self._timer:
+            self._file.write(data)
+
+
 class BackupDirectory:
     """The backups in one directory. All methods raise OSError."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, timer: DiskTimer | None = None) -> None:
+        """`timer` times the operations on the directory's disk."""
         self.path = Path(path)
+        self._timer = timer or DiskTimer()
         self._has_existed = False
 
     @contextmanager
@@ -43,10 +61,11 @@ class BackupDirectory:
 
         The directory is created if necessary, but not again after it has vanished: its disk may have been unmounted.
         """
-        if not self._has_existed:
-            self.path.mkdir(0o700, parents=True, exist_ok=True)
-            self._has_existed = True
-        fd = open_locked(self.path / LOCK_FILE, os.O_RDWR | os.O_NOFOLLOW)
+        with self._timer:
+            if not self._has_existed:
+                self.path.mkdir(0o700, parents=True, exist_ok=True)
+                self._has_existed = True
+            fd = open_locked(self.path / LOCK_FILE, os.O_RDWR | os.O_NOFOLLOW)
         try:
             yield
         finally:
@@ -54,7 +73,7 @@ class BackupDirectory:
 
     def backups(self) -> list[Backup]:
         """Return the backups of all clusters, from the oldest to the newest."""
-        with os.scandir(self.path) as entries:
+        with self._timer, os.scandir(self.path) as entries:
             names = {entry.name for entry in entries if entry.is_file(follow_symlinks=False)}
         found = filter(None, map(parse_name, names))
         return sorted(backup._replace(is_protected=backup.name + PROTECTED_SUFFIX in names) for backup in found)
@@ -65,25 +84,34 @@ class BackupDirectory:
         `write` writes a dump and returns the cluster's lineage. Raises its errors, and BadDump.
         """
         unverified, utc = self.path / UNVERIFIED_FILE, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        unverified.unlink(missing_ok=True)
         try:
-            with AtomicFile(unverified) as file:
-                lineage = write(file)
-                file.commit()
+            lineage = self._write(unverified, write)
             summary = self.verify(UNVERIFIED_FILE)
             backups, cluster = self.backups(), summary.head.cluster
             number = 1 + max((backup.number for backup in backups), default=0)
             name = name_of(number, utc, cluster, lineage, summary.keys, summary.data_bytes, is_manual=is_manual)
             new = Backup(number, name, cluster, lineage, summary.keys, summary.data_bytes, is_manual)
-            if not is_manual:
-                self._protect(to_protect(scheduled(backups, cluster), new))
-            unverified.rename(self.path / name)
+            with self._timer:
+                if not is_manual:
+                    self._protect(to_protect(scheduled(backups, cluster), new))
+                unverified.rename(self.path / name)
         except BaseException:
-            with suppress(OSError):
+            with self._timer, suppress(OSError):
                 unverified.unlink()
             raise
-        sync_path(self.path)  # otherwise a power failure could undo the rename, but not the removals that follow
+        with self._timer:
+            sync_path(self.path)  # otherwise a power failure could undo the rename, but not the removals that follow
         return new, summary
+
+    def _write(self, path: Path, write: Callable[[Sink], int]) -> int:
+        with ExitStack() as stack:
+            with self._timer:
+                path.unlink(missing_ok=True)
+                file = stack.enter_context(AtomicFile(path))
+            lineage = write(_TimedFile(file, self._timer))
+            with self._timer:
+                file.commit()
+        return lineage
 
     def _protect(self, backups: list[Backup]) -> None:
         """Mark backups as protected, and remove the marks of those that an operator has deleted."""
@@ -100,8 +128,9 @@ class BackupDirectory:
             if hasattr(os, "posix_fadvise"):
                 with suppress(OSError):
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            return verify(file)
+            return verify(_TimedFile(file, self._timer))
 
     def remove(self, backup: Backup) -> None:
         """Remove a backup. The caller must hold the lock."""
-        (self.path / backup.name).unlink(missing_ok=True)
+        with self._timer:
+            (self.path / backup.name).unlink(missing_ok=True)

@@ -29,6 +29,7 @@ from zkv.dump.format import BadDump, Sink
 from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, ZkvError
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.clock import now_s
+from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.text.render import byte_count, counted
 
 log = logging.getLogger(__name__)
@@ -58,7 +59,9 @@ class BackupProcess:
         `find_manager` returns the managers' endpoints, which may change while the process runs.
         """
         self._schedule = schedule
-        self._directory = BackupDirectory(schedule.directory)
+        self.watchdog = DiskWatchdog(log, f"the backups in {schedule.directory}", "backups wait for it")
+        """Logs that the directory's disk hangs. A caller that has a log starts and closes it."""
+        self._directory = BackupDirectory(schedule.directory, self.watchdog.background)
         self._find_manager = find_manager
         self._timeout_s = timeout_s
         self._cluster = 0
