@@ -242,6 +242,20 @@ def test_undo_names_the_collections_that_were_created_again(zkv, kv, monkeypatch
     assert load(zkv)["kept_collections"] == []
 
 
+def test_undo_warns_of_a_collection_that_is_created_during_the_load(zkv, kv, monkeypatch):
+    kv.stream("log").add("old")
+    flush(zkv, "log", "--save", "file.zkv")
+    compare = preview.preview
+
+    def compare_and_write(*arguments, **options):
+        result = compare(*arguments, **options)
+        kv.stream("log").add("new")
+        return result
+
+    monkeypatch.setattr(preview, "preview", compare_and_write)
+    assert "--into" in load(zkv, "--if-absent")["warning"]
+
+
 def test_keys_that_are_written_after_the_save_are_not_deleted(zkv, kv, monkeypatch):
     kv.mput({"same": 1, "changed": 1, "deleted": 1})
     kv.hash("hash").put("field", 1), kv.deque("deque").append(1), kv.sorted_set("scores").add("ann", 1)

@@ -164,8 +164,13 @@ def load(
         warning = None
         if selection.is_partial and done.left_out == contents.keys:
             warning = f"the selection matches nothing: {_describe_contents(dump, selection)}"
-            if not json_:
-                echo(f"Warning: {warning}", err=True)
+        elif preview and contents.has_collections and (late := done.kept - preview.outcome.kept) > 0:
+            warning = (
+                f"programs created {counted(late, 'key')} during the load, so the items that the dump may have in "
+                "them were not restored: to get those, load the dump into an unused namespace with --into NAME"
+            )
+        if warning and not json_:
+            echo(f"Warning: {warning}", err=True)
         if json_:
             fields = {"file": file, "dry_run": dry_run, **done._asdict(), **preview_fields(preview), "warning": warning}
             fields |= {"bytes": contents.bytes, "seconds": round(seconds, 3), "in_file": dump_fields(contents)}
