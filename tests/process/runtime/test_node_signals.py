@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from tests.process.support import WAIT_S, environment, run
+from tests.process.support import WAIT_S, environment, eventually, run
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process
@@ -79,3 +79,16 @@ def test_prepare_stop_exit_status_shows_timeout_success_or_refusal(steady_cluste
         done = run("admin", "prepare-stop", "server1", *common)
         assert (done.returncode, json.loads(done.stdout)) == (0, {"name": "server1", "can_stop": True})
         assert run("admin", "prepare-stop", "server2", *common).returncode == 2
+
+
+def test_ready_fails_for_a_silent_node_that_the_manager_still_lists_as_up(steady_cluster, monkeypatch):
+    with steady_cluster(nodes=1, shards=2) as cluster:
+        common = "admin", "ready", "server1", f"--manager={cluster.manager}"
+        assert run(*common, f"--timeout={WAIT_S}").returncode == 0
+        with AdminLink(cluster.manager, timeout_s=WAIT_S) as link:
+            status = link.status()
+        cluster.kill("server1")
+        eventually(lambda: cluster.status()["nodes"][0]["state"] == "dead", "the node has exited")
+        monkeypatch.setattr(AdminLink, "status", lambda _: status)  # as if no launcher had reported the exit
+        refused = run(*common, "--timeout=0.2")
+        assert (refused.returncode, "server1 does not reply" in refused.stdout) == (3, True)

@@ -157,22 +157,34 @@ def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Call
 def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ignore_disks: bool) -> None:
     """Check that the cluster is healthy.
 
-    If NAME is given, also check that this node is up and not being drained. The exit status is 3 if a check fails, so
-    the command can serve as a readiness probe. A cluster whose memory is full is ready, because it serves the reads and
-    deletes that make room.
+    If NAME is given, also check that this node is up, is not being drained, and replies. The exit status is 3 if a
+    check fails, so the command can serve as a readiness probe. A cluster whose memory is full is ready, because it
+    serves the reads and deletes that make room.
     """
     from zkv.core.manager.admin.health import has_only_disk_problems, health_apart_from_memory, shown_health
 
     with open_admin_link(manager, timeout) as link:
         found = link.status()
-    health = "starting" if shown_health(found) == "starting" else health_apart_from_memory(found)
-    why = "" if health == "healthy" or (ignore_disks and has_only_disk_problems(found)) else f"the cluster is {health}"
-    if name and not any(
-        (node["name"], node["state"], node["draining"]) == (name, "up", False) for node in found["nodes"]
-    ):
-        why = f"{name} is not up, or is being drained"
+        health = "starting" if shown_health(found) == "starting" else health_apart_from_memory(found)
+        is_well = health == "healthy" or (ignore_disks and has_only_disk_problems(found))
+        why = "" if is_well else f"the cluster is {health}"
+        if name:
+            named = [n for n in found["nodes"] if (n["name"], n["state"], n["draining"]) == (name, "up", False)]
+            if not named:
+                why = f"{name} is not up, or is being drained"
+            elif is_well and not _replies(link, named[0]):
+                why = f"{name} does not reply at {named[0]['endpoint']}, although the manager still lists it as up"
     echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
     raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
+
+
+def _replies(link: AdminLink, node: dict[str, Any]) -> bool:
+    """Ask a node itself, because the manager lists a process that has exited as up until it misses its heartbeats.
+
+    A node of zkv 0.1 may not know the request, and counts as replying.
+    """
+    is_old = node.get("version", features.UNANNOUNCED_VERSION) == features.UNANNOUNCED_VERSION
+    return is_old or bool(link.timings({"nodes": [node]}))
 
 
 @click.command(
