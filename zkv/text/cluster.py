@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, starting_shards
+from zkv.core.manager.admin.health import health_apart_from_memory, is_recovering, shown_health, starting_shards
 from zkv.core.text import one_line
 from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
@@ -87,7 +87,8 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     lines += [f"{name} is being drained: {counted(left, 'replica')} left" for name, left in copies.items()]
     if status["resets"]:
         lines.append(f"{counted(status['resets'], 'shard')} reset to empty since the cluster formed")
-    lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
+    if not (lost or is_recovering(status)):  # otherwise the map does not show which nodes have the keys
+        lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
     lines += _transactions(status) + _memory(status) + _disk(status) + _access(status) + _versions(status)
     lines += backup_lines(status)
     if status["layout"]:
@@ -207,7 +208,8 @@ def _refusal(full: Mapping[str, Any], node: Mapping[str, Any]) -> str:
 def _disk(status: Mapping[str, Any]) -> list[str]:
     """Describe the weakest durability among the nodes that are up, and their disk usage."""
     nodes = [node for node in status["nodes"] if node["state"] == "up"]
-    kept = {node["durability"] for node in nodes}
+    # A node with a working disk has the durability "none" only until its first heartbeat arrives.
+    kept = {node["durability"] for node in nodes if node["durability"] != "none" or not _has_working_disk(node)}
     if not kept or kept == {"none"}:
         return []
     size, spilled = (sum(node[name] for node in nodes) for name in ("log_bytes", "away_bytes"))
@@ -220,6 +222,10 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
         promise = f"AT RISK: a power failure can lose all writes that {join_names(slow)} could not sync yet"
     line = "durability: NONE on some nodes" if "none" in kept else f"durability: {weakest} ({promise})"
     return [line + usage + (f"; {byte_count(spilled)} of values spilled to disk" if spilled else "")]
+
+
+def _has_working_disk(node: Mapping[str, Any]) -> bool:
+    return bool(node["disk"] and not node.get("disk_trouble"))
 
 
 def _access(status: Mapping[str, Any]) -> list[str]:
@@ -272,9 +278,10 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
     places = ("host", "zone") if len({node["host"] for node in nodes}) > 1 else ("zone",)
     head = ("node", "state", "endpoint", *places, *(("weight",) if weights else ()), "primaries", "backups", "keys")
     head += ("size", *(("limit",) if limited else ()), *counts, *(("to send",) if backfilling else ()), "busy")
+    up = {node["name"] for node in nodes if node["state"] == "up"}
     rows: list[tuple[object, ...]] = []
     for node in nodes:
-        state = "draining" if node["draining"] and node["state"] == "up" else node["state"]
+        state = _shown_state(node, up, status["reading"])
         row = (node["name"], state, node["endpoint"], *(node[place] or "-" for place in places))
         row += (node["weight"],) if weights else ()
         row += (node["primaries"], node["backups"], node["keys"], byte_count(node["bytes"]))
@@ -282,6 +289,15 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
         row += (*((node["fill_left_keys"],) if backfilling else ()), f"{node['busy_permille'] / 10:.0f} %")
         rows.append(row)
     return head, rows
+
+
+def _shown_state(node: Mapping[str, Any], up: Container[str], replaying: Container[str]) -> str:
+    """Return a node's state in the table. An earlier process is not called dead while a new one has its name."""
+    if node["state"] == "up":
+        return "draining" if node["draining"] else "up"
+    if node["name"] in up:
+        return "replaced" if node["state"] == "dead" else str(node["state"])
+    return "starting" if node["name"] in replaying else str(node["state"])
 
 
 def _without_former_boots(nodes: list[Any]) -> list[Any]:

@@ -6,14 +6,16 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from zkv.core.manager.admin.health import shown_health, stalls_in
+from zkv.core.stalls import SYNC
 from zkv.text.render import as_text, counted
 from zkv.text.stalls import stall_steps
 
 _DISK_STEPS: Final = {
-    "full": "free disk space on {names}, or add a node with `zkv launch add`",
+    "full": "free disk space on {names}, or {add_node}",
     "failed": "repair the disk of {names}, or move the data away with `zkv admin drain NAME`",
     "rewriting": "wait until the WAL of {names} has been rewritten",
 }
+_IF_DISKS_ARE_LOST: Final = 'If those disks are lost, see "Lost shards" in docs/operating/troubleshooting.md'
 _REMEDIES_SHOWN: Final = 5
 _WATCH: Final = "`zkv status --watch` shows the progress"
 
@@ -37,26 +39,33 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif shown_health(status) == "starting":
         yield f"wait until the nodes have started; {_WATCH}"
     elif status["recovery"] and health == "forming":
-        yield "stop the nodes that belong to other clusters, and restart the manager (`zkv launch restart manager`)"
+        yield f"stop the nodes that belong to other clusters, and restart the manager{_restart_hint(status, 'manager')}"
     elif status["recovery"]:
-        yield "start the cluster's nodes that are not running (`zkv launch restart NAME`), and wait for them to join"
+        yield f"start the cluster's nodes that are not running{_restart_hint(status)}, and wait for them to join"
     elif health == "forming":
         missing = status["expected_nodes"] - len(status["nodes"])
         start = f"start {counted(missing, 'more node')}" if missing > 0 else "start the nodes that have not joined"
         yield f"{start} (`zkv-node --name NAME`); the log of a running node says why it has not joined"
     elif status["lost_shards"]:
-        yield _lost_shard_step(status)
+        yield from _lost_shard_steps(status)
+    if not status["recovery"]:  # until then, the manager neither knows the state of the nodes nor repairs anything
+        yield from _repair_steps(status)
+
+
+def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    health = status["health"]
     explained = {*status["reading"], *status.get("starting_nodes", ()), *(stall["node"] for stall in stalls_in(status))}
     explained.update(status.get("diverged", ()))
     if silent := sorted({node["name"] for node in status["nodes"] if node["state"] not in ("up", "dead")} - explained):
-        resume = f"zkv launch kill {' '.join(silent[:3])} --signal CONT"
-        yield f"check the machines and the network of the nodes that do not respond; if they are paused, run `{resume}`"
+        resume = f"run `zkv launch kill {' '.join(silent[:3])} --signal CONT`"
+        resume = "send them SIGCONT" if status.get("started_by_hand") else resume
+        yield f"check the machines and the network of the nodes that do not respond; if they are paused, {resume}"
     if health == "healing":
         yield f"wait while the cluster repairs itself; {_WATCH}"
     if status["withheld_shards"]:
         yield "assign a node that is up to every shard in the shard map file; `zkv admin map` shows the withheld shards"
     if health == "degraded" and status["short_shards"]:
-        yield _replacement_step(status)
+        yield from _replacement_steps(status)
 
 
 def _diverged_step(status: Mapping[str, Any], names: list[str]) -> str:
@@ -70,7 +79,7 @@ def _diverged_step(status: Mapping[str, Any], names: list[str]) -> str:
     stopped = [name for name in _stopped_with_data(status) if name not in running]
     if stopped and status["lost_shards"]:
         return (
-            f"restart {', '.join(stopped)} (`zkv launch restart {_argument(stopped)}`), whose disks have data that "
+            f"restart {', '.join(stopped)}{_restart_hint(status, _argument(stopped))}, whose disks have data that "
             'may be newer. If those disks are lost, see "Diverged maps" in docs/operating/troubleshooting.md'
         )
     return (
@@ -86,37 +95,60 @@ def _stopped_with_data(status: Mapping[str, Any]) -> list[str]:
     return sorted({node["name"] for node in held if node["disk"]})
 
 
-def _lost_shard_step(status: Mapping[str, Any]) -> str:
-    """Return how to get back shards that have no replica that is up."""
+def _returning(status: Mapping[str, Any]) -> set[str]:
+    """Return the nodes that run and return by themselves: they replay their WAL, or wait for their disk."""
+    return {*status["reading"], *(stall["node"] for stall in stalls_in(status) if stall["cause"] == SYNC)}
+
+
+def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield how to get back shards that have no replica that is up."""
     from zkv.core.manager.shards.lost_shards import describe_awaited, describe_offers
 
+    up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
+    with_data = _stopped_with_data(status)
     if offering := status.get("offering"):
-        return describe_offers(offering)
-    if status["awaited"]:
-        return describe_awaited(node["name"] for node in status["awaited"])
-    if names := _stopped_with_data(status):
-        return (
-            f"restart {', '.join(names)} (`zkv launch restart {_argument(names)}`), whose disks have the data; if one "
-            f"is already running, its log says why it did not use its data. If those disks are lost, see "
-            '"Lost shards" in docs/operating/troubleshooting.md'
-        )
-    reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
-    return f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
+        yield describe_offers(offering)
+    elif status["awaited"]:
+        if awaited := {node["name"] for node in status["awaited"]} - _returning(status):
+            yield describe_awaited(awaited)
+    elif stopped := [name for name in with_data if name not in up]:
+        restart = f"restart {', '.join(stopped)}{_restart_hint(status, _argument(stopped))}"
+        yield f"{restart}, whose disks have the data. {_IF_DISKS_ARE_LOST}"
+    elif with_data:
+        names = ", ".join(with_data)
+        yield f"read the log of {names}, which restarted without the data of the lost shards. {_IF_DISKS_ARE_LOST}"
+    else:
+        reset = "`zkv admin reset-shards --all-lost` recreates the shards empty"
+        yield f"all replicas of the lost shards are dead: {reset}, and `zkv admin load FILE` restores a dump"
 
 
-def _replacement_step(status: Mapping[str, Any]) -> str:
-    """Return how to provide a node for replicas that no running node can take."""
+def _replacement_steps(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield how to provide a node for replicas that no running node can take."""
     from zkv.core.manager.event_log import join_names
 
-    if status["layout"]:
-        return "start the nodes that the shard map file names (`zkv launch restart NAME`), or name others in the file"
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
-    steps = ["add a node with `zkv launch add`"]
-    if absent := sorted({node["name"] for node in status["nodes"]} - up):
-        steps.insert(0, f"bring back {join_names(absent)} (`zkv launch restart {_argument(absent)}`)")
+    absent = {node["name"] for node in status["nodes"]} - up
+    stopped = sorted(absent - _returning(status))
+    if absent and not stopped:
+        return
+    if status["layout"]:
+        yield f"start the nodes that the shard map file names{_restart_hint(status)}, or name others in the file"
+        return
+    steps = [_add_node(status)]
+    if stopped:
+        steps.insert(0, f"bring back {join_names(stopped)}{_restart_hint(status, _argument(stopped))}")
     if status["draining"]:
         steps.append(f"cancel the drain with `zkv admin join {_argument(status['draining'])}`")
-    return ", or ".join(steps)
+    yield ", or ".join(steps)
+
+
+def _restart_hint(status: Mapping[str, Any], name: str = "NAME") -> str:
+    """Return the launcher's command for a restart, in parentheses, or nothing if the cluster has no launcher."""
+    return "" if status.get("started_by_hand") else f" (`zkv launch restart {name}`)"
+
+
+def _add_node(status: Mapping[str, Any]) -> str:
+    return f"add a node with `{'zkv-node --name NAME' if status.get('started_by_hand') else 'zkv launch add'}`"
 
 
 def _argument(names: list[str]) -> str:
@@ -136,7 +168,7 @@ def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
         moves = (
             f"give {join_names(names)} fewer shards in the shard map file"
             if status["layout"]
-            else f"add a node with `zkv launch add`; shards move off {join_names(names)} if other nodes have room"
+            else f"{_add_node(status)}; shards move off {join_names(names)} if other nodes have room"
         )
         yield f"delete keys, {RAISE_LIMIT}, or {moves}"
 
@@ -146,4 +178,4 @@ def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:
 
     for trouble, step in _DISK_STEPS.items():
         if names := [node["name"] for node in status["nodes"] if node.get("disk_trouble") == trouble]:
-            yield step.format(names=join_names(names))
+            yield step.format(names=join_names(names), add_node=_add_node(status))

@@ -32,8 +32,18 @@ def stall_lines(status: Mapping[str, Any]) -> list[str]:
 
 
 def stall_steps(status: Mapping[str, Any]) -> list[str]:
-    """Return the next steps for the stalls. None of them can lose data."""
-    return list(dict.fromkeys(_step(stall, status) for stall in stalls_in(status)))[:STEPS_SHOWN]
+    """Return the next steps for the stalls. None of them can lose data.
+
+    A stall that only follows from a restart needs no step of its own.
+    """
+    found = [stall for stall in stalls_in(status) if not _follows_from_restart(stall, status)]
+    return list(dict.fromkeys(_step(stall, status) for stall in found))[:STEPS_SHOWN]
+
+
+def _follows_from_restart(stall: Mapping[str, Any], status: Mapping[str, Any]) -> bool:
+    if stall["cause"] in (stalls.SYNC, stalls.READ):
+        return False
+    return bool(status["recovery"]) or stall["node"] in status["reading"] or stall["peer"] in status["reading"]
 
 
 def nodes_with_slow_syncs(status: Mapping[str, Any]) -> list[str]:
@@ -49,7 +59,8 @@ def _step(stall: Mapping[str, Any], status: Mapping[str, Any]) -> str:
         return f"check the disk of {node}; it continues by itself when the disk responds"
     step = _READ_LOG if cause == stalls.LOCKS and not peer else _STEPS.get(cause, _READ_LOG)
     if cause in stalls.REPLICATION_CAUSES and _has_spare_replicas(status):
-        step += "; if the stall persists, run `zkv launch restart {peer}`, whose shards all have other replicas"
+        restart = "restart {peer}" if status.get("started_by_hand") else "run `zkv launch restart {peer}`"
+        step += f"; if the stall persists, {restart}, whose shards all have other replicas"
     return step.format(node=node, peer=peer)
 
 

@@ -155,7 +155,7 @@ def test_remaining_shards_are_served_after_disk_loss(tmp_path: Path) -> None:
     again = LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path, start_timeout_s=6.0)
     with again as cluster, cluster.client() as kv:
         assert "lacks_data" in cluster.status()
-        assert "zkv launch restart server2" in succeed("admin", "status", "--manager", cluster.manager)
+        assert "read the log of server2" in succeed("admin", "status", "--manager", cluster.manager)
         found = kv.mget(keys, return_exceptions=True)
     assert found.count(1) > 5
     assert sum(isinstance(result, ShardUnavailable) for result in found) > 5

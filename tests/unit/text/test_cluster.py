@@ -290,3 +290,17 @@ def test_dashboard_shows_status_bars_and_literal_events() -> None:
     for part in (headline(shown), remark, "tcp://127.0.0.1:5562", "server1 [bold]"):
         assert part in text
     assert re.search(r"LABEL\D+3\D+8", text)
+
+
+def test_node_that_has_not_reported_yet_is_not_said_to_lack_durability() -> None:
+    durable = node("server1", 8, 8, durability="disk", disk=True)
+    assert "durability: disk" in status_text(status(durable, node("server2", 8, 8, disk=True)))
+    assert "NONE" in status_text(status(durable, node("server2", 8, 8, disk=True, disk_trouble="failed")))
+
+
+def test_impact_of_a_failure_is_not_estimated_while_the_map_does_not_show_where_the_keys_are() -> None:
+    host = {"name": "x", "lost_shards": 1, "lost_keys": 9, "short_shards": 0, "short_keys": 0}
+    found = status(*TWO, stakes={"hosts": [host, host], "zones": []})
+    assert "worst case" in status_text(found)
+    for change in (LOST, {"recovery": "RECOVERY"}, {"starting_shards": 1}):
+        assert "worst case" not in status_text(found | change)

@@ -7,6 +7,7 @@ import pytest
 from tests.unit.cli.test_main import find_command
 from tests.unit.text.golden_files import check_golden
 from tests.unit.text.test_cluster import GOLDEN, LOST, TWO, node, status
+from tests.unit.text.test_stalls import stall
 from zkv.cli.common.live import COLOURS
 from zkv.core.manager.admin.health import shown_health
 from zkv.core.manager.membership.disk_reports import TROUBLES
@@ -16,6 +17,7 @@ from zkv.text.next_steps import next_steps
 FORMING = {"health": "forming", "expected_nodes": 3}
 UNAVAILABLE = LOST | {"health": "unavailable"}
 DEGRADED = {"health": "degraded", "short_shards": 16}
+STOPPED = {"state": "dead", "disk": True}
 LAYOUT = {"layout": {"file": "map.json", "accepted_ms": 0, "refused": None, "warnings": []}}
 
 
@@ -41,6 +43,7 @@ STATES = {
     },
     "unavailable, replicas dead": UNAVAILABLE,
     "unavailable, data on disk": UNAVAILABLE | second_node(state="dead", disk=True),
+    "unavailable, restarted without data": UNAVAILABLE | {"nodes": [*TWO, node("server2", 8, 8, **STOPPED)]},
     "unavailable, node awaited": UNAVAILABLE | {"awaited": [{"name": "server2"}]},
     "unavailable, WAL replay": UNAVAILABLE | {"reading": {"server2": 0.5}},
     "unavailable, map recovery": UNAVAILABLE | {"recovery": "RECOVERY"},
@@ -78,3 +81,28 @@ def test_advice_matches_golden_file():
 def test_node_that_has_died_several_times_has_one_row():
     nodes = [*TWO, *(node("server3", 0, 0, state="dead", endpoint=f"tcp://127.0.0.1:{port}") for port in (1, 2))]
     assert [row[2] for row in node_table(status(*nodes))[1] if row[0] == "server3"] == ["tcp://127.0.0.1:2"]
+
+
+@pytest.mark.parametrize("name", STATES)
+def test_cluster_without_a_launcher_gets_no_commands_of_the_launcher(name):
+    found = status(*TWO, started_by_hand=True, stalls=[stall("stream")]) | STATES[name]
+    assert "launch" not in " ".join(next_steps(found))
+
+
+def test_recovering_manager_gives_one_step_however_many_nodes_are_silent():
+    nodes = [node(f"server{number}", 4, 4, state="down") for number in range(1, 5)]
+    stalls = [stall("silent", "server1"), stall("fenced", "server2"), stall("lease", "server3")]
+    assert len(next_steps(status(*nodes, recovery="RECOVERY", stalls=stalls, **UNAVAILABLE))) == 1
+
+
+@pytest.mark.parametrize("health", [DEGRADED, UNAVAILABLE | {"awaited": [{"name": "server2"}]}])
+@pytest.mark.parametrize("cause", [{"stalls": [stall("sync", "server2")]}, {"reading": {"server2": 0.5}}])
+def test_node_that_returns_by_itself_is_not_to_be_brought_back(health, cause):
+    (step,) = next_steps(status() | second_node(state="down") | health | cause)
+    assert "back" not in step
+
+
+def test_earlier_process_of_a_running_node_is_not_shown_as_dead():
+    nodes = [TWO[0], *(node(f"server{number}", 4, 4, **STOPPED) for number in (1, 2, 3))]
+    rows = node_table(status(*nodes, reading={"server2": 0.5}))[1]
+    assert [row[1] for row in rows] == ["up", "replaced", "starting", "dead"]

@@ -85,6 +85,8 @@ class Manager:
         self.boot = boot
         self.secrets = 0
         """The fingerprint of the secrets in use, as in `Load`. The runtime sets this."""
+        self.is_started_by_hand = False
+        """Whether no launcher has started this manager, so that `zkv launch` cannot help. The runtime sets this."""
         self.slow_disk_ms = 0
         """For how long the writes of the state have been slow. The runtime sets this."""
         self._endpoints = (heartbeat_endpoint, map_endpoint)
@@ -309,6 +311,7 @@ class Manager:
             waiting = describe_diverged(diverged)
         optional = {
             "leader": self._elected,
+            "started_by_hand": self.is_started_by_hand,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
             "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),

@@ -59,10 +59,11 @@ def run(config: ManagerConfig) -> None:
     occupy_standard_streams()
     with Termination() as termination:
         pause_s = WRITE_RETRY_S
+        is_started_by_hand = config.ready_fd is None  # a launcher passes it to every child
         while not termination.requested and not parent_is_gone():
             server: _ManagerServer | None = None
             try:
-                server = _ManagerServer(config)
+                server = _ManagerServer(config, is_started_by_hand=is_started_by_hand)
                 config = replace(config, bind=server.endpoint, ready_fd=None, amend=False)
                 server.serve(termination)
             except StateUnwritable as error:
@@ -81,7 +82,8 @@ def run(config: ManagerConfig) -> None:
 class _ManagerServer:
     """The sockets, state store and core of one manager process."""
 
-    def __init__(self, config: ManagerConfig) -> None:
+    def __init__(self, config: ManagerConfig, *, is_started_by_hand: bool) -> None:
+        self._is_started_by_hand = is_started_by_hand
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._listeners = Listeners(self._context, config)
         self._config = config
@@ -120,7 +122,7 @@ class _ManagerServer:
         if pages.stored is not None and pages.stored.settings.on_loss == "reset" != settings.on_loss:
             logger.warning("%s; a manager also needs --amend for that", RESET_WARNING)
         elected = self._ownership if isinstance(self._ownership, ElectedOwnership) else None
-        return Manager(
+        manager = Manager(
             settings,
             random_id(),
             *self._pubsub_endpoints,
@@ -132,6 +134,8 @@ class _ManagerServer:
             elected=elected.endpoint if elected else "",
             clock_id=clock_id(),
         )
+        manager.is_started_by_hand = self._is_started_by_hand
+        return manager
 
     def serve(self, termination: Termination) -> None:
         """Run the event loop until a signal arrives or the launcher exits."""

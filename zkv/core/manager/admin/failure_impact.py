@@ -20,7 +20,8 @@ def failure_impact(
     """Return the "stakes" field of STATUS: a list of hosts and a list of zones, each with the worst loss first."""
     up = {member.boot: member for member in members if member.state == UP}
     sets = Counter(shard.replicas for shard in map.shards)
-    heard = up.keys() & load.keys()
+    # A node that has restarted reports its keys before the map gives it their shards.
+    heard = up.keys() & load.keys() & {boot for replicas in sets for boot in replicas}
     copies = sum(count * len(heard.intersection(replicas)) for replicas, count in sets.items())
     shard_keys = sum(load[boot].keys for boot in heard) / max(1, copies)
     return {

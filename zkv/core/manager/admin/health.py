@@ -125,6 +125,11 @@ def shown_health(status: Mapping[str, Any]) -> str:
     return "starting" if is_starting else str(status["health"])
 
 
+def is_recovering(status: Mapping[str, Any]) -> bool:
+    """Return whether the manager in a STATUS waits for nodes to confirm its map, or to return with their data."""
+    return bool(status["recovery"] or starting_shards(status))
+
+
 def health_apart_from_memory(status: Mapping[str, Any]) -> str:
     """Return the health in a STATUS as it would be if no node refused writes for lack of memory.
 

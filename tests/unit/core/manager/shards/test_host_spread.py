@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
+from zkv.core.manager.admin.failure_impact import failure_impact
 from zkv.core.manager.shards.scheduler import _separate_pairs
 from zkv.core.placement.initial import Candidate, initial_placement, shares
 from zkv.core.placement.rearrange import rearrange
@@ -112,6 +113,13 @@ def join(harness: ManagerHarness, name: str, host: str) -> None:
     harness.load[name] = Load(keys=60)
     harness.request(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1", "host": host}, cluster=0)
     harness.run(500)
+
+
+def test_keys_of_a_node_without_shards_do_not_count_in_the_impact_of_a_failure() -> None:
+    members = {boot: Member(boot, f"n{boot}", f"tcp://h:{boot}", "", 1.0, UP) for boot in (1, 2)}
+    shard_map = ShardMap(9, 7, members, (Shard(1, 1, (1,)),) * 4)
+    impact = failure_impact(shard_map, members.values(), {1: Load(keys=40), 2: Load(keys=1000)})
+    assert impact["hosts"][0]["lost_keys"] == 40
 
 
 def test_second_host_gets_a_copy_of_every_shard() -> None:
