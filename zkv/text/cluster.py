@@ -7,7 +7,13 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.core.manager.admin.health import health_apart_from_memory, is_recovering, shown_health, starting_shards
+from zkv.core.manager.admin.health import (
+    health_apart_from_memory,
+    is_recovering,
+    may_have_stale_users,
+    shown_health,
+    starting_shards,
+)
 from zkv.core.text import one_line
 from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
@@ -56,6 +62,8 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
 
 def _remarks(status: Mapping[str, Any]) -> list[str]:
     lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
+    if status.get("doubt") and status["health"] == "healthy":
+        lines.append("that warning is about a past recovery: check your data, and restart the manager to clear it")
     if status.get("diverged") and not status["recovery"]:
         from zkv.core.manager.state.diverged_nodes import describe_diverged
 
@@ -237,8 +245,9 @@ def _access(status: Mapping[str, Any]) -> list[str]:
         lacking = f"secret {ours:08x} on the manager, NOT confirmed on {others}"
         lines.append(f"encryption: on ({lacking})" if others else f"encryption: on (secret {ours:08x} on all nodes)")
     if (users := status.get("users")) and (users["count"] or not users["shared_secrets"]):
+        line = f"users: {users['count']}; the shared client secrets are {'on' if users['shared_secrets'] else 'off'}"
         lines.append(
-            f"users: {users['count']}; the shared client secrets are {'on' if users['shared_secrets'] else 'off'}"
+            f"{line} (this MAY BE STALE until the nodes have joined)" if may_have_stale_users(status) else line
         )
     for title, counts in (("rejected", _rejected(status)), ("denied, by user", Counter(status.get("denied", {})))):
         if counts:

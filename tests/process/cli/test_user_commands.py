@@ -14,7 +14,7 @@ from tests.process.support import STEADY, WAIT_S, eventually, run, succeed
 from tests.support.browser import browsing
 from tests.support.wording import check_wording
 from zkv import AccessDenied, LocalCluster, ManagerUnreachable
-from zkv.runtime.client.admin_link import AdminRefused
+from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_users import UserAdmin
 from zkv.runtime.transport.auth import LOG_INTERVAL_MS
 from zkv.runtime.transport.secret import MEMBER, Keyring, read_secrets
@@ -265,3 +265,9 @@ def test_cluster_without_a_secret_has_no_users():
     with LocalCluster(1, shards=4, **STEADY) as cluster:
         refusal(cluster, "admin user add shop --output shop.secret", 2)
     assert not Path("shop.secret").exists()
+
+
+def test_list_warns_while_the_manager_waits_for_its_nodes(cluster, monkeypatch):
+    assert "stale" not in attempt(cluster, "admin user list").stderr
+    monkeypatch.setattr(AdminLink, "status", lambda _: {"recovery": "RECOVERY"})
+    assert "stale" in attempt(cluster, "admin user list").stderr

@@ -304,3 +304,16 @@ def test_impact_of_a_failure_is_not_estimated_while_the_map_does_not_show_where_
     assert "worst case" in status_text(found)
     for change in (LOST, {"recovery": "RECOVERY"}, {"starting_shards": 1}):
         assert "worst case" not in status_text(found | change)
+
+
+def test_warning_of_old_data_says_how_it_ends_once_the_cluster_is_healthy() -> None:
+    found = status(*TWO, doubt="DATA MAY BE OLD")
+    assert "restart the manager" in status_text(found)
+    assert "restart the manager" not in status_text(found | {"health": "healing"})
+
+
+def test_users_may_be_stale_until_nodes_have_joined() -> None:
+    found = status(*TWO, users={"count": 1, "shared_secrets": True})
+    assert "STALE" not in status_text(found)
+    for change in ({"recovery": "RECOVERY"}, {"nodes": [node("server1", 8, 8, state="dead")]}):
+        assert "STALE" in status_text(found | change)

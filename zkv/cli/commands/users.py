@@ -103,7 +103,7 @@ def add(
 def list_(manager: str | None, timeout: float, json_: bool) -> None:
     """Print the users and their namespaces."""
     with _users(manager, timeout) as users:
-        found, unconfirmed = users.table(), users.unconfirmed()
+        found, unconfirmed, may_be_stale = users.table(), users.unconfirmed(), users.may_be_stale()
     listed = [found.users[name] for name in sorted(found.users)]
     if json_:
         fields = {"shared_secrets": found.shared_secrets, "unconfirmed": unconfirmed}
@@ -112,6 +112,10 @@ def list_(manager: str | None, timeout: float, json_: bool) -> None:
         rows = [(row.name, _namespaces(row, writes=True), _namespaces(row, writes=False)) for row in listed]
         echo(table(("user", "write", "read"), rows) if rows else "no users")
         echo(_describe_shared(found.shared_secrets))
+    if may_be_stale:
+        echo(
+            "Warning: this list comes from the manager's state, and may be stale until the nodes have joined", err=True
+        )
     if unconfirmed:
         echo(f"Warning: {', '.join(unconfirmed)} did not confirm the last change of users yet", err=True)
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from zkv.core.locations import NAME_RULE, checked_namespace
+from zkv.core.manager.admin.health import may_have_stale_users
 from zkv.core.users import UNNAMED, User, UserTable, is_name
 from zkv.errors import AccessDenied, Unavailable, UsageError, ZkvError
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
@@ -67,6 +68,10 @@ class UserAdmin:
     def unconfirmed(self) -> list[str]:
         """Return the nodes that have not confirmed the last change."""
         return _unconfirmed(self._link.ask("users-progress"))
+
+    def may_be_stale(self) -> bool:
+        """Return whether nodes that have not joined yet may know a newer table."""
+        return may_have_stale_users(self._link.status())
 
     def secrets_of(self, user: User) -> list[Secret]:
         """Return the content of a user's file."""

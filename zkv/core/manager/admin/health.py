@@ -130,6 +130,11 @@ def is_recovering(status: Mapping[str, Any]) -> bool:
     return bool(status["recovery"] or starting_shards(status))
 
 
+def may_have_stale_users(status: Mapping[str, Any]) -> bool:
+    """Return whether nodes that the manager has not heard may know a newer table of users than the one in a STATUS."""
+    return bool(status["recovery"]) or not any(node["state"] == "up" for node in status["nodes"])
+
+
 def health_apart_from_memory(status: Mapping[str, Any]) -> str:
     """Return the health in a STATUS as it would be if no node refused writes for lack of memory.
 
