@@ -66,8 +66,8 @@ RETIRED_PART: Final = 0.1
 RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
 """Retired segments are also limited to this total size, or to the size of the WAL if that is larger."""
 _IF_SLOW: Final = {
-    "process": "a power failure can lose more than the last second of writes",
-    "disk": "the node serves nothing while it waits for a sync",
+    "process": "a power failure can lose more than the last second of writes, and a stop waits for the disk",
+    "disk": "the node serves nothing while it waits for a sync, and cannot stop after SIGTERM or a drain until then",
 }
 """What a slow disk means, by durability."""
 

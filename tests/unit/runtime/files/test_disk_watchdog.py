@@ -8,6 +8,7 @@ from zkv.core.stalls import STALL_MS
 from zkv.runtime.files import disk_watchdog
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.runtime.manager.state_ownership import SoleOwnership
+from zkv.runtime.wal.writer import WalWriter
 
 
 class Watched:
@@ -71,3 +72,13 @@ def test_hanging_write_of_the_managers_state_is_logged(disk, caplog, monkeypatch
     ownership.begin(lambda pages, now_ms: None, [1, 2], 0.0)
     ownership.close()
     assert [(record.name, record.levelname) for record in caplog.records] == [("zkv.manager", "WARNING")]
+
+
+@pytest.mark.parametrize("durability", ["process", "disk"])
+def test_hanging_sync_of_a_wal_logs_that_it_delays_a_stop(disk, caplog, tmp_path, durability):
+    wal = WalWriter(tmp_path, durability=durability)
+    disk.watchdog = wal.watchdog
+    with wal.watchdog.event_loop:
+        disk.run(2)
+    wal.close()
+    assert " stop " in caplog.records[-1].getMessage()
