@@ -89,6 +89,16 @@ def test_rule_55_no_wait_reports_that_nothing_has_come_if_its_node_is_silent():
         cluster.resume("server1")
     assert {name: error for name, error in errors.items() if not isinstance(error, TimedOut)} == {}
     assert "not exist" not in str(errors["wait"])
+    assert "within 3 s; the last request failed" in str(errors["wait"])
+
+
+def test_acquire_quotes_its_own_timeout_if_its_node_is_silent():
+    with LocalCluster(1, shards=2, **STEADY) as cluster, cluster.client() as kv:
+        kv.get("k")
+        cluster.pause("server1")
+        with pytest.raises(TimedOut, match=r"'job' within 0\.3 s; the last request failed"):
+            kv.lock("job").acquire(timeout_s=0.3)
+        cluster.resume("server1")
 
 
 def test_waits_with_time_left_outlast_an_outage_longer_than_the_timeout_of_the_client():

@@ -39,9 +39,17 @@ class SharedState:
     def is_silent(self, shard: int) -> bool:
         """Return whether the primary of a shard is down, or has not answered this connection for some time."""
         state = self._state
-        if shard >= len(state.map.shards):
-            return False
-        primary = state.map.shards[shard].primary
+        return shard < len(state.map.shards) and self._is_silent(state.map.shards[shard].primary)
+
+    def silent_primaries(self) -> list[str]:
+        """Return the names of the nodes that are the primary of a shard for which `is_silent` holds."""
+        shard_map = self._state.map
+        if silent := set(filter(self._is_silent, shard_map.members)):
+            silent.intersection_update(shard.primary for shard in shard_map.shards)
+        return sorted(set(map(shard_map.name_of, silent)))
+
+    def _is_silent(self, primary: int) -> bool:
+        state = self._state
         link = state.links.get(primary)
         pinged_ms = None if link is None else link.pinged_ms
         return state_of(state.map, primary) != UP or (pinged_ms is not None and self.clock() - pinged_ms > SILENT_MS)

@@ -57,7 +57,7 @@ from zkv.client.recipes.forks import PerProcess
 from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_record import LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp, StampReading
-from zkv.client.recipes.waits import checked_wait_s
+from zkv.client.recipes.waits import checked_wait_s, name_whole_wait
 from zkv.client.results import Entry
 from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
@@ -316,7 +316,7 @@ class LockOperations:
         """Acquire the lock in the cluster. Wait in its line, and then poll until it is free or has expired."""
         last_version, changed_s = 0, now_s()
         timeout_error: TimedOut | None = None
-        has_read = False
+        failure, has_read = f"could not acquire the lock {self.name!r}", False
         read_first = self._state.in_doubt or changed_s >= deadline  # otherwise write first: most locks are free
         if not read_first and line.expects_others():
             yield from line.wait()
@@ -347,12 +347,17 @@ class LockOperations:
                 timeout_error = None
             except TimedOut as error:
                 timeout_error = error  # if the write took effect anyway, the next read finds this owner
+            except Unavailable as error:
+                if now_s() >= deadline:
+                    name_whole_wait(error, failure, limit_s)
+                raise
             left_s = deadline - now_s()
             if left_s <= 0 and timeout_error is not None:
+                name_whole_wait(timeout_error, failure, limit_s)
                 raise timeout_error  # it is unknown whether another client holds the lock
             if left_s <= 0 and has_read:
                 yield from self._stamp_for_holder()
-                raise TimedOut(f"could not acquire the lock {self.name!r} within {limit_s:g} s", outcome_unknown=False)
+                raise TimedOut(f"{failure} within {limit_s:g} s", outcome_unknown=False)
             if timeout_error is None and left_s > 0:
                 line.has_waited = True
                 if (yield from line.wait()):

@@ -17,7 +17,7 @@ from zkv.core import operations
 from zkv.core.client.calls import TIMED_OUT, Call, Failure
 from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
-from zkv.errors import TimedOut, UsageError, WatchLost
+from zkv.errors import TimedOut, Unavailable, UsageError, WatchLost, ZkvError
 from zkv.runtime.clock import now_s
 
 LEAST_CHECK_S: Final = 0.5
@@ -59,8 +59,12 @@ class WaitOperations:
             with suppress(TimedOut, WatchLost):
                 yield from (self._watch_steps if has_checked else self._check_steps)(missing, until_s)
             has_checked = True
-        if missing:
-            yield from self._check_steps(missing, until_s)
+        try:
+            if missing:
+                yield from self._check_steps(missing, until_s)
+        except (TimedOut, Unavailable) as error:
+            name_whole_wait(error, "could not check the keys", limit_s)
+            raise
         if missing:
             names = ", ".join(repr(user_key(key)) for key in list(missing)[:3]) + (", …" if len(missing) > 3 else "")
             what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
@@ -103,6 +107,12 @@ class _FailingKeyWatch(KeyWatch):
 
     def _is_fatal(self, failure: Failure) -> bool:
         return failure.kind != TIMED_OUT
+
+
+def name_whole_wait(error: ZkvError, failure: str, limit_s: float) -> None:
+    """Add the length of a wait to the error of its last request, which quotes only that request's short timeout."""
+    if limit_s:
+        error.args = (f"{failure} within {limit_s:g} s; the last request failed: {error.args[0]}",)
 
 
 def checked_wait_s(timeout_s: Duration | None, default_s: float) -> float:

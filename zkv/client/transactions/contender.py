@@ -29,6 +29,7 @@ RESERVE_MS: Final = 200.0
 RESERVE_TURNS: Final = 3
 """A transaction stops waiting when it has this time left, or that of so many turns, but not before half of its time."""
 MAX_REMEMBERED_FUNCTIONS: Final = 1024
+NAMES_SHOWN: Final = 3
 
 
 class Contender:
@@ -51,11 +52,17 @@ class Contender:
         self._reads_in_turn = False
 
     def timed_out(self, cause: str = "other callers kept its keys busy", remedy: str = "make it shorter") -> TimedOut:
-        """Return the error of a transaction that has certainly not committed in time."""
+        """Return the error of a transaction that has certainly not committed in time.
+
+        A transaction that waits for a silent node keeps its keys busy, so such a node is the more likely cause.
+        """
         failure = "the transaction did not commit within"
         if self.updated_key is not None:
             failure = f"could not update {short(user_key(self.updated_key))} within"
             remedy = "spread the updates over more keys"
+        if self._waits and (silent := self._shared.silent_primaries()):
+            cause = f"no reply from {', '.join(silent[:NAMES_SHOWN])}, which may hold up the calls on its keys"
+            remedy = "see `zkv status`"
         text = f"{failure} {self._limit_ms / 1000:g} s ({cause}): raise timeout_s, or {remedy}"
         return TimedOut(text, outcome_unknown=False)
 
@@ -81,11 +88,14 @@ class Contender:
             return
         lacks_only_room = self.ticket.queued_for.keys() == {COMMITTING}
         self.ticket.release()
+        # The cause is determined now, because a failover may end it during the pause.
+        if lacks_only_room:
+            error = self.timed_out("too many transactions of this process came first", "make fewer calls at once")
+        else:
+            error = self.timed_out()
         if self._waits:
             yield Pause(max(0.0, self.deadline_ms - self._shared.clock()) / 1000)
-        if lacks_only_room:
-            raise self.timed_out("too many transactions of this process came first", "make fewer calls at once")
-        raise self.timed_out()
+        raise error
 
     def _last_start_ms(self, turn_ms: float = 0.0) -> float:
         """Return the time at which the transaction stops waiting, given how long a turn takes."""
