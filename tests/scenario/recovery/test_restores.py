@@ -133,6 +133,26 @@ def test_manager_restored_from_an_abandoned_timeline_with_higher_versions_takes_
     assert cluster.read() == NEW
 
 
+def test_learner_that_got_nothing_under_abandoned_maps_rejoins_after_a_restart():
+    cluster = Durable(nodes=2, shards=1)
+    cluster.stop_nodes("server2")
+    assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 1 and cluster.served())
+    base, primary = cluster.durable, cluster.nodes["server1"]
+    cluster.interceptor = lambda kind, sender, receiver, message: receiver is primary
+    del cluster.drives["server2"]
+    cluster.start_nodes("server2")
+    assert cluster.until(lambda: cluster.nodes["server2"].core.map.version > base.map.version + 1)
+    assert cluster.until(lambda: cluster.nodes["server2"].core.map.shards[0].learners)
+    cluster.stop_nodes()
+    cluster.interceptor = None
+    cluster.replace_manager(base)
+    cluster.start_nodes("server1")
+    assert cluster.until(cluster.served)
+    cluster.start_nodes("server2")
+    assert cluster.until(lambda: len(cluster.map.shards[0].replicas) == 2)
+    assert cluster.read() == OLD
+
+
 def test_node_restored_from_a_backup_with_an_abandoned_map_rejoins():
     cluster = Durable(nodes=3, shards=1, replicas=3)
     backup, abandoned = cluster.drives["server1"].backup(), cluster.abandoned_state()

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Any
 
+from zkv.core.node.storage.store import Store
 from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import (
@@ -31,6 +32,11 @@ from zkv.core.protocol.messages import (
     read_parts,
 )
 from zkv.core.shardmap import ShardMap
+
+
+def matters(store: Store, recovered: RecoveredShards, new: ShardMap, shard: int) -> bool:
+    """Return False for a recovered copy that has never held a write, and on which `new` does not count."""
+    return bool(store.positions[shard] or store.count_in(shard)) or recovered.is_assigned(new.shards[shard])
 
 
 def would_lose_writes(old: ShardMap, new: ShardMap, positions: Mapping[int, int]) -> bool:

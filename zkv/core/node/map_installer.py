@@ -92,7 +92,11 @@ class MapInstaller:
         old, recovered = self.state.map, self.recovered
         if not new.follows(old):
             complete = [shard for shard, entry in self.held.items() if self.boot in entry.replicas]
-            positions = {shard: self.state.storage.store.positions[shard] for shard in (*complete, *recovered.shards)}
+            store = self.state.storage.store
+            complete += [
+                shard for shard in recovered.shards if abandoned_timeline.matters(store, recovered, new, shard)
+            ]
+            positions = {shard: store.positions[shard] for shard in complete}
             if abandoned_timeline.would_lose_writes(old, new, positions):
                 return f"the manager never knew map {old.version}, under which this node holds data"
             if abandoned_timeline.relies_on_cleared_copy(old, new, self.boot, recovered.shards):

@@ -19,6 +19,12 @@ def rule_30_diverged_map_never_adopted(patch: Patch) -> None:
 
 
 @disk_mutation
+def rule_30_empty_copy_kept(patch: Patch) -> None:
+    """A restarted node keeps an abandoned map for the sake of a copy whose backfill had not begun."""
+    patch.set(abandoned_timeline, "matters", lambda *args: True)
+
+
+@disk_mutation
 def rule_30_unused_changes_win(patch: Patch) -> None:
     """A restored manager keeps its map because of its version, although no replica has ever installed it."""
     patch.set(map_adoption, "never_took_effect", lambda *args: False)
