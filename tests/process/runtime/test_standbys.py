@@ -58,6 +58,7 @@ def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any, m
 def test_cluster_survives_wiped_etcd_and_loss_of_leader_and_most_nodes(namespaces: Any) -> None:
     with Cluster(shards=16) as cluster, Client(cluster.managers, timeout_s=WAIT_S) as kv:
         kv.put("key", 1)
+        time.sleep(3)  # a standby with --founding that has not yet read the formed cluster would wait for a new one
         with closing(Etcd(cluster._state)) as store:
             store._client.call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
         eventually(
