@@ -20,6 +20,7 @@ core's `step` and sends the frames that it returns: `zkv.runtime` does so on Zer
     clock_accuracy  when an exchange is fast enough to take cluster time from it
     epochs       the first epoch and counter of a cluster, and counter exhaustion
     namespaces   the stored form of keys in a namespace
+    quotas       the quota and the eviction policy of each namespace
     keys         the stored form of tuple keys and internal keys
     gateway_keys  the keys under which gateways keep their own data
     columns      selecting and inspecting the items of a batch in bulk

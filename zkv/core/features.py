@@ -54,6 +54,8 @@ RESOLVE_RELAYS: Final = "resolve-relays"
 """The manager and the members pass on a RESOLVE for another node, and RESOLVE has the verb KEEP."""
 GATEWAY_CALLS: Final = "gateway-calls"
 """Nodes execute the operands and verbs that the gateway of zkv 0.4 needs."""
+QUOTAS: Final = "quotas"
+"""Nodes keep the table of the policies of namespaces, and enforce it."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -71,6 +73,7 @@ SUPPORTED: Final = frozenset(
         NAMED_JOBS,
         NAMESPACE_DUMPS,
         QUEUE_VIEWS,
+        QUOTAS,
         RESOLVE_RELAYS,
         SHARED_WAITS,
         STREAMS,

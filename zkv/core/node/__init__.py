@@ -11,6 +11,7 @@ The data, and the state that all components share:
 - `cluster_clock`: this node's estimate of cluster time.
 - `tick_timer`: when the next tick is due.
 - `context`: the settings, the shard map and the time of the current step.
+- `node_quotas`: the policies of namespaces, and this node's allowance of each quota.
 - `requests/`: a request and its reply, and the queue of those that did not fit into a step.
 - `storage/`: the tables, their indexes, and the WAL records of their changes.
 - `access/`: what each client may do.

@@ -12,6 +12,7 @@ from zkv.core import features
 from zkv.core.node.access.node_users import NodeUsers
 from zkv.core.node.cluster_clock import ClusterClock
 from zkv.core.node.context import NodeContext
+from zkv.core.node.node_quotas import NodeQuotas
 from zkv.core.node.outbox import Outbox
 from zkv.core.node.peers.peers import Peers
 from zkv.core.node.stats import NodeStats
@@ -43,6 +44,7 @@ class NodeState(NodeContext):
         self.timer = TickTimer()
         self.stats = NodeStats()
         self.users = NodeUsers()
+        self.quotas = NodeQuotas(self.timer)
         self.wal = WalBuffer(exists=has_wal)
         self.storage = Storage(self, self.wal, self.timer, limit_bytes)
         self.outbox = Outbox(self, self.wal, self.stats)
@@ -56,6 +58,7 @@ class NodeState(NodeContext):
             self.clock = ClusterClock(settings.drift_margin)
         self.storage = Storage(self, self.wal, self.timer, self._limit_bytes)
         self.users = NodeUsers()
+        self.quotas = NodeQuotas(self.timer)
         self.stats.reset()
         self.peers.reset()
         self.timer.request()

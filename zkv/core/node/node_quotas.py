@@ -1,0 +1,53 @@
+"""Hold what a node knows of the policies of namespaces, and its allowance of each quota (SAFETY 60).
+
+The parts that admit writes and evict keys read this. `usage.quota_link` keeps it up to date.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from zkv.core.node.tick_timer import TickTimer
+from zkv.core.quotas import Allowance, Policy, PolicyTable
+
+
+class NodeQuotas:
+    """The policies and allowances of one node."""
+
+    def __init__(self, timer: TickTimer) -> None:
+        self._timer = timer
+        self.table = PolicyTable()
+        self.policies: Mapping[str, Policy] = {}
+        """By namespace. It is empty in a cluster without policies."""
+        self.allowances: dict[str, Allowance] = {}
+        """By namespace, for exactly those that have a quota."""
+        self.wanted_bytes: dict[str, int] = {}
+        """By namespace, the largest growth that has not fitted into the allowance since the last report."""
+        self.listeners: list[Callable[[], None]] = []
+        """The functions that are called after a policy or an allowance has changed."""
+
+    def merge(self, other: PolicyTable) -> None:
+        """Add the changes in another table. A new quota is allowed in full, until the node has counted its bytes."""
+        old, self.table = self.table, self.table.merged(other)
+        if self.table.digest != old.digest:
+            self.policies = self.table.policies
+            kept = {name: allowance for name, allowance in self.allowances.items() if name in self.table.quotas}
+            self.allowances = {name: Allowance(quota_bytes) for name, quota_bytes in self.table.quotas.items()} | kept
+            self._notify()
+
+    def allow(self, allowances: Mapping[str, Allowance]) -> None:
+        """Replace the allowances of these namespaces, which have a quota."""
+        if any(self.allowances[name] != allowance for name, allowance in allowances.items()):
+            self.allowances.update(allowances)
+            self._notify()
+
+    def ask(self, namespace: str, growth_bytes: int) -> None:
+        """Ask the manager for a larger allowance, because a write of this growth does not fit. This is cheap."""
+        if namespace not in self.wanted_bytes:
+            self._timer.request()
+        self.wanted_bytes[namespace] = max(growth_bytes, self.wanted_bytes.get(namespace, 1))
+
+    def _notify(self) -> None:
+        self._timer.request()
+        for listener in self.listeners:
+            listener()

@@ -1,0 +1,142 @@
+"""Define the policies of namespaces, and the table of them that the manager and every node keep (SAFETY 60).
+
+A *policy* gives a namespace a quota, an eviction policy of its own, or both. It applies to exactly that name. A quota
+counts the bytes of one replica, in memory and on disk, without tombstones and garbage.
+
+Like the table of users (`zkv.core.users`), two copies of the table are never ranked, but merged: for each name, the
+later change wins. A removal is a change to the empty policy, and stays in the table. The packed form is stored:
+
+    [1, [[name, version, quota in bytes or nil, eviction or nil], …]]
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from heapq import nlargest
+from typing import Any, Final, NamedTuple
+
+import xxhash
+
+from zkv.core.locations import checked_namespace
+from zkv.core.protocol import wire
+from zkv.errors import SettingError
+
+FORMAT: Final = 1
+EVICTIONS: Final = ("none", "lru", "ttl")
+MAX_POLICIES: Final = 256
+"""The number of policies that an operator can set. Every node keeps a count for each of them."""
+REMEMBERED_REMOVALS: Final = 1024
+"""The number of removals that a table records. Only a copy that has missed more could bring a policy back."""
+MAX_QUOTA_BYTES: Final = 2**50
+_MAX_VERSION: Final = 2**63 - 1
+
+
+class Policy(NamedTuple):
+    """The limits of one namespace. The empty policy, `NO_POLICY`, is that of every namespace that has none."""
+
+    quota_bytes: int | None = None
+    eviction: str | None = None
+    """One of `EVICTIONS`, or None for the cluster's setting."""
+
+
+NO_POLICY: Final = Policy()
+
+
+class Allowance(NamedTuple):
+    """One node's part of a quota."""
+
+    allowed_bytes: int
+    """What the namespace may hold in all the shards whose primary this node is."""
+    others_bytes: int = 0
+    """What it holds in the other shards, according to the manager's last message."""
+
+
+class Change(NamedTuple):
+    """The last change of one namespace's policy."""
+
+    name: str
+    version: int
+    policy: Policy
+
+
+@dataclass(frozen=True)
+class PolicyTable:
+    """The policies of a cluster. A table is never modified."""
+
+    changes: Mapping[str, Change] = field(default_factory=dict)
+    """By name, including the removals."""
+
+    @cached_property
+    def policies(self) -> Mapping[str, Policy]:
+        """The namespaces that have a policy, in the order of their names."""
+        return {name: change.policy for name, change in sorted(self.changes.items()) if change.policy != NO_POLICY}
+
+    @cached_property
+    def quotas(self) -> Mapping[str, int]:
+        """The namespaces that have a quota, and its bytes."""
+        return {name: policy.quota_bytes for name, policy in self.policies.items() if policy.quota_bytes is not None}
+
+    @cached_property
+    def version(self) -> int:
+        """The version of the last change, or 0 if there has been none."""
+        return max((change.version for change in self.changes.values()), default=0)
+
+    @cached_property
+    def packed(self) -> bytes:
+        """The stored form. Equal tables have the same."""
+        rows = [(name, change.version, *change.policy) for name, change in sorted(self.changes.items())]
+        return wire.pack((FORMAT, rows))
+
+    @cached_property
+    def digest(self) -> int:
+        """A number that identifies the content. It is 0 for a cluster that has never had a policy."""
+        return 1 + (xxhash.xxh3_64_intdigest(self.packed) >> 2) if self.changes else 0
+
+    def with_policy(self, name: str, policy: Policy, version: int) -> PolicyTable:
+        """Return the table in which a namespace has got `policy` in `version`. `NO_POLICY` removes its policy."""
+        return _resolved([*self.changes.values(), Change(name, version, policy)])
+
+    def merged(self, other: PolicyTable) -> PolicyTable:
+        """Return the table with the changes of both. The result does not depend on the order of any merges."""
+        return self if other.digest == self.digest else _resolved([*self.changes.values(), *other.changes.values()])
+
+    @classmethod
+    def unpacked(cls, packed: bytes) -> PolicyTable:
+        """Return the table that has this stored form. Raises one of `wire.UNPARSABLE`."""
+        number, *parts = wire.unpack_foreign(packed)
+        if number != FORMAT:
+            raise wire.Malformed(f"the table of policies has format {number}, but this version of zkv reads {FORMAT}")
+        (rows,) = parts
+        changes = [Change(name, wire.number(version, _MAX_VERSION), Policy(*policy)) for name, version, *policy in rows]
+        if not all(is_name(change.name) and is_valid(change.policy) for change in changes):
+            raise wire.Malformed("the table of policies has an invalid field")
+        return _resolved(changes)
+
+
+def is_name(name: Any) -> bool:
+    """Return whether a namespace may have this name."""
+    try:
+        return bool(checked_namespace(name))
+    except SettingError:
+        return False
+
+
+def is_valid(policy: Policy) -> bool:
+    """Return whether the fields of a policy have the right types and ranges."""
+    quota_bytes, eviction = policy
+    is_size = quota_bytes is None or (type(quota_bytes) is int and 0 < quota_bytes <= MAX_QUOTA_BYTES)
+    return is_size and (eviction is None or eviction in EVICTIONS)
+
+
+def _rank(change: Change) -> tuple[int, int, str, str]:
+    """Order changes. Of those with one name, the last wins."""
+    return change.version, change.policy.quota_bytes or 0, change.policy.eviction or "", change.name
+
+
+def _resolved(changes: Iterable[Change]) -> PolicyTable:
+    latest = {change.name: change for change in sorted(changes, key=_rank)}.values()
+    removals = nlargest(REMEMBERED_REMOVALS, (change for change in latest if change.policy == NO_POLICY), key=_rank)
+    kept = [*(change for change in latest if change.policy != NO_POLICY), *removals]
+    return PolicyTable({change.name: change for change in kept})
