@@ -13,7 +13,7 @@ from zkv import __version__
 from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, UserPath, resolve_location
 from zkv.cli.common.output import echo, start_logging
-from zkv.core.locations import checked_namespace
+from zkv.core.locations import GATEWAY_NAMESPACE, checked_gateway_namespace
 from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
 from zkv.runtime.signals import hangup_means_exit
@@ -55,7 +55,7 @@ loopback and cannot reach the cluster within 30 seconds of its start.
 @click.option(
     "--namespace",
     metavar="NAME",
-    default="redis",
+    default=GATEWAY_NAMESPACE,
     show_default=True,
     envvar="ZKV_GATEWAY_NAMESPACE",
     show_envvar=True,
@@ -123,16 +123,14 @@ def main(
 
     import asyncio
 
-    from zkv.gateway.accounts import namespace_of
     from zkv.gateway.certificates import Certificate
-    from zkv.gateway.limits import DATABASES
     from zkv.gateway.pacing import tune_garbage_collector
     from zkv.gateway.server import Gateway
     from zkv.runtime.descriptors import raise_limit
 
     raise_limit()
     tls = None if tls_cert is None else Certificate(tls_cert, tls_key)
-    checked_namespace(namespace_of(checked_namespace(namespace), DATABASES - 1))
+    checked_gateway_namespace(namespace)
     with listen(host, port, "--bind") if listen_fd is None else socket.socket(fileno=listen_fd) as listener:
         gateway = Gateway(
             location.managers,

@@ -56,6 +56,8 @@ GATEWAY_CALLS: Final = "gateway-calls"
 """Nodes execute the operands and verbs that the gateway of zkv 0.4 needs."""
 QUOTAS: Final = "quotas"
 """Nodes keep the table of the policies of namespaces, and enforce it."""
+ONE_SHARD: Final = "one-shard-namespaces"
+"""Nodes keep all keys of a namespace in braces in one shard (`zkv.core.shardmap.shard_of`)."""
 
 SUPPORTED: Final = frozenset(
     (
@@ -72,6 +74,7 @@ SUPPORTED: Final = frozenset(
         INTEGER_INCR,
         NAMED_JOBS,
         NAMESPACE_DUMPS,
+        ONE_SHARD,
         QUEUE_VIEWS,
         QUOTAS,
         RESOLVE_RELAYS,

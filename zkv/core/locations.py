@@ -11,11 +11,22 @@ from typing import Final, NamedTuple
 from zkv.errors import SettingError, holds_secret
 
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
-"""The name of a namespace or a user."""
+"""The name of a user, or of a namespace whose keys are spread over all shards."""
 NAME_RULE: Final = (
     "use 1 to 64 ASCII letters, digits, underscores, dots and dashes, and do not begin with a dot or a dash"
 )
+NAMESPACE: Final = re.compile(rf"{NAME.pattern}|(?=.{{3,64}}\Z)\{{{NAME.pattern}\}}(?:\.[A-Za-z0-9_.-]+)?")
+"""The name of any namespace. That of a one-shard namespace is a `NAME` in braces, and optionally a dot and more."""
+_BRACES_RULE: Final = (
+    "to keep a namespace in one shard, put its name in braces, as in {shop} or {shop}.1; "
+    "the name may have 64 characters including the braces"
+)
+GATEWAY_NAMESPACE: Final = "redis"
+"""The default namespace of a gateway's database 0."""
+_GATEWAY_NAMESPACE_CHARS: Final = 64 - len(".15")
 _ADDRESS: Final = re.compile(r"(\[[^\[\]/\s]+\]|[^\[\]/@\s]+):(?P<port>[0-9]{1,5})")
+_ENCODED_BRACE: Final = re.compile("%(7[BD])", re.IGNORECASE)
+"""Braces are the only characters of a namespace that a URL library percent-encodes."""
 _SCHEMES: Final = re.compile(r"(^|,)\s*(zkv|tcp)://", re.IGNORECASE)
 
 
@@ -46,7 +57,7 @@ def parse_location(text: str, name: str = "manager") -> Location:
     addresses = [host.strip() for host in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []
     if not all((found := _ADDRESS.fullmatch(address)) and int(found["port"]) <= 65535 for address in addresses):
         raise invalid
-    namespace = path.removesuffix("/")
+    namespace = _ENCODED_BRACE.sub(lambda found: chr(int(found[1], 16)), path.removesuffix("/"))
     location = Location(
         ",".join(f"tcp://{address}" for address in addresses), checked_namespace(namespace) if namespace else None
     )
@@ -55,8 +66,19 @@ def parse_location(text: str, name: str = "manager") -> Location:
 
 def checked_namespace(namespace: str) -> str:
     """Return the namespace. Raises SettingError if it is not a valid name."""
-    if not isinstance(namespace, str) or not NAME.fullmatch(namespace):
-        raise SettingError(f"namespace is {namespace!r}: {NAME_RULE}")
+    if not isinstance(namespace, str) or not NAMESPACE.fullmatch(namespace):
+        has_braces = isinstance(namespace, str) and ("{" in namespace or "}" in namespace)
+        raise SettingError(f"namespace is {namespace!r}: {NAME_RULE}" + f"; {_BRACES_RULE}" * has_braces)
+    return namespace
+
+
+def checked_gateway_namespace(namespace: str) -> str:
+    """Return the namespace of a gateway's database 0. Raises SettingError unless all databases get valid names."""
+    if len(checked_namespace(namespace)) > _GATEWAY_NAMESPACE_CHARS:
+        raise SettingError(
+            f"the gateway's namespace is {namespace!r}: use at most {_GATEWAY_NAMESPACE_CHARS} characters, "
+            "because the number of a database is appended to it"
+        )
     return namespace
 
 

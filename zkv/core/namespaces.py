@@ -10,6 +10,9 @@ A bytes key has the same prefix, as bytes. Two invariants keep applications apar
 The namespace with the empty name holds tuple keys and internal keys (`zkv.core.keys`). Only a tuple prefix selects the
 former, and nothing selects the latter. A tuple key has the prefix of its namespace before its partition, and the two
 invariants hold for partitions, except that the bare `keys.TUPLE_PREFIX` selects the tuple keys of all namespaces.
+
+A name that begins with text in braces, its *tag*, names a *one-shard namespace*: only the tag of its keys is hashed
+(`zkv.core.shardmap.shard_of`). Releases before 0.4 allow no braces in a name, so none of their keys has a tag.
 """
 
 from __future__ import annotations
@@ -23,6 +26,9 @@ MARKER: Final = "\0zkv:ns:"
 """ASCII, so that keys stay compact in memory. No command line can contain its NUL, and a random binary key begins with
 these eight bytes with a probability of 2**-64."""
 MARKER_BYTES: Final = MARKER.encode()
+TAGGED: Final = MARKER + "{"
+"""The beginning of every key in a one-shard namespace, and of the partition of every tuple key in one."""
+TAGGED_BYTES: Final = TAGGED.encode()
 _NAMESPACED_TUPLES: Final = tuple(keys.with_partition_prefix(start, MARKER_BYTES) for start in keys.PARTITION_TYPES)
 
 Key = str | bytes
@@ -31,6 +37,11 @@ Key = str | bytes
 def prefix_of(namespace: str) -> str:
     """Return the stored prefix of a namespace whose name has been checked."""
     return f"{MARKER}{namespace}:"
+
+
+def is_one_shard(namespace: str | None) -> bool:
+    """Return whether all keys of a namespace are in one shard, because its name begins with a tag."""
+    return namespace is not None and namespace.startswith("{")
 
 
 def is_reserved(key: Key) -> bool:

@@ -21,12 +21,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, AnyStr, Final, NamedTuple
 
 import xxhash
 from msgpack import ExtType
 
-from zkv.core.keys import PREFIX, any_special, is_internal, is_tuple, partition_bytes, split_internal
+from zkv.core.keys import PREFIX, is_internal, is_tuple, partition_bytes, split_internal
+from zkv.core.namespaces import TAGGED, TAGGED_BYTES, is_one_shard, prefix_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u16, unpack_u64
 
@@ -51,7 +52,9 @@ The actual distance depends on the manager's boot id, so that two timelines that
 """
 LARGE: Final = 32 * 1024
 """Threshold on nodes times shards; see `is_large`."""
-
+_AFTER_TAGGED: Final = TAGGED[:-1] + chr(ord(TAGGED[-1]) + 1)
+"""The least key that is greater than all which begin with `TAGGED`. A comparison is faster than `startswith`."""
+_AFTER_TAGGED_BYTES: Final = _AFTER_TAGGED.encode()
 
 COMPRESS_ABOVE_BYTES: Final = 1024
 """Size above which a column is compressed.
@@ -127,29 +130,59 @@ def is_large(nodes: int, shards: int) -> bool:
 def shard_of(key: str | bytes, shards: int) -> int:
     """Return the shard of a key: the xxh3-64 hash of its bytes (UTF-8 for a str), modulo the number of shards.
 
-    Of a tuple key, only the partition is hashed. An internal key names its shard (`zkv.core.keys`).
+    Of a tuple key, only the partition is hashed. Of a key in a one-shard namespace, only the tag is hashed, so all keys
+    of `{shop}` and of `{shop}.1` have the same shard (SAFETY 59). An internal key names its shard (`zkv.core.keys`).
     """
     if isinstance(key, str):
+        if key >= _AFTER_TAGGED or key < TAGGED:
+            return xxhash.xxh3_64_intdigest(key.encode()) % shards
         key = key.encode()
+    elif key >= _AFTER_TAGGED_BYTES:
+        return xxhash.xxh3_64_intdigest(key) % shards
     elif key.startswith(PREFIX):
         if is_internal(key):
             return split_internal(key)[0] % shards
         key = partition_bytes(key) if is_tuple(key) else key
+    if TAGGED_BYTES <= key < _AFTER_TAGGED_BYTES:
+        key = key[len(TAGGED_BYTES) :].partition(b"}")[0]
     return xxhash.xxh3_64_intdigest(key) % shards
 
 
-def shards_of(keys: Sequence[str | bytes], shards: int) -> list[int]:
+def shard_of_namespace(namespace: str | None, shards: int) -> int | None:
+    """Return the shard of a one-shard namespace, or None if the keys of the namespace are spread over all shards."""
+    return shard_of(prefix_of(namespace), shards) if namespace and is_one_shard(namespace) else None
+
+
+def shards_of(keys: Sequence[Any], shards: int) -> list[int]:
     """Return `shard_of` for each key, with less overhead per key."""
     kind = type(keys[0]) if keys else None
     with suppress(TypeError):  # str and bytes keys are mixed
         if kind is str:
-            return _hashes_modulo(map(str.encode, keys), shards)  # type: ignore[arg-type]
-        if kind is bytes and not any_special(keys):
-            return _hashes_modulo(keys, shards)  # type: ignore[arg-type]
+            if "{" not in (text := "".join(keys)) or TAGGED not in text:  # the search for one character is much faster
+                return hashes_modulo(map(str.encode, keys), shards)
+            if _share_tag(keys, TAGGED, "}"):
+                return [shard_of(keys[0], shards)] * len(keys)
+        elif kind is bytes:
+            if min(keys) >= _AFTER_TAGGED_BYTES or _are_hashed_whole(b"".join(keys)):
+                return hashes_modulo(keys, shards)
+            if _share_tag(keys, TAGGED_BYTES, b"}"):
+                return [shard_of(keys[0], shards)] * len(keys)
     return [shard_of(key, shards) for key in keys]
 
 
-def _hashes_modulo(keys: Iterable[bytes], count: int) -> list[int]:
+def _are_hashed_whole(joined: bytes) -> bool:
+    """Return True if the concatenation of some keys proves that none is a tuple key, is internal or has a tag."""
+    return PREFIX not in joined and (TAGGED_BYTES[-1] not in joined or TAGGED_BYTES not in joined)
+
+
+def _share_tag(keys: Sequence[AnyStr], start: AnyStr, brace: AnyStr) -> bool:
+    """Return whether all keys have the same tag, which is so if the least and the greatest have."""
+    tagged, closing, _ = min(keys).partition(brace)
+    return tagged.startswith(start) and bool(closing) and max(keys).startswith(tagged + closing)
+
+
+def hashes_modulo(keys: Iterable[bytes], count: int) -> list[int]:
+    """Return the xxh3-64 hash of each whole key, modulo `count`."""
     if count.bit_count() > 1 or not 2**8 <= count <= 2**16:
         return [digest % count for digest in map(xxhash.xxh3_64_intdigest, keys)]
     # The remainder is in the last two bytes of a digest. Copying those avoids a 64-bit integer for each key.

@@ -81,6 +81,7 @@ class LocalCluster:
         allow_changes: bool = False,
         allow_faults: bool = False,
         gateway: bool | None = None,
+        gateway_namespace: str | None = None,
         backup_dir: str | os.PathLike[str] | Literal[False] | None = None,
         backup_every: Duration | str | None = None,
         backup_keep: int | None = None,
@@ -116,6 +117,7 @@ class LocalCluster:
         (docs/operating/security.md). A secret is generated unless `secret` names a file. `web` serves a live page at
         `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
         (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url` (docs/guide/gateway.md).
+        `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which defaults to `"redis"`.
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
@@ -154,6 +156,7 @@ class LocalCluster:
                 shard_map=os.fspath(shard_map) if isinstance(shard_map, os.PathLike) else shard_map,
                 web=False if flags is None and web is not None else flags,
                 gateway=gateway,
+                gateway_namespace=gateway_namespace,
                 backup=BackupOptions(backup_dir, every_s, backup_keep),
                 zones=zones,
                 weights=weights,

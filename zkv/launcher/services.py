@@ -78,7 +78,8 @@ def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple
 def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
     """Return the URL and the flags of `zkv-gateway`."""
     url = gateway_url(host, port)
-    return url, [f"--manager={manager}", f"--bind={url.partition('//')[2]}"]
+    flags = [f"--manager={manager}", f"--bind={url.partition('//')[2]}"]
+    return url, flags + [f"--namespace={spec.gateway_namespace}"] * (spec.gateway_namespace is not None)
 
 
 class Service(ABC):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from zkv.core.backups import BackupSchedule
+from zkv.core.locations import checked_gateway_namespace
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
@@ -150,6 +151,8 @@ class ClusterSpec:
     """Whether to run `zkv-gateway`."""
     gateway_port: int | None = None
     """Its port, or 0 for any free one. None stands for the usual port, if that is free and `port` is not 0."""
+    gateway_namespace: str | None = None
+    """The namespace of its database 0; None for the gateway's default. It is stored even if there is no gateway."""
     backup: BackupSchedule | None = None
     """If set, the launcher runs `zkv admin backup`. The directory is an absolute path on the launcher's machine."""
     fresh: bool = False
@@ -172,6 +175,8 @@ class ClusterSpec:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
         if not isinstance(self.gateway, bool):
             raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
+        if self.gateway_namespace is not None:
+            checked_gateway_namespace(self.gateway_namespace)
         for name, path in (("run_dir", self.run_dir), ("shard_map", self.shard_map), ("data_dir", self.data_dir)):
             if path is not None and not Path(path).is_absolute():
                 raise SettingError(f"{name} must be an absolute path, not {path}")

@@ -47,6 +47,8 @@ _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map
 """Further stored fields, which the next start inherits by the rules of `zkv.launcher.files.resume`."""
 _GATEWAY_OPTIONS: Final = ("gateway", "gateway_port")
 """Options that are stored only if there is a gateway. A release without gateways ignores them."""
+_LATER_OPTIONS: Final = ("gateway_namespace", "backup")
+"""Options that are stored only if they are set."""
 
 
 def _read_spec_file(data_dir: Path) -> dict[str, Any]:
@@ -87,9 +89,10 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # even if lost on disk
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
-            options |= {name: stored["options"][name] for name in _GATEWAY_OPTIONS if name in stored["options"]}
-            if "backup" in stored["options"]:
-                options["backup"] = BackupSchedule(**stored["options"]["backup"])
+            optional = _GATEWAY_OPTIONS + _LATER_OPTIONS
+            options |= {name: stored["options"][name] for name in optional if name in stored["options"]}
+            if "backup" in options:
+                options["backup"] = BackupSchedule(**options["backup"])
             options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
             options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], stored, directory)
             previous["secret"] = previous["secret"] and _relocated(stored["secret"], stored, directory)
@@ -148,7 +151,7 @@ def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: 
     if spec.data_dir is None:
         return {}
     fields = asdict(spec)
-    options = _OPTIONS + _GATEWAY_OPTIONS * spec.gateway + ("backup",) * (spec.backup is not None)
+    options = _OPTIONS + _GATEWAY_OPTIONS * spec.gateway + tuple(filter(fields.get, _LATER_OPTIONS))
     content = {
         "version": SPEC_VERSION,
         **{name: fields[name] for name in STORED_FIELDS},

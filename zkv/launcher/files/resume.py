@@ -7,12 +7,14 @@ possible, a note tells the user.
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from zkv.core.locations import GATEWAY_NAMESPACE
 from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
 from zkv.errors import SettingError, ZkvError
 from zkv.launcher.files.backup_schedule import BackupOptions, resume_backups
@@ -38,6 +40,7 @@ class Options:
     web: Sequence[str] | Literal[False] | None = None
     gateway: bool | None = None
     gateway_port: int | None = None
+    gateway_namespace: str | None = None
     backup: BackupOptions = field(default_factory=BackupOptions)
     zones: Sequence[str] = ()
     weights: Sequence[float] = ()
@@ -83,6 +86,7 @@ def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | N
         "web": _web(given, last.get("web"), result),
         **_gateway(given, last, result, is_copy=is_copy),
     }
+    result.fields["gateway_namespace"] = _gateway_namespace(given, last, result)
     result.fields["backup"], kept, notes = resume_backups(given.backup, last.get("backup"), is_copy=is_copy)
     result.kept += kept
     result.notes += notes
@@ -163,7 +167,8 @@ def _web(given: Options, last: Sequence[str] | None, result: Resumed) -> Sequenc
 def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_copy: bool) -> dict[str, Any]:
     if given.gateway_port is not None:
         return {"gateway": True, "gateway_port": given.gateway_port}
-    is_on, port = last.get("gateway", False) if given.gateway is None else given.gateway, last.get("gateway_port")
+    wanted = True if given.gateway is None and given.gateway_namespace is not None else given.gateway
+    is_on, port = last.get("gateway", False) if wanted is None else wanted, last.get("gateway_port")
     if not is_on:
         return {}
     if is_copy and port:
@@ -171,9 +176,26 @@ def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_cop
         port = 0
     elif port is not None:
         result.kept.append(f"--gateway-port {port}")
-    elif given.gateway is None:
+    elif wanted is None:
         result.kept.append("--gateway")
     return {"gateway": is_on, "gateway_port": port}
+
+
+def _gateway_namespace(given: Options, last: Mapping[str, Any], result: Resumed) -> str | None:
+    namespace: str | None = last.get("gateway_namespace")
+    if given.gateway_namespace is None:
+        if namespace is not None and result.fields.get("gateway"):
+            result.kept.append(f"--gateway-namespace {shlex.quote(namespace)}")
+        return namespace
+    if given.gateway is False:
+        raise SettingError("gateway_namespace was given, but the gateway was turned off: omit one of the two options")
+    served = namespace or (GATEWAY_NAMESPACE if last.get("gateway") else None)
+    if served not in (None, given.gateway_namespace):
+        result.notes.append(
+            f"the gateway now serves the namespace {given.gateway_namespace!r}; the keys that it stored earlier stay "
+            f"in {served!r}, unless you move them with `zkv dump` and `zkv load --into`"
+        )
+    return given.gateway_namespace
 
 
 def _export_placement(data_dir: Path) -> str | None:

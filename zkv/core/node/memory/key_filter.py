@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from xxhash import xxh3_64_intdigest
+
 from zkv.core.node.storage.timing_wheel import Key
-from zkv.core.shardmap import shard_of, shards_of
+from zkv.core.shardmap import hashes_modulo
 
 EXACT_KEYS: Final = 4096
 """The filter is exact for up to this many keys."""
@@ -33,9 +35,11 @@ class KeyFilter:
         return self._marked + len(self._newest)
 
     def __contains__(self, key: Key) -> bool:
-        marks = self._marks
-        # Unlike hash(), the shard hash is the same in every process, which keeps simulation runs deterministic.
-        return key in self._newest or (bool(marks) and marks[shard_of(key, len(marks))] == 1)
+        if key in self._newest:
+            return True
+        # Unlike hash(), xxh3 is the same in every process, which keeps simulation runs deterministic.
+        marks, data = self._marks, key.encode() if isinstance(key, str) else key
+        return bool(marks) and marks[xxh3_64_intdigest(data) % len(marks)] == 1
 
     @property
     def is_full(self) -> bool:
@@ -52,7 +56,7 @@ class KeyFilter:
         if not self._marks:
             self._marks = bytearray(BYTES_PER_ENTRY * max(entries, EXACT_KEYS) + 1)
         marks, size, marked = self._marks, len(self._marks), self._marked
-        for index in shards_of(list(self._newest), size):
+        for index in hashes_modulo([key.encode() if isinstance(key, str) else key for key in self._newest], size):
             if not marks[index]:
                 marks[index] = 1
                 marked += 1
