@@ -504,9 +504,12 @@ def full_cache() -> str:
     ]
     least, greatest = (line[name] / line["limit_bytes"] for name in ("least_bytes", "greatest_bytes"))
     down = f"is marked as down {line['marked_down']} times" if line["marked_down"] else "is never marked as down"
+    replicas = "one replica" if line.get("nodes", 1) == 1 else f"{line['nodes']} replicas"
+    keys = f"the namespace `{line['namespace']}`" if line.get("namespace") else "its keys"
     method = paragraph(
-        "One node with `--eviction lru` and one Redis server with `allkeys-lru` each have a limit of "
-        f"{line['limit_bytes'] // 10**6} MB. Once both are full, they take turns at the same "
+        f"A cluster with `--eviction lru` holds {replicas} of {keys}. Each node and one Redis server with "
+        f"`allkeys-lru` have a limit of {line['limit_bytes'] // 10**6} MB. Once both are full, they take turns at the "
+        "same "
         f"{line['sides']['zkv']['requests']:,} requests for {line['seconds']} s. A request reads a whole value, hash, "
         f"deque or sorted set, and writes it if it is missing. The {line['keys']:,} keys hold up to "
         f"{max(shape['items'] for shape in line['shapes']):,} items or "
@@ -514,8 +517,8 @@ def full_cache() -> str:
         f"popularity follows Zipf's law with an exponent of {line['exponent']}."
     )
     usage = paragraph(
-        f"The node uses between {least:.0%} and {greatest:.0%} of its limit, and {down}. Redis counts all its memory "
-        "against the limit, whereas zkv counts only the memory of its entries."
+        f"The fullest node uses between {least:.0%} and {greatest:.0%} of its limit, and {down}. Redis counts all its "
+        "memory against the limit, whereas zkv counts only the memory of its entries."
     )
     found = table(["", "hit rate", "longest call, ms", "errors"], rows)
     return f"\n## A full cache\n\n{method}\n\n{found}\n\n{usage}\n"

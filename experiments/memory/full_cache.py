@@ -1,9 +1,10 @@
-"""Run a full cache of plain keys and collections on one zkv node and, if it is installed, on one Redis server.
+"""Run a full cache of plain keys and collections on zkv and, if it is installed, on one Redis server.
 
-zkv has `--eviction lru`, and Redis has `allkeys-lru` and the same limit. A request reads a whole value, hash, deque or
-sorted set, and writes it in one call if it is missing. Popularity follows Zipf's law. Both sides get the same seeded
-requests in alternating turns. The clock starts when both have begun to evict, and hit rates count from then on. The
-longest call and the errors include the time before. The node's memory use is read from the manager after each turn.
+zkv has `--eviction lru` and a replica on each node, and Redis has `allkeys-lru` and the limit of one node. A request
+reads a whole value, hash, deque or sorted set, and writes it in one call if it is missing. Popularity follows Zipf's
+law. Both sides get the same seeded requests in alternating turns. The clock starts when both have begun to evict, and
+hit rates count from then on. The longest call and the errors include the time before. The memory use of the fullest
+node is read from the manager after each turn.
 
 \b
     python experiments/memory/full_cache.py
@@ -210,13 +211,13 @@ def times_marked_down(cluster: LocalCluster) -> int:
     return sum(event["kind"] in DOWN_EVENTS for event in events)
 
 
-def measure(seconds: float, limit_bytes: int, seed: int) -> dict[str, Any]:
+def measure(seconds: float, limit_bytes: int, seed: int, nodes: int, namespace: str | None) -> dict[str, Any]:
     """Fill both caches, run them for `seconds`, and return the figures."""
     keys = key_count(limit_bytes)
     stream = requests(keys, seed)
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(1, memory_limit=limit_bytes, eviction="lru"))
-        sides = {"zkv": zkv_side(stack.enter_context(cluster.client(timeout_s=TIMEOUT_S)))}
+        cluster = stack.enter_context(LocalCluster(nodes, memory_limit=limit_bytes, eviction="lru"))
+        sides = {"zkv": zkv_side(stack.enter_context(cluster.client(namespace=namespace, timeout_s=TIMEOUT_S)))}
         peer = None if redis_servers.missing() else start_redis_cache(stack, limit_bytes)
         if peer is not None:
             sides["Redis"] = redis_side(peer)
@@ -225,8 +226,8 @@ def measure(seconds: float, limit_bytes: int, seed: int) -> dict[str, Any]:
             turn = list(islice(stream, TURN))
             for side in sides.values():
                 side.serve(turn)
-            node: dict[str, Any] = cluster.health()["nodes"][0]
-            return node
+            reports = cluster.health()["nodes"]
+            return {name: max(report[name] for report in reports) for name in ("bytes", "evicted")}
 
         def has_given_up() -> bool:
             return any(len(side.errors) >= MAX_ERRORS for side in sides.values())
@@ -246,6 +247,8 @@ def measure(seconds: float, limit_bytes: int, seed: int) -> dict[str, Any]:
         return {
             "seconds": round(time.monotonic() - began_s),
             "seed": seed,
+            "nodes": nodes,
+            "namespace": namespace,
             "limit_bytes": limit_bytes,
             "keys": keys,
             "exponent": EXPONENT,
@@ -276,10 +279,12 @@ def problems(figures: dict[str, Any]) -> list[str]:
 @click.option("--seconds", type=click.FloatRange(min=0), default=600, show_default=True, help="For both sides in all.")
 @click.option("--limit-mb", type=click.IntRange(min=4), default=64, show_default=True, help="Of each side.")
 @click.option("--seed", default=1, show_default=True)
-def main(seconds: float, limit_mb: int, seed: int) -> None:
+@click.option("--nodes", type=click.IntRange(1, 3), default=3, show_default=True)
+@click.option("--namespace", default="{redis}", show_default=True, help="An empty name stands for no namespace.")
+def main(seconds: float, limit_mb: int, seed: int, nodes: int, namespace: str) -> None:
     if missing := redis_servers.missing():
         click.echo(f"Redis is left out, because it needs {missing}", err=True)
-    figures = measure(seconds, limit_mb * 10**6, seed)
+    figures = measure(seconds, limit_mb * 10**6, seed, nodes, namespace or None)
     click.echo(json.dumps(figures))
     record("full_cache", **figures)
     if found := problems(figures):

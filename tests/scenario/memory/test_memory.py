@@ -256,6 +256,16 @@ def test_lru_keeps_recently_used_keys() -> None:
     assert bench.get("P", mine).results == ["v"] * 20
 
 
+def test_lru_keeps_small_keys_longer_than_large_ones() -> None:
+    bench = bench_with_limit("lru")
+    small, large = keys_of(0, 100, "small"), keys_of(0, 100, "large")
+    for small_key, large_key in zip(small, large, strict=True):
+        bench.put("P", small_key, "v")
+        assert {ask.status for ask in put_all(bench, [large_key], "x" * (LIMIT // 30))} == {"OK"}
+    kept_small, kept_large = (sum(bench.get("P", key).value is not None for key in keys) for keys in (small, large))
+    assert kept_small > 2 * kept_large > 0
+
+
 def test_lru_evicts_when_all_keys_are_recently_used() -> None:
     bench = bench_with_limit("lru")
     asks: list[Ask] = []

@@ -9,6 +9,7 @@ Eviction:
 - `protected`: the keys that coordinate programs, which are never evicted.
 - `eviction_share`: makes all primaries of a replicated cache evict their share.
 - `sweep`: visits the keys of the active shards in turn, a bounded number at a time.
+- `size_bias`: makes LRU eviction prefer large keys.
 - `key_filter`: the approximate set of recently used keys for LRU eviction.
 
 Cleanup:

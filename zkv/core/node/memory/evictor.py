@@ -1,10 +1,11 @@
 """Choose entries of this node's primary shards, and delete them as a replicated write (SAFETY 9, 44).
 
 Policy *lru* is the second-chance algorithm (CLOCK; Corbató, 1968) with two generations. A hand sweeps the shards and
-evicts the keys that no operation has accessed since the previous sweep. Accessed keys are recorded in one filter for
-the current sweep and one for the previous sweep (see `key_filter`), so an access does not modify the tables. Only the
-primary has these filters, and they are empty after a failover. If the hand finds only accessed keys, a write that needs
-room evicts those, the older generation first.
+evicts keys that no operation has accessed since the previous sweep, large ones more readily than small ones (see
+`size_bias`). Accessed keys are recorded in one filter for the current sweep and one for the previous sweep (see
+`key_filter`), so an access does not modify the tables. Only the primary has these filters, and they are empty after a
+failover. If that is not enough for a write that needs room, it evicts the other unused keys, and then the accessed
+ones, the older generation first.
 
 Policy *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots. If the front of the wheel
 holds only entries that this node cannot evict, the hand finds others. It never evicts an entry without a TTL.
@@ -20,6 +21,7 @@ from zkv.core.keys import is_internal
 from zkv.core.node.entries import expires_ms_of, is_tombstone
 from zkv.core.node.memory.key_filter import KeyFilter
 from zkv.core.node.memory.protected import ProtectedKeys
+from zkv.core.node.memory.size_bias import SizeBias
 from zkv.core.node.memory.sweep import MAX_MISSES, Sweep
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
@@ -40,6 +42,7 @@ class Evictor:
         self.primary = primary
         self.protected = ProtectedKeys(self.state)
         self.sweep = Sweep(primary, self._is_evictable, self._rotate_filters)
+        self._bias = SizeBias()
         self._recent = KeyFilter()
         self._former = KeyFilter()
         """The keys accessed during the previous sweep. `_recent` holds those of the current sweep."""
@@ -119,14 +122,15 @@ class Evictor:
         yield from self.sweep.advance(limit)
 
     def _least_used(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
-        """Advance the hand and yield the keys not accessed in the last sweep, then the others if `include_recent`."""
-        accessed: list[tuple[int, Key]] = []
+        """Advance the hand and yield the chosen ones of the unused keys, then all others if `include_recent`."""
+        size_of_key = self.state.storage.store.size_of_key
+        passed: list[tuple[int, Key]] = []
         for shard, key in self.sweep.advance(limit):
-            if key not in self._recent and key not in self._former:
+            if key not in self._recent and key not in self._former and self._bias.chooses(size_of_key(shard, key)):
                 yield shard, key
             elif include_recent:
-                accessed.append((shard, key))
-        yield from sorted(accessed, key=lambda name: name[1] in self._recent)
+                passed.append((shard, key))
+        yield from sorted(passed, key=lambda name: (name[1] in self._recent, name[1] in self._former))
 
     def _rotate_filters(self) -> None:
         """Start a new generation of accessed keys."""
