@@ -64,7 +64,7 @@ def check_derived_state(process: NodeProcess) -> None:
             _check_deques(process, shard, present)
         size += KEY_BYTES * len(tuples) + sum(map(store.size_of_entry, table, table.values()))
     size += sum(store.size_of_entry(key, entry) for table in store.cleared for key, entry in table.items())
-    _compare(process, "size", store.bytes, size)
+    _compare(process, "size", store.bytes, size + store.ledger.index_bytes)
     queues = sorted(
         (shard, header.generation, name)
         for shard, names in store.collections.anchors.items()

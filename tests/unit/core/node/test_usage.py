@@ -114,7 +114,7 @@ def test_largest_collection_is_noted_among_many():
 def test_census_of_a_small_store_is_exact():
     store = Store(SHARDS)
     put(store, {prefix_of("shop") + str(number): "v" for number in range(100)} | {"deleted": None})
-    before = store.bytes - sum(store.tombstone_bytes.values())
+    before = store.bytes - store.ledger.index_bytes - sum(store.tombstone_bytes.values())
     put_hash(store, 0, prefix_of("blog") + "hash", 1, 30)
     counted, _ = take_census(store)
     assert counted.is_exact

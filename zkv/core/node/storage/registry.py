@@ -19,6 +19,7 @@ from zkv.core.node.entries import StoredEntry, header_in, value_of
 from zkv.core.node.sizes import add_to
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
 from zkv.core.node.storage.large_keys import LargeKeys
+from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.trim_schedule import TrimSchedule
 from zkv.core.protocol.collections import QUEUE, STREAM
@@ -38,6 +39,7 @@ class Registry:
     __slots__ = (
         "_entry_of",
         "_former",
+        "_ledger",
         "_live",
         "_names",
         "_pubsub",
@@ -57,8 +59,9 @@ class Registry:
         "trims",
     )
 
-    def __init__(self, entry_of: Callable[[int, Key], StoredEntry]) -> None:
-        """`entry_of(shard, key)` returns the stored entry of a key."""
+    def __init__(self, entry_of: Callable[[int, Key], StoredEntry], ledger: Ledger) -> None:
+        """`entry_of(shard, key)` returns the stored entry of a key. `ledger` is told when members change."""
+        self._ledger = ledger
         self._entry_of = entry_of
         self.members = OrderedIndex()
         self.created = 0
@@ -155,12 +158,14 @@ class Registry:
             self.created += added
         anchors = changes.count((anchor, True)) - changes.count((anchor, False))
         overhead = KEY_BYTES * added + ANCHOR_BYTES * anchors
-        self.resize(shard, anchor, grown_bytes + overhead)
+        self._resize(shard, anchor, grown_bytes + overhead)
         if anchors:
             (self._add_anchor if anchors > 0 else self._remove_anchor)(shard, anchor)
+        if self._ledger.accounts and (name := self._names[shard].get(anchor)) is not None:
+            self._ledger.measure(shard, name)
         return overhead
 
-    def resize(self, shard: int, anchor: bytes, grown_bytes: int) -> None:
+    def _resize(self, shard: int, anchor: bytes, grown_bytes: int) -> None:
         """Record that the members of a generation use `grown_bytes` more."""
         if not grown_bytes:
             return
@@ -238,6 +243,7 @@ class Registry:
         name = self._names[shard].pop(anchor)
         if self.live_anchor(shard, name) == anchor:
             self._end_life(shard, name)
+            self._ledger.measure(shard, name)
         else:
             self._unlist_as_garbage(shard, anchor, name)
         add_to(self.anchors[shard], name, -1)

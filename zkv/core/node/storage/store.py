@@ -7,8 +7,8 @@ the cluster time in milliseconds from which the primary deletes the entry (SAFET
 
 `positions[shard]` is the version of the newest applied entry, and `committed[shard]` is the version up to which this
 replica knows the history to be committed (SAFETY 17). It never exceeds the position. `bytes` is the memory of all
-entries as computed by `sizes`, and is exact after every change. It includes the index of tuple keys, and the entries of
-cleared shards that have not been freed yet.
+entries as computed by `sizes`, and is exact after every change. It includes the index of tuple keys, the lists of the
+`ledger`, and the entries of cleared shards that have not been freed yet.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
 from zkv.core.node.storage.copies import Copier
 from zkv.core.node.storage.dropped_tombstones import DroppedTombstones
 from zkv.core.node.storage.large_keys import LargeKeys
+from zkv.core.node.storage.ledger import Ledger
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
@@ -86,6 +87,7 @@ class Store:
         "expiry",
         "index",
         "large_values",
+        "ledger",
         "locks",
         "old_jobs",
         "positions",
@@ -116,7 +118,8 @@ class Store:
         """Shard -> the number of its keys that may be jobs of zkv 0.1. Shards without any are not listed."""
         self.expiry = TimingWheel(self.expires_ms)
         self.index = OrderedIndex()
-        self.collections = Registry(self.entry)
+        self.ledger = Ledger(self)
+        self.collections = Registry(self.entry, self.ledger)
         self.large_values = LargeKeys(self._size_of_value, MAX_PACKED_ENTRY_BYTES)
         self.locks = Locks()
         """Like `expiry`, `index` and `collections`, the locks are derived from the tables whenever an entry changes."""
@@ -244,10 +247,6 @@ class Store:
         former: list[StoredEntry] = []
         entries = pack_entries(versions, values, expiries)
         replaced = self._replaced_by(shards, keys, values)
-        if may_have_old_job(keys):
-            for shard, key in dict.fromkeys(zip(shards, keys, strict=True)):
-                if key not in tables[shard]:
-                    self._count_old_job(shard, key, 1)
         if expiries is None and not self.expiry.count:
             for shard, key, entry in zip(shards, keys, entries, strict=True):
                 table = tables[shard]
@@ -275,6 +274,10 @@ class Store:
             self._derive(shard, key, known)
         if self.collections.anchors:
             self.collections.record_writes(shards, keys)
+        if fresh:
+            self._record_new_keys(shards, keys, fresh)
+        if self.ledger.accounts:
+            self.ledger.measure_all(shards, keys)
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
         if (size := size_of_all_packed(entries)) is None:
@@ -283,6 +286,15 @@ class Store:
             self.large_values.add_columns(shards, keys, sizes)
         self.bytes += size - size_of_all_stored(former) + size_of_all(fresh) + ENTRY_BYTES * len(fresh)
         return size
+
+    def _record_new_keys(self, shards: Sequence[int], keys: Sequence[Any], fresh: Sequence[Any]) -> None:
+        """Record that `fresh`, which are among the written `keys`, have entered their tables."""
+        if not self.ledger.are_unlisted(fresh):
+            self.ledger.add_all(shards, keys)
+        if may_have_old_job(fresh):
+            shard_of = dict(zip(keys, shards, strict=True))
+            for key in filter(is_old_job, fresh):
+                add_to(self.old_jobs, shard_of[key], 1)
 
     def _replaced_by(
         self, shards: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
@@ -313,7 +325,9 @@ class Store:
             self.large_values.add(shard, key)
         if known is None:
             self.bytes += size + size_of(key) + ENTRY_BYTES
-            self._count_old_job(shard, key, 1)
+            self.ledger.add(shard, key)
+            if is_old_job(key):
+                add_to(self.old_jobs, shard, 1)
         else:
             self.bytes += size - size_of_stored(known)
             if self.spilled_bytes:
@@ -323,6 +337,8 @@ class Store:
         if expires_ms:
             self.expiry.add(shard, key, expires_ms)
             self.bytes += EXPIRY_BYTES
+        if self.ledger.accounts:
+            self.ledger.measure(shard, key)
         return size
 
     def _derive(self, shard: int, key: Any, former: StoredEntry | None) -> None:
@@ -348,11 +364,6 @@ class Store:
         elif is_internal(key):
             self.locks.update(shard, key, *unpack_entry(entry)[:2])
 
-    def _count_old_job(self, shard: int, key: str | bytes, sign: int) -> None:
-        """Record that a key enters its table (`sign` 1) or leaves it (-1)."""
-        if is_old_job(key):
-            add_to(self.old_jobs, shard, sign)
-
     def _forget_expiry(self, shard: int, key: str | bytes, expires_ms: int) -> None:
         if expires_ms:
             self.expiry.remove(shard, key, expires_ms)
@@ -362,13 +373,17 @@ class Store:
         """Replace one entry."""
         table = self.tables[shard]
         known = table.get(key)
-        if known is None:
-            self._count_old_job(shard, key, 1)
         self._account(shard, key, known, -1)
         table[key] = entry
         self._account(shard, key, entry, 1)
         self.collections.record_writes((shard,), (key,))
         self._derive(shard, key, known)
+        if known is None:
+            self.ledger.add(shard, key)
+            if is_old_job(key):
+                add_to(self.old_jobs, shard, 1)
+        if self.ledger.accounts:
+            self.ledger.measure(shard, key)
         if type(entry) is tuple and size_of_stored(entry) > self.large_values.floor:
             self.large_values.add(shard, key)
 
@@ -415,10 +430,12 @@ class Store:
         self.bytes += grown_bytes
         if isinstance(key, bytes) and is_member(key):
             self.collections.record_spill(shard, key, spilled_length(entry) - spilled_length(known))
-            self.collections.resize(shard, anchor_of(key), grown_bytes)
+            self.collections.update_members(shard, anchor_of(key), grown_bytes, ())
         elif is_script(key):
             add_to(self.script_bytes, shard, grown_bytes)
         self.spilled_bytes += spilled_length(entry) - spilled_length(known)
+        if self.ledger.accounts:
+            self.ledger.measure(shard, key)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
         """Apply the rows of a re-sent tail that lie above the shard's position, and return those rows (SAFETY 16)."""
@@ -437,7 +454,9 @@ class Store:
             del table[key]
             if not is_internal(key):
                 self.dropped.add(shard, key, version)
-            self._count_old_job(shard, key, -1)
+            self.ledger.remove(shard, key)
+            if is_old_job(key):
+                add_to(self.old_jobs, shard, -1)
             size = _TOMBSTONE_BYTES + size_of(key)
             self.bytes -= size
             add_to(self.tombstone_bytes, shard, -size)
@@ -471,6 +490,7 @@ class Store:
         if self.tables[shard]:
             self.cleared.append(self.tables[shard])
             self.chores.add(self._free_cleared(shard, on_freed))
+        self.ledger.clear(shard)
         self.locks.clear(shard)
         self.dropped.clear(shard)
         self.tombstone_bytes.pop(shard, None)
@@ -532,6 +552,7 @@ class Store:
                 while keys and self.copier.count_in_use(shard) == 1:
                     yield self._move(shard, keys)
                 yield 0
+            yield from (0 for _ in self.ledger.shrink(shard))
             self.copier.shrink(shard)
             yield from (0 for _ in self.chores.catch_up())
         for _ in self.expiry.shrink():
@@ -550,6 +571,7 @@ class Store:
             originals.append((key, entry))
             key = key if is_tuple(key) or is_member(key) else reallocate(key)  # an index would keep the original alive
             table[key] = reallocate(entry)
+            self.ledger.exchange_key(shard, key)
             if self.expiry.count and (expires_ms := expires_ms_of(entry)):
                 self.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
                 self.expiry.add(shard, key, expires_ms)
@@ -565,6 +587,7 @@ class Store:
     def estimate_wal_bytes(self) -> int:
         """Estimate the size of all entries as WAL records."""
         more = sum(len(table) * MEMORY_OVERHEAD_BYTES[type(next(reversed(table)))] for table in self.tables if table)
+        more += self.ledger.index_bytes
         return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes
 
     def count(self) -> int:

@@ -1,0 +1,178 @@
+"""The ledger's lists and totals agree with a recount, however the store changes."""
+
+from __future__ import annotations
+
+import random
+from itertools import count
+from typing import Any
+
+import pytest
+
+from zkv.core.keys import internal_key, member_prefix, pack_tuple
+from zkv.core.namespaces import prefix_of
+from zkv.core.node.entries import WalLocation, is_tombstone, location_of, pack_entry, spilled_entry, version_of
+from zkv.core.node.storage import chores, ledger
+from zkv.core.node.storage.ledger import LIST_BYTES, LISTED_KEY_BYTES, recount
+from zkv.core.node.storage.ordered_index import KEY_BYTES
+from zkv.core.node.storage.registry import ANCHOR_BYTES
+from zkv.core.node.storage.store import Store
+from zkv.core.protocol.collections import HASH, Header
+from zkv.core.protocol.messages import Row
+
+NAMESPACES = "", "shop", "shop.1", "blog"
+SHARDS = 3
+
+
+def stored(namespace: str, name: str, form: int = 0) -> str | bytes:
+    """Return a str key, a bytes key or a tuple key of a namespace."""
+    key = (prefix_of(namespace) if namespace else "") + name
+    return (key, key.encode(), pack_tuple((key, 1)))[form]
+
+
+def fill(store: Store, namespace: str, keys: int, shard: int = 0) -> list[str | bytes]:
+    names = [stored(namespace, f"k{number}") for number in range(keys)]
+    store.apply([shard] * keys, names, [1] * keys, [b"value"] * keys)
+    return names
+
+
+def assert_agrees(store: Store, own: set[int]) -> None:
+    book, lists = store.ledger, []
+    for shard in range(len(store.tables)):
+        found = recount(store, shard)
+        for namespace in NAMESPACES:
+            sizes, listed = found.get(namespace, {}), book.keys_in(namespace, shard)
+            assert set(listed) == set(sizes) if book.is_listed(namespace) else set(listed) <= set(sizes)
+            lists += [listed] if listed else []
+            if book.is_counted(namespace):
+                account = book.accounts[namespace]
+                assert account.bytes.get(shard, 0) == sum(sizes.values())
+                assert account.keys.get(shard, 0) == sum(map(bool, sizes.values()))
+    for account in book.accounts.values():
+        assert account.own_bytes == sum(account.bytes.get(shard, 0) for shard in own)
+        assert account.own_keys == sum(account.keys.get(shard, 0) for shard in own)
+    assert book.index_bytes == LIST_BYTES * len(lists) + LISTED_KEY_BYTES * sum(map(len, lists))
+    if not store.cleared:
+        entries = sum(store.size_of_entry(*item) for table in store.tables for item in table.items())
+        ordered = store.index.count() + store.collections.members.count()
+        anchors = sum(sum(names.values()) for names in store.collections.anchors.values())
+        assert store.bytes == entries + KEY_BYTES * ordered + ANCHOR_BYTES * anchors + book.index_bytes
+
+
+def random_writes(rng: random.Random, shard: int, favourite: str) -> list[tuple[Any, Any]]:
+    """Return (key, value) of some writes. The parts of a collection come in any order, as in a backfill."""
+    namespace, form = rng.choice((favourite, favourite, rng.choice(NAMESPACES))), rng.randrange(3)
+    values = None, None, 7, b"v" * rng.randrange(100), b"v" * rng.randrange(300, 6000)
+    if rng.random() < 0.6:
+        return [
+            (stored(namespace, f"k{rng.randrange(12)}", form), rng.choice(values)) for _ in range(rng.randint(1, 6))
+        ]
+    name = stored(namespace, "k0", form)
+    generation = 1 + 6 * NAMESPACES.index(namespace) + 2 * form + rng.randrange(2)
+    anchor, header = member_prefix(shard, generation), Header(HASH, generation, 1, 0)
+    writes = [(anchor + b"%d" % rng.randrange(5), rng.choice(values)) for _ in range(3)]
+    writes += [
+        (anchor, rng.choice((name, name, name, None))),
+        (name, header.packed()),
+        (internal_key(shard, b"t"), None),
+    ]
+    return [write for write in writes if rng.random() < 0.7] or writes
+
+
+def write(store: Store, rng: random.Random, shard: int, writes: list[tuple[Any, Any]], versions: list[int]) -> None:
+    keys, values = [key for key, _ in writes], [value for _, value in writes]
+    expiries = [rng.choice((0, 0, 9000)) if type(key) is str and value is not None else 0 for key, value in writes]
+    match rng.randrange(5):
+        case 0:
+            store.apply_chunk(shard, keys, versions, values, expiries)
+        case 1:
+            rows = zip(versions, keys, values, expiries, strict=True)
+            store.adopt(shard, [Row(version, key, value, 1, 1, 0, None, until) for version, key, value, until in rows])
+        case 2:
+            store.replace([shard] * len(keys), keys, versions, values, expiries)
+        case _:
+            store.apply([shard] * len(keys), keys, versions, values, expiries if any(expiries) else None)
+
+
+def spill_or_drop(store: Store, rng: random.Random, shard: int) -> None:
+    for key, entry in list(store.tables[shard].items()):
+        if rng.random() < 0.5:
+            continue
+        if is_tombstone(entry):
+            store.drop_tombstone(shard, key, version_of(entry))
+        elif isinstance(entry, tuple):
+            store.exchange(shard, key, spilled_entry(entry[0], entry[2], WalLocation(1, 0, len(entry[1]), 0)))
+        elif location := location_of(entry):
+            store.exchange(
+                shard, key, pack_entry(version_of(entry), b"v" * location.length, store.expires_ms(shard, key))
+            )
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_ledger_agrees_with_a_recount_after_every_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name, value in ((chores, "STEP_COST", 16), (chores, "PORTION_ITEMS", 4), (ledger, "STEP_COST", 16)):
+        monkeypatch.setattr(module, name, value)  # so that tables are layered, and passes take many steps
+    monkeypatch.setattr(ledger, "REVIEW_KEYS", 4)
+    rng, store, versions, own = random.Random(seed), Store(SHARDS), count(1), set[int]()
+    defragmenting, counted = store.defragment(), 0
+    for step in range(400):
+        shard, chance = rng.randrange(SHARDS), rng.random()
+        if chance < 0.6:
+            writes = random_writes(rng, shard, NAMESPACES[(seed + step // 150) % len(NAMESPACES)])
+            write(store, rng, shard, writes, [next(versions) for _ in writes])
+        elif chance < 0.7:
+            spill_or_drop(store, rng, shard)
+        elif chance < 0.72:
+            store.ledger.track(rng.sample(NAMESPACES, rng.randrange(4)))
+        elif chance < 0.74:
+            store.clear(shard)
+        elif chance < 0.78:
+            store.ledger.set_own_shards(own := set(rng.sample(range(SHARDS), 2)))
+            store.ledger.review()
+            store.copier.copy_entries(shard)
+        elif chance < 0.85 and next(defragmenting, None) is None:
+            defragmenting = store.defragment()
+        for _ in range(rng.randrange(8)):
+            store.chores.advance()
+        assert_agrees(store, own)
+        counted += any(map(store.ledger.is_counted, NAMESPACES))
+    store.ledger.track(NAMESPACES)
+    store.chores.finish()
+    assert counted
+    assert all(map(store.ledger.is_counted, NAMESPACES))
+    assert_agrees(store, own)
+
+
+def test_namespace_with_data_is_counted_over_many_steps() -> None:
+    store = Store(1)
+    keys = fill(store, "shop", 20_000)
+    store.chores.finish()
+    store.ledger.track(["shop", "blog"])
+    assert store.ledger.is_counted("blog")
+    steps = 0
+    while not store.ledger.is_counted("shop"):
+        store.chores.advance()
+        steps += 1
+    assert steps > 10
+    assert store.ledger.accounts["shop"].keys == {0: len(keys)}
+
+
+def test_hand_visits_all_keys_of_its_namespace_and_no_others() -> None:
+    store = Store(2)
+    store.ledger.track(["blog"])
+    fill(store, "shop", 100)
+    keys = fill(store, "blog", 10)
+    assert [key for _ in range(10) for key in store.ledger.rotate("blog", 0, 2)] == keys + keys
+    assert store.ledger.rotate("blog", 1, 2) == []
+
+
+@pytest.mark.parametrize(("small", "large"), [("", "shop"), ("blog", "shop"), ("blog", "")])
+@pytest.mark.parametrize("keys", [10, 2000])
+def test_only_the_largest_namespace_has_no_lists(small: str, large: str, keys: int) -> None:
+    store = Store(1)
+    fill(store, small, keys)
+    store.chores.finish()
+    fill(store, large, 10_000)
+    store.chores.finish()
+    assert store.ledger.unlisted == large
+    assert store.ledger.is_listed(small)
+    assert store.ledger.index_bytes == LIST_BYTES + LISTED_KEY_BYTES * keys
