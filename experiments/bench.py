@@ -39,6 +39,10 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "celery": [("frameworks/celery_tasks.py --part speed", 200), ("frameworks/celery_tasks.py --part faults", 500)],
     "gateway": [("gateway/speed.py", 600), ("gateway/faults.py", 2400)],
     "gateway_workers": [("gateway/workers.py", 1800), ("gateway/workers.py --redis", 900)],
+    "one_shard": [
+        ("gateway/speed.py --part namespaces", 400),
+        ("speed/contention.py --part namespaces --seconds 1", 300),
+    ],
     "throughput": [("speed/throughput.py", 450)],
     "durability": [("speed/durability.py", 70)],
     "latency": [("latency/latency.py --seconds 0.7", 180)],

@@ -35,6 +35,7 @@ USED: Final = (
     "celery",
     "gateway",
     "gateway_workers",
+    "one_shard",
     "throughput",
     "durability",
     "latency",
@@ -417,6 +418,24 @@ def gateway_workers() -> str:
     return f"{method}\n\n{table(['library', *counts.values()], rows)}"
 
 
+def one_shard() -> str:
+    def row(name: str, redis_per_s: float, spread_per_s: float, one_shard_per_s: float) -> list[str]:
+        ratios = (f"{per_s / redis_per_s:#.2g}" for per_s in (spread_per_s, one_shard_per_s))
+        return [name, *map(number, (redis_per_s, spread_per_s, one_shard_per_s)), *ratios]
+
+    rows = [
+        row(line["row"], *(line["per_s"][side] for side in ("redis", "spread", "one shard")))
+        for line in lines_of("one_shard", part="gateway")
+    ]
+    callers = {"threads": "Python thread", "gateway": "Redis client"}
+    for line in lines_of("one_shard", part="namespaces", workload="enqueue"):
+        for count in line["sides"].get("Redis", ()) if line["mode"] in callers else ():
+            name = f"a key and a job, {count} {callers[line['mode']]}{'s' * (count != '1')}"
+            rows.append(row(name, *(line["sides"][side][count]["per_s"] for side in ("Redis", "spread", "one shard"))))
+    rates = (f"{side}, per second" for side in ("Redis", "spread", "one shard"))
+    return table(["", *rates, "spread / Redis", "one shard / Redis"], rows)
+
+
 def throughput() -> str:
     lines = recorded("throughput")
     counts = sorted({line["replicas"] for line in lines})
@@ -630,6 +649,7 @@ def page() -> str:
         gateway,
         gateway_faults,
         gateway_workers,
+        one_shard,
         throughput,
         latency,
         failover,

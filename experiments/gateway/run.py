@@ -30,8 +30,11 @@ from zkv.launcher.ports import HOST
 
 
 @contextmanager
-def _gateway(port: int) -> Iterator[None]:
-    with LocalCluster(nodes=1, replicas=1, shards=4) as cluster, gateway_in_thread(cluster.manager, port=port):
+def _gateway(port: int, namespace: str) -> Iterator[None]:
+    with (
+        LocalCluster(nodes=1, replicas=1, shards=4) as cluster,
+        gateway_in_thread(cluster.manager, port=port, namespace=namespace),
+    ):
         yield
 
 
@@ -45,14 +48,15 @@ def _redis(port: int) -> Iterator[None]:
 @click.command(help=__doc__)
 @click.option("--port", default=0, help="For a suite that insists on a port. By default a free one.")
 @click.option("--redis", is_flag=True, help="Start Redis instead of a gateway.")
+@click.option("--namespace", default="redis", show_default=True, help="The gateway's namespace.")
 @click.argument("command", nargs=-1, required=True)
-def main(port: int, redis: bool, command: tuple[str, ...]) -> None:
+def main(port: int, redis: bool, namespace: str, command: tuple[str, ...]) -> None:
     try:  # the suites delete all keys, so they must never reach a server that was already running
         with socket.create_server((HOST, port)) as probe:
             port = probe.getsockname()[1]
     except OSError as error:
         raise click.ClickException(f"port {port} is not free: {error}") from None
-    with (_redis if redis else _gateway)(port):
+    with _redis(port) if redis else _gateway(port, namespace):
         status = subprocess.call(command, env=os.environ | {"REDIS_URL": f"redis://{HOST}:{port}"})
     sys.exit(status)
 

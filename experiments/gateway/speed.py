@@ -6,6 +6,10 @@ wait for them. RQ's default worker forks for each job, and its `SimpleWorker` do
 job with Lua scripts. The rows for one shard show the cost of transactions across shards.
 Each figure is the median of the rounds. The exit status is 1 if a ratio is below its limit.
 
+The part `namespaces` runs only if it is named, and is saved in results/one_shard.jsonl. One cluster of three nodes and
+three replicas has two gateways, one for the namespace `redis` and one for `{redis}`, which lives in one shard. Both
+take turns with Redis. This part also measures a job in three Lua scripts (lua_jobs.py), and takes about two minutes.
+
 BullMQ is measured only if Node.js finds it: run `npm install bullmq ioredis` outside the repository, and set NODE_PATH
 to the folder `node_modules` there.
 
@@ -16,6 +20,7 @@ exit status is 1 if this checkout reaches less than 95 % of the other's rate. Th
 \b
     python experiments/gateway/speed.py
     python experiments/gateway/speed.py --rounds 2 --part rq --no-record
+    python experiments/gateway/speed.py --part namespaces
     python experiments/gateway/speed.py --against HEAD~10
 """
 
@@ -40,6 +45,7 @@ from click.core import ParameterSource
 from rq import Queue, SimpleWorker, Worker
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.gateway.lua_jobs import LuaQueue
 from experiments.gateway.processes import checkout_of, start_gateway, start_gateway_of
 from experiments.shared.record import ROOT, experiment, record
 from experiments.shared.redis_servers import start_redis, versions
@@ -55,6 +61,13 @@ JOBS: Final = 50
 BULLMQ_RATE: Final = Path(__file__).with_name("bullmq_rate.js")
 BULLMQ_TIMEOUT_S: Final = 60.0
 LIMITS: Final = {"GET": 0.3, "100 GETs": 0.1, "100 GETs, `--order key`": 0.35, "RQ worker": 0.35}
+NAMESPACES: Final = {"spread": "redis", "one shard": "{redis}"}
+ONE_SHARD_LIMITS: Final = {
+    "RQ `enqueue`": 0.1,
+    "RQ `SimpleWorker`": 0.11,
+    "job in three Lua scripts": 0.02,
+    "100 SETs": 0.18,
+}
 COMPARED_COMMANDS: Final = ("SET", "GET", "INCR", "LPUSH", "RPOP", "HSET")
 """GET finds keys that SET has written, and RPOP takes the items of LPUSH."""
 REQUESTS: Final = {1: 500, 100: 2000}
@@ -115,6 +128,10 @@ def work_off(worker_class: type[Worker], link: redis.Redis) -> float:
     first, last = (queue.fetch_job(job.id) for job in (jobs[0], jobs[-1]))
     assert last.return_value() == 1 - JOBS
     return (JOBS - 1) / (last.started_at - first.started_at).total_seconds()
+
+
+def lua_jobs(link: redis.Redis) -> float:
+    return rate(LuaQueue(link).run_job, 1)
 
 
 def bullmq_jobs(link: redis.Redis) -> float:
@@ -179,6 +196,28 @@ def medians(rates: Mapping[str, list[float]]) -> dict[str, float]:
     return {side: round(median(found), 1) for side, found in rates.items()}
 
 
+def compare_namespaces(rounds: int) -> bool:
+    """Measure and record a spread namespace and one in one shard. Return whether the latter misses a limit."""
+    measures = {name: RQ[name] for name in ("RQ `enqueue`", "RQ `SimpleWorker`")}
+    measures |= {"100 SETs": partial(pipelined, "SET", (VALUE,)), "job in three Lua scripts": lua_jobs}
+    peers, has_missed = versions(), False
+    if version := bullmq_version():
+        measures["BullMQ job"], peers = bullmq_jobs, peers | {"bullmq": version}
+    with LocalCluster(3, 3) as cluster, Children() as children:
+        ports = dict(zip(NAMESPACES, free_ports(len(NAMESPACES)), strict=True))
+        for side, port in ports.items():
+            start_gateway(children, f"gateway{port}", cluster.manager, port, "--namespace", NAMESPACES[side])
+        ports["redis"] = start_redis(children, 2)
+        for name, measure in measures.items():
+            per_s = medians(take_turns(measure, ports, rounds))
+            ratios = {side: per_s[side] / per_s["redis"] for side in NAMESPACES}
+            has_missed |= ratios["one shard"] < ONE_SHARD_LIMITS.get(name, 0)
+            shown = ", ".join(f"{NAMESPACES[side]} {per_s[side]:,.0f} ({ratios[side]:.3f})" for side in NAMESPACES)
+            click.echo(f"{name}: Redis {per_s['redis']:,.0f} a second, {shown}")
+            record("one_shard", key=("part", "row"), part="gateway", row=name, per_s=per_s, peers=peers)
+    return has_missed
+
+
 def compare_checkouts(other: str, rounds: int, *, records: bool) -> bool:
     """Print the rates of this checkout and of another one, and return whether this one is too slow in some row."""
     rates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
@@ -205,7 +244,7 @@ def compare_checkouts(other: str, rounds: int, *, records: bool) -> bool:
 
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns for each side.")
-@click.option("--part", "parts", type=click.Choice(list(PARTS)), multiple=True, default=list(PARTS))
+@click.option("--part", "parts", type=click.Choice([*PARTS, "namespaces"]), multiple=True, default=list(PARTS))
 @click.option("--against", metavar="FOLDER|COMMIT", help="Compare with this version of zkv instead of Redis.")
 def main(rounds: int, parts: tuple[str, ...], against: str | None) -> None:
     if against is not None:
@@ -213,6 +252,9 @@ def main(rounds: int, parts: tuple[str, ...], against: str | None) -> None:
         sys.exit(compare_checkouts(against, rounds, records=records))
     has_missed = False
     for part in parts:
+        if part == "namespaces":
+            has_missed |= compare_namespaces(rounds)
+            continue
         peers = versions() | ({"bullmq": bullmq_version()} if part == "bullmq" else {})
         if not all(peers.values()):
             click.echo("BullMQ is skipped, because Node.js does not find it. See --help.")

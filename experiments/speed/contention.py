@@ -5,6 +5,7 @@ workload     one call                                            in Redis comman
 counter      a transaction writes its own key and a counter      MULTI
 batch        the same as an atomic batch                         MULTI
 pipeline     a plain pipeline increments three keys, one shared  (only through the gateway)
+enqueue      a transaction stores a key and a job                MULTI with RPUSH
 order        a transaction stores an order, a job and an event   MULTI with RPUSH and XADD
 worker       take a job, and complete it in a transaction        LMOVE, then MULTI with LREM
 leaderboard  a transaction writes its own key and a sorted set   MULTI with ZINCRBY
@@ -24,22 +25,29 @@ The part `overload` gives 512 callers a timeout in which only some of them can c
 the default timeout. After a failure, a caller pauses for a random time up to --pause. With 0, the failing calls alone
 can use all the processor time of the callers' process. This part has one round, because its turns are long.
 
+The part `namespaces` runs only if it is named, and is saved in results/one_shard.jsonl. It compares the namespace
+`shop` with `{shop}`, which lives in one shard, and a gateway for `redis` with one for `{redis}`. By default, it gives
+the workload `enqueue` to 1, 32 and 100 threads, and to as many connections of the gateway. The other parts leave out
+that workload by default.
+
 The exit status is 1 if a total is wrong or a target is missed. Up to 128 callers, no call may fail, and the rate must
 be at least half of one caller's. With 32 threads on a queue, no call may take over a second. With more callers, the
 rate must be at least 0.7 of that with 128. Under overload, it must be 0.7 of the normal rate, and no outcome may be
 unknown. WATCH and redis-py's lock retry in the client, so they are not judged where Redis misses a target too.
+In one shard, 32 threads must reach 0.35 of Redis's rate with `enqueue`.
 
 The whole run takes about fifteen minutes. A partial run replaces only the results of its workloads and modes.
 
 \b
     python experiments/speed/contention.py
     python experiments/speed/contention.py --part callers --workload order --mode tasks --callers 128 --no-record
+    python experiments/speed/contention.py --part namespaces --seconds 1
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -50,12 +58,16 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared import redis_servers
 from experiments.shared.record import experiment, record
 from experiments.speed.contended import redis_workloads, targets
+from experiments.speed.contended.callers import Store
 from experiments.speed.contended.testbed import Outcome, Setup, Testbed, summary
 
 PARTS: Final = ("callers", "overload")
 MODES: Final = ("tasks", "threads", "processes", "gateway")
 WORKLOADS: Final = tuple(redis_workloads.WORKLOADS)
 CALLERS: Final = (1, 8, 32, 128, 512)
+NAMESPACE_WORKLOAD: Final = "enqueue"
+NAMESPACE_MODES: Final = ("threads", "gateway")
+NAMESPACE_CALLERS: Final = (1, 32, 100)
 MOST_PROCESSES: Final = 32
 PROCESS_TURNS: Final = 4
 """How many times as long the turns of processes are. Each must first learn by itself that a key is contended."""
@@ -85,7 +97,7 @@ def show(label: str, figures: Figures, reference: Figures) -> None:
     requests = f", {figures['requests_per_commit']} requests each" if figures["requests_per_commit"] else ""
     failures = f", failed: {figures['failures']}, {figures['unknown']} unknown" if figures["failures"] else ""
     click.echo(
-        f"{label:32}{figures['per_s']:7,.0f}/s ({share:.2f}), p99 {figures['p99_ms']:,.1f} ms, "
+        f"{label:34}{figures['per_s']:7,.0f}/s ({share:.2f}), p99 {figures['p99_ms']:,.1f} ms, "
         f"longest {figures['longest_ms']:,.0f} ms{requests}{failures}"
     )
 
@@ -95,19 +107,30 @@ def is_measured(workload: str, mode: str) -> bool:
     return workload != ("batch" if mode == "gateway" else "pipeline")
 
 
-def setups_of(bed: Testbed, mode: str, callers: Sequence[int]) -> dict[str, dict[int, Setup]]:
+def setups_of(stores: Mapping[str, Store | None], mode: str, callers: Sequence[int]) -> dict[str, dict[int, Setup]]:
     """Return the setups of each side. Redis's tasks are the reference for both zkv's tasks and the gateway."""
-    ours, callers_are = (bed.gateway, "tasks") if mode == "gateway" else (bed.zkv, mode)
+    callers_are = "tasks" if mode == "gateway" else mode
     counts = [count for count in callers if mode != "processes" or count <= MOST_PROCESSES]
-    stores = {"zkv": ours, "Redis": bed.redis}
     return {side: {n: Setup(store, callers_are, n) for n in counts} for side, store in stores.items() if store}
 
 
+def stores_of(bed: Testbed, part: str, mode: str) -> dict[str, Store | None]:
+    """Return the sides that a part compares."""
+    if part == "callers":
+        return {"zkv": bed.gateway if mode == "gateway" else bed.zkv, "Redis": bed.redis}
+    if mode == "gateway":
+        return {"spread": bed.gateway, "one shard": bed.one_shard_gateway, "Redis": bed.redis}
+    spread, one_shard = (bed.zkv._replace(namespace=name) for name in ("shop", "{shop}"))
+    return {"spread": spread, "one shard": one_shard, "Redis": bed.redis}
+
+
 def by_callers(
-    bed: Testbed, workload: str, modes: Sequence[str], callers: Sequence[int], seconds: float, rounds: int
+    bed: Testbed, part: str, workload: str, modes: Sequence[str], callers: Sequence[int], *, seconds: float, rounds: int
 ) -> list[str]:
-    """Measure and record one workload. Return the targets that it misses."""
-    plans = {mode: setups_of(bed, mode, callers) for mode in modes if is_measured(workload, mode)}
+    """Measure and record one workload of the part `callers` or `namespaces`. Return the targets that it misses."""
+    measured, counts = [mode for mode in modes if is_measured(workload, mode)], sorted({1, *callers})
+    plans = {mode: setups_of(stores_of(bed, part, mode), mode, counts) for mode in measured}
+    judge = targets.missed_by_callers if part == "callers" else targets.missed_in_one_shard
     setups = [setup for plan in plans.values() for series in plan.values() for setup in series.values()]
     found = in_turn(bed, workload, sorted(setups, key=lambda setup: setup.callers), seconds, rounds)
     missed = []
@@ -115,10 +138,11 @@ def by_callers(
         sides = {side: {count: found[setup] for count, setup in series.items()} for side, series in plan.items()}
         for side, series in sides.items():
             for count, figures in series.items():
-                show(f"{workload}, {mode}, {side}, {count}", figures, series[1])
-        missed += [f"{workload}, {mode}, {text}" for text in targets.missed_by_callers(workload, mode, sides)]
+                reference = sides["Redis"][count] if part == "namespaces" and bed.redis else series[1]
+                show(f"{workload}, {mode}, {side}, {count}", figures, reference)
+        missed += [f"{workload}, {mode}, {text}" for text in judge(workload, mode, sides)]
         peers = redis_servers.versions() if bed.redis else {}
-        save("callers", workload, mode, seconds=seconds, sides=sides, peers=peers)
+        save(part, workload, mode, seconds=seconds, sides=sides, peers=peers)
     return missed
 
 
@@ -135,7 +159,8 @@ def overload(bed: Testbed, workload: str, mode: str, timeout_s: float, pause_s: 
 
 
 def save(part: str, workload: str, mode: str, **figures: Any) -> None:
-    record("contention", key=("part", "workload", "mode"), part=part, workload=workload, mode=mode, **figures)
+    name = "one_shard" if part == "namespaces" else "contention"
+    record(name, key=("part", "workload", "mode"), part=part, workload=workload, mode=mode, **figures)
 
 
 def selection(name: str, choices: Sequence[str]) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -147,7 +172,7 @@ POSITIVE: Final = click.FloatRange(min=0, min_open=True)
 
 
 @experiment(__doc__)
-@selection("part", PARTS)
+@selection("part", (*PARTS, "namespaces"))
 @selection("workload", WORKLOADS)
 @selection("mode", MODES)
 @click.option("--callers", type=click.IntRange(1, 1024), multiple=True, help="May be repeated. 1 is always measured.")
@@ -171,14 +196,19 @@ def main(
     if with_redis and (missing := redis_servers.missing()):
         click.echo(f"Redis is left out: it needs {missing}")
         with_redis = False
-    parts, modes, callers = parts or PARTS, modes or MODES, sorted({1, *(callers or CALLERS)})
-    missed = []
+    parts, missed = parts or PARTS, []
+    defaults = {
+        "callers": ([name for name in WORKLOADS if name != NAMESPACE_WORKLOAD], MODES, CALLERS),
+        "namespaces": ([NAMESPACE_WORKLOAD], NAMESPACE_MODES, NAMESPACE_CALLERS),
+    }
     with ExitStack() as stack:
         bed = Testbed(stack, with_redis=with_redis)
-        for workload in (workloads or WORKLOADS) if "callers" in parts else ():
-            missed += by_callers(bed, workload, modes, callers, seconds, rounds)
+        for part, (usual_workloads, usual_modes, usual_callers) in defaults.items():
+            for workload in (workloads or usual_workloads) if part in parts else ():
+                chosen = modes or usual_modes, callers or usual_callers
+                missed += by_callers(bed, part, workload, *chosen, seconds=seconds, rounds=rounds)
         for workload in (workloads or OVERLOADED_WORKLOADS) if "overload" in parts else ():
-            for mode in modes:
+            for mode in modes or MODES:
                 if mode in ("tasks", "threads") and is_measured(workload, mode):
                     missed += overload(bed, workload, mode, timeout_s, pause_s)
     for text in missed:

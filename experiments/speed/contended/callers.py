@@ -32,6 +32,8 @@ class Store(NamedTuple):
     port: int = 0
     replicas: int = 0
     """How many replicas WAIT waits for. With 0, it is not sent."""
+    namespace: str | None = None
+    """The namespace of zkv's client."""
 
     def workload(self, name: str) -> Workload:
         return (zkv_workloads if self.manager else redis_workloads).WORKLOADS[name]
@@ -109,7 +111,7 @@ class Clients:
     async def _open(self, store: Store, *, is_async: bool) -> Any:
         if store.manager:
             options: dict[str, Any] = {} if store.timeout_s is None else {"timeout_s": store.timeout_s}
-            kv = (AsyncClient if is_async else Client)(store.manager, **options)
+            kv = (AsyncClient if is_async else Client)(store.manager, namespace=store.namespace, **options)
             self._stack.callback(lambda: self._runner.run(result(kv.close())))
             await result(kv.mget([f"key{number}" for number in range(100)], timeout_s=30))  # connects to every node
             return kv

@@ -95,6 +95,14 @@ def are_counts_right(link: Link, prefix: str, calls: Calls) -> bool:
     return all(map(calls.explain, totals))
 
 
+async def enqueue(link: Link, prefix: str, number: int) -> None:
+    await link.transact(("SET", f"{prefix}{number}", number), ("RPUSH", f"{prefix}jobs", number))
+
+
+def has_each_key_a_job(link: Link, prefix: str, calls: Calls) -> bool:
+    return calls.explain(len(own_values(link, prefix, calls)), link.client.llen(f"{prefix}jobs"))
+
+
 async def order(link: Link, prefix: str, number: int) -> None:
     await link.transact(
         ("SET", f"{prefix}{number}", number),
@@ -173,6 +181,7 @@ WORKLOADS: Final = {
     "counter": Workload(count, is_count_right),
     "batch": Workload(count, is_count_right),
     "pipeline": Workload(count_in_pipeline, are_counts_right),
+    "enqueue": Workload(enqueue, has_each_key_a_job),
     "order": Workload(order, are_orders_whole),
     "worker": Workload(work, is_each_job_done_once, add_jobs),
     "leaderboard": Workload(score, are_scores_right),

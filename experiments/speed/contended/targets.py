@@ -13,6 +13,8 @@ LEVEL: Final = 0.7
 QUEUE_WORKLOADS: Final = ("order", "worker")
 QUEUE_THREADS: Final = 32
 QUEUE_CALL_MS: Final = 1000
+ONE_SHARD_SHARE: Final = 0.35
+"""The least share of Redis's rate for `QUEUE_THREADS` threads that commit a key and a job in one shard."""
 
 Figures = Mapping[str, Any]
 Series = Mapping[int, Figures]
@@ -41,6 +43,16 @@ def missed_by_callers(workload: str, mode: str, sides: Mapping[str, Series]) -> 
         is_bounded = workload in QUEUE_WORKLOADS and (mode, callers) == ("threads", QUEUE_THREADS)
         if is_bounded and figures["longest_ms"] > QUEUE_CALL_MS:
             yield f"{callers}: a call takes {figures['longest_ms']:,.0f} ms"
+
+
+def missed_in_one_shard(workload: str, mode: str, sides: Mapping[str, Series]) -> Iterator[str]:
+    """The sides are "spread", "one shard" and perhaps "Redis"."""
+    ours = {"zkv" if side == "one shard" else side: series for side, series in sides.items()}
+    yield from missed_by_callers(workload, mode, ours)
+    if (workload, mode) == ("enqueue", "threads") and QUEUE_THREADS in sides.get("Redis", ()):
+        share = sides["one shard"][QUEUE_THREADS]["per_s"] / sides["Redis"][QUEUE_THREADS]["per_s"]
+        if share < ONE_SHARD_SHARE:
+            yield f"{QUEUE_THREADS}: the rate is {share:.2f} of Redis's, not {ONE_SHARD_SHARE}"
 
 
 def missed_under_overload(normal: Figures, overloaded: Figures) -> Iterator[str]:

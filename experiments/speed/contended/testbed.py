@@ -7,6 +7,7 @@ import resource
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import cached_property
 from itertools import count
 from multiprocessing.connection import Connection
 from statistics import median, median_low
@@ -89,24 +90,25 @@ class Testbed:
     def __init__(self, stack: ExitStack, *, with_redis: bool) -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
-        cluster, children = stack.enter_context(LocalCluster(NODES, NODES)), stack.enter_context(Children())
-        (port,) = free_ports(1)
-        start_gateway(children, "gateway", cluster.manager, port)
-        self.zkv, self.gateway = Store(cluster.manager), Store(port=port)
-        self.redis = Store(port=start_redis(children, NODES - 1), replicas=NODES - 1) if with_redis else None
-        self._kv = stack.enter_context(cluster.client(timeout_s=CHECK_TIMEOUT_S))
-        self._links = {store: Link(store.port, 0) for store in (self.gateway, self.redis) if store}
-        for link in self._links.values():
-            stack.callback(link.client.close)
+        cluster = self._cluster = stack.enter_context(LocalCluster(NODES, NODES))
+        self._children = stack.enter_context(Children())
+        self.zkv, self.gateway = Store(cluster.manager), self._start_gateway("redis")
+        self.redis = Store(port=start_redis(self._children, NODES - 1), replicas=NODES - 1) if with_redis else None
+        self._checkers: dict[Store, Any] = {}
         self._admin = stack.enter_context(AdminLink(cluster.manager))
         self._stack = stack
         self._processes: list[Connection] = []
         self._turns = count()
 
+    @cached_property
+    def one_shard_gateway(self) -> Store:
+        """A second gateway, whose namespace lives in one shard."""
+        return self._start_gateway("{redis}")
+
     def measure(self, workload: str, setup: Setup, seconds: float) -> Outcome:
         """Run one turn on new keys, and check the data that it leaves."""
         store, prefix = setup.store, f"turn{next(self._turns)}:"
-        client, functions = self._kv if store.manager else self._links[store], store.workload(workload)
+        client, functions = self._checker(store), store.workload(workload)
         if functions.add_jobs:
             jobs = range(setup.callers + round(JOBS_PER_S * seconds))
             for first in jobs[::JOBS_AT_ONCE]:
@@ -121,6 +123,22 @@ class Testbed:
         committed = [number for tally in tallies for number in tally.committed]
         unknown = [number for tally in tallies for number in tally.unknown]
         return Outcome(tallies, requests, functions.is_consistent(client, prefix, Calls(committed, unknown)))
+
+    def _start_gateway(self, namespace: str) -> Store:
+        (port,) = free_ports(1)
+        start_gateway(self._children, f"gateway{port}", self._cluster.manager, port, "--namespace", namespace)
+        return Store(port=port)
+
+    def _checker(self, store: Store) -> Any:
+        """Return the client that prepares and checks the data of a store."""
+        if store not in self._checkers:
+            if store.manager:
+                client = self._cluster.client(timeout_s=CHECK_TIMEOUT_S, namespace=store.namespace)
+                self._checkers[store] = self._stack.enter_context(client)
+            else:
+                link = self._checkers[store] = Link(store.port, 0)
+                self._stack.callback(link.client.close)
+        return self._checkers[store]
 
     def _prepare(self, turn: Turn, processes: int) -> list[Connection]:
         """Share the callers among this many processes. Return their pipes once all callers are connected."""

@@ -49,9 +49,17 @@ def is_count_right(kv: Client, prefix: str, calls: Calls) -> bool:
     return calls.explain(kv.get(f"{prefix}total", 0), stored(kv, prefix, calls))
 
 
-async def order(tx: Any, prefix: str, number: int) -> None:
+async def enqueue(tx: Any, prefix: str, number: int) -> None:
     await result(tx.put(f"{prefix}{number}", number))
     await result(tx.queue(f"{prefix}jobs").put(number))
+
+
+def has_each_key_a_job(kv: Client, prefix: str, calls: Calls) -> bool:
+    return calls.explain(stored(kv, prefix, calls), kv.queue(f"{prefix}jobs").counts()["ready"])
+
+
+async def order(tx: Any, prefix: str, number: int) -> None:
+    await enqueue(tx, prefix, number)
     await result(tx.stream(f"{prefix}events").add(number))
 
 
@@ -125,6 +133,7 @@ def is_total_right(kv: Client, prefix: str, calls: Calls) -> bool:
 WORKLOADS: Final = {
     "counter": Workload(partial(transact, count), is_count_right),
     "batch": Workload(count_in_batch, is_count_right),
+    "enqueue": Workload(partial(transact, enqueue), has_each_key_a_job),
     "order": Workload(partial(transact, order), are_orders_whole),
     "worker": Workload(work, is_each_job_done_once, add_jobs),
     "leaderboard": Workload(partial(transact, score), are_scores_right),
