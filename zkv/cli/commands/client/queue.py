@@ -103,7 +103,8 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
     from zkv.client.recipes.queues import listing
 
     with context.client() as kv:
-        namespace, found = context.location.namespace, listing.list_queues(kv)
+        namespace = context.location.namespace
+        found = listing.list_queues(kv, namespace)
         scans = found is None or found.is_cheap_to_scan or (must_scan and found.error is None)
         # A user cannot look for old jobs in all namespaces, but the nodes have listed the queues that it may read.
         optional = [AccessDenied] * (namespace is None and found is not None and not must_scan)

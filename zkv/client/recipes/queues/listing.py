@@ -91,17 +91,18 @@ class ScanResult:
     """The jobs in the format of zkv 0.1."""
 
 
-def list_queues(kv: Client) -> Listing | None:
+def list_queues(kv: Client, namespace: str | None = None) -> Listing | None:
     """Return the queues from the nodes' indexes, or None if the cluster is too old for that. Raises ZkvError.
 
-    The list is not a snapshot. If only some shards are unavailable, it has the queues of the others.
+    The list is not a snapshot. If only some shards are unavailable, it has the queues of the others. A
+    `namespace` lets the nodes skip the queues of other namespaces, but the list may still have some of those.
     """
-    listing, sizes = Listing(), dict[int, int]()
+    listing, sizes, scope = Listing(), dict[int, int](), "" if namespace is None else prefix_of(namespace)
     cursors = dict.fromkeys(range(len(kv._run(FetchMap(None)).shards)), 0)
     while cursors:
         shards = list(islice(cursors, SHARDS_AT_ONCE))
         operands = [cursors.pop(shard) for shard in shards]
-        plan = raw_plan(kv, operations.QUEUES, [""] * len(shards), operands=operands, shards=shards, stored=True)
+        plan = raw_plan(kv, operations.QUEUES, [scope] * len(shards), operands=operands, shards=shards, stored=True)
         for shard, reply in zip(shards, kv._run(plan), strict=True):
             if isinstance(reply, Unsupported):
                 return None

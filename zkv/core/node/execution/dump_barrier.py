@@ -21,6 +21,7 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.copies import TableCopy
+from zkv.core.node.storage.selections import Selection, namespace_of_dump
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import UserRoute
 
@@ -35,6 +36,8 @@ among those of users.
 """
 MAX_WAITING_COPIES: Final = 8
 """A pin is dropped instead of copying its shard if so many copies of the shard have not been begun yet."""
+MAX_SELECTED_ENTRIES: Final = 1024
+"""A PREPARE copies only the dumped namespace if that has at most so many entries in the shard."""
 IDLE_MS: Final = 30_000.0
 """The copies of a dump are dropped when it has sent neither BARRIER nor RELEASE for this long."""
 
@@ -61,6 +64,8 @@ class _Dump:
     def __init__(self, *, is_of_user: bool) -> None:
         self.is_of_user = is_of_user
         self.used_ms = self.blocks_until_ms = -inf
+        self.namespace: str | None = None
+        """What is dumped, or None for everything. The copies may lack other namespaces."""
         self.pinned: dict[int, Snapshot | None] = {}
         """Shard -> its copy, or None while its mark has not changed."""
 
@@ -93,6 +98,8 @@ class DumpBarrier:
             dump.blocks_until_ms = -inf
             dump.pinned = {shard: copy for shard, copy in dump.pinned.items() if shard >= first_needed}
         else:
+            if (namespace := namespace_of_dump(request.keys[0])) != dump.namespace:
+                dump.namespace, dump.pinned = namespace, {}
             dump.blocks_until_ms = now_ms + min(max(operands), MAX_BLOCK_MS)
             if dump.is_of_user and now_ms >= self._user_period_ms + USER_PERIOD_MS:
                 self._user_period_ms = now_ms
@@ -107,9 +114,10 @@ class DumpBarrier:
         if len(self._dumps) > MAX_DUMPS:
             del self._dumps[max(self._dumps, key=lambda client: self._dumps[client].is_of_user)]
 
-    def snapshot(self, client: int, shard: int) -> Snapshot | None:
-        """Return the copy of a shard that is kept for the dump of `client`, or None."""
-        copy = self._dumps[client].pinned.get(shard) if client in self._dumps else None
+    def snapshot(self, client: int, shard: int, prefix: str | bytes) -> Snapshot | None:
+        """Return the copy of a shard that is kept for the dump of `client`, if it has what `prefix` names."""
+        dump = self._dumps.get(client)
+        copy = dump.pinned.get(shard) if dump and dump.namespace in (None, namespace_of_dump(prefix)) else None
         return copy if copy is not None and copy.epoch == self.state.map.shards[shard].epoch else None
 
     def present(self, shard: int, copy: TableCopy) -> Snapshot:
@@ -164,14 +172,20 @@ class DumpBarrier:
         if self._unread.get(shard) == epoch:
             return []
         self._unread[shard] = epoch
-        waiting = [dump for dump in self._dumps.values() if shard in dump.pinned and dump.pinned[shard] is None]
-        copier = self.state.storage.store.copier
-        if copier.count_waiting(shard) >= MAX_WAITING_COPIES:
-            for dump in waiting:
-                del dump.pinned[shard]
-        elif waiting:
-            self.state.counters["shards copied for dumps"] += 1
-            snapshot = self.present(shard, copier.copy_entries(shard))
-            for dump in waiting:
-                dump.pinned[shard] = snapshot
+        if waiting := [dump for dump in self._dumps.values() if shard in dump.pinned and dump.pinned[shard] is None]:
+            self._copy_for(waiting, shard)
         return [(mark_key(shard), 0, 0)]
+
+    def _copy_for(self, dumps: list[_Dump], shard: int) -> None:
+        """Give each of the dumps a copy of the shard, or drop their pins if too many copies are waiting."""
+        store, namespaces = self.state.storage.store, {dump.namespace for dump in dumps}
+        selection = Selection(store, namespaces.pop() if len(namespaces) == 1 else None)
+        copy = selection.copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=True)
+        if copy is None and store.copier.count_waiting(shard) >= MAX_WAITING_COPIES:
+            for dump in dumps:
+                del dump.pinned[shard]
+            return
+        self.state.counters["shards copied for dumps"] += 1
+        snapshot = self.present(shard, copy or store.copier.copy_entries(shard))
+        for dump in dumps:
+            dump.pinned[shard] = snapshot

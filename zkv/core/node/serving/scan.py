@@ -3,10 +3,10 @@
 A cursor is a hash rather than a table position. It means the same on every replica, regardless of later writes, moves
 and backfills, so every key that exists for the whole scan is seen exactly once.
 
-Tables are not ordered by hash. A scan therefore first has the keys of the shard copied (`storage.copies`). It
-distributes them into at least 256 parts by their highest bits, a limited number per request, and sorts each part when a
-page needs it. A request that exhausts its budget before then gets no keys and the same cursor, and the client repeats
-it. This keeps a large shard from blocking other requests.
+Tables are not ordered by hash. A scan therefore first takes the keys of its namespace (`storage.selections`), or has
+those of the whole shard copied (`storage.copies`). It distributes them into at least 256 parts by their highest bits, a
+limited number per request, and sorts each part when a page needs it. A request that exhausts its budget before then
+gets no keys and the same cursor, and the client repeats it. This keeps a large shard from blocking other requests.
 
 The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
 request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
@@ -36,6 +36,8 @@ from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.copies import TableCopy
+from zkv.core.node.storage.selections import Selection, namespace_of_dump, namespace_of_scan
 from zkv.core.node.storage.store import TableView
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
@@ -53,6 +55,8 @@ LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
 MAX_WAITING_COPIES: Final = 4
 """A scan does not start while so many copies of its shard have not been begun yet. Dumps may add some more."""
+MAX_SELECTED_ENTRIES: Final = 16_384
+"""A frozen scan looks up this many entries of its namespace at once. With more, it has the whole shard copied."""
 MAX_SCANS: Final = 256
 """Maximum number of open scans. A client that wants to start another must wait."""
 EVICTABLE_AFTER_MS: Final = 1000.0
@@ -328,11 +332,10 @@ class Scans:
             self._scans[name] = scan
             return scan.position, retry_page
         if scan is None:
-            if state.storage.store.copier.count_waiting(shard) >= MAX_WAITING_COPIES:
-                return 0, retry_page
             if len(self._scans) >= MAX_SCANS and not self._make_room():
                 return 0, retry_page
-            scan = self._start(client, shard, prefix, cursor, scan_id)
+            if (scan := self._start(client, shard, prefix, cursor, scan_id)) is None:
+                return 0, retry_page
         table, cluster_ms = state.storage.store.view(shard), state.cluster_ms
         scan.used_ms = state.now_ms
         self.examined += scan.sort(table, cluster_ms, left)
@@ -364,22 +367,39 @@ class Scans:
             self._scans[name] = scan
         return position, result
 
-    def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan:
-        """Return a new scan. Unless it is frozen, it needs a copy of only the keys."""
+    def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan | None:
+        """Return a new scan, or None if it must wait. Unless it is frozen, it needs a copy of only the keys."""
         mode, is_dump = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), bool(scan_id & wire.FOR_DUMP)
         copier, is_frozen = self.state.storage.store.copier, mode == wire.SCAN_FROZEN
         if prefix == EPHEMERAL_LIST:
             source = self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
-        elif is_frozen:
-            pinned = self.dumps.snapshot(client, shard) if is_dump else None
-            source = pinned or self.dumps.present(shard, copier.copy_entries(shard))
+        elif is_frozen and is_dump and (pinned := self.dumps.snapshot(client, shard, prefix)):
+            source = pinned
+        elif copy := self._copy_entries(shard, prefix, is_dump) if is_frozen else self._copy_keys(shard, prefix):
+            source = self.dumps.present(shard, copy)
         else:
-            source = self.dumps.present(shard, copier.copy_keys(shard))
+            return None
         scan = ShardScan(self.state, source, prefix, mode, cursor, is_dump=is_dump)
         if prefix == EPHEMERAL_LIST and is_frozen:
             entry_of = partial(self._protected.ephemeral_entry, shard)
             scan.read_instead((key, entry_of(key)) for key in source.copy.take_keys())
         return scan
+
+    def _copy_keys(self, shard: int, prefix: Key) -> TableCopy | None:
+        """Begin a copy that has at least the keys with a prefix. Return None if too many copies are waiting."""
+        store = self.state.storage.store
+        keys = Selection(store, namespace_of_scan(prefix)).list_in(shard)
+        if keys is not None and len(keys) <= MAX_SELECTED_ENTRIES:
+            return store.copier.copy_of(keys)
+        return store.copier.copy_keys(shard) if store.copier.count_waiting(shard) < MAX_WAITING_COPIES else None
+
+    def _copy_entries(self, shard: int, prefix: Key, is_dump: bool) -> TableCopy | None:
+        """Do what `_copy_keys` does for the entries that a frozen scan needs."""
+        store = self.state.storage.store
+        namespace = namespace_of_dump(prefix) if is_dump or not prefix else namespace_of_scan(prefix)
+        if copy := Selection(store, namespace).copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=is_dump):
+            return copy
+        return store.copier.copy_entries(shard) if store.copier.count_waiting(shard) < MAX_WAITING_COPIES else None
 
     def _make_room(self) -> bool:
         """Drop the least recently used scan unless it is still in use. Return whether one was dropped.

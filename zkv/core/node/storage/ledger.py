@@ -155,8 +155,17 @@ class Ledger:
         keys: Collection[Key] = self._lists.get(shard, _NO_KEYS).get(namespace, ())
         return keys
 
+    def counts_in(self, namespace: str, shards: Sequence[int]) -> list[int]:
+        """Return the length of `keys_in` for each of `shards`."""
+        if namespace not in self._counts:
+            return [0] * len(shards)
+        return [len(self._lists.get(shard, _NO_KEYS).get(namespace, ())) for shard in shards]
+
     def review(self, grown: str | None = None) -> None:
-        """List the unlisted namespace if it has become a small part of the store, or unlist `grown` if it is most."""
+        """List the unlisted namespace if it has become a small part of the store, or unlist `grown` if it is most.
+
+        The ledger calls this as its lists grow. Others call it when members are added, and from time to time.
+        """
         if not self._counts or (entries := self._store.count()) < REVIEW_KEYS:
             return
         if grown is not None and grown not in self.accounts and 2 * self._counts.get(grown, 0) > entries:

@@ -10,16 +10,17 @@ or in `garbage`. This does not depend on the order in which the entries arrive.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import END, anchor_of, member_prefix, split_member
+from zkv.core.namespaces import owner_of
 from zkv.core.node.entries import StoredEntry, header_in, value_of
 from zkv.core.node.sizes import add_to
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
 from zkv.core.node.storage.large_keys import LargeKeys
-from zkv.core.node.storage.ledger import Ledger
+from zkv.core.node.storage.ledger import REVIEW_KEYS, Ledger
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.trim_schedule import TrimSchedule
 from zkv.core.protocol.collections import QUEUE, STREAM
@@ -28,6 +29,11 @@ ANCHOR_BYTES: Final = 480
 """Memory with which one generation is tracked here."""
 
 Key = str | bytes
+
+
+def _with_owner(namespace: str, anchor: bytes = b"") -> bytes:
+    """Return an anchor behind the name of a namespace. No name has a colon, so each namespace has its own range."""
+    return namespace.encode() + b":" + anchor
 
 
 class Registry:
@@ -46,6 +52,7 @@ class Registry:
         "_queue_bytes",
         "_queue_order",
         "_queues",
+        "_queues_by_owner",
         "_sizes",
         "anchors",
         "created",
@@ -82,6 +89,8 @@ class Registry:
         """Shard -> the anchors of its work queues."""
         self._queue_order = OrderedIndex()
         """The same anchors in order."""
+        self._queues_by_owner = OrderedIndex()
+        """The same anchors in order, each preceded by the namespace of its queue (see `_with_owner`)."""
         self.pubsub_bytes = 0
         """The size of the messages and subscribers of gateways (`zkv.core.node.collections.pubsub_room`)."""
         self._pubsub: dict[int, set[bytes]] = {}
@@ -139,14 +148,25 @@ class Registry:
         if not self.spilled[shard]:
             del self.spilled[shard]
 
-    def has_queues(self, shard: int) -> bool:
-        """Return whether a shard has a work queue."""
-        return shard in self._queue_order
+    def next_queue(self, shard: int, generation: int, owners: Collection[str] | None = None) -> tuple[int, Key] | None:
+        """Return the generation and the key of a shard's first work queue from `generation` on, or None.
 
-    def next_queue(self, shard: int, generation: int) -> tuple[int, Key] | None:
-        """Return the generation and the key of a shard's first work queue from `generation` on, or None."""
-        anchors = self._queue_order.select(shard, member_prefix(shard, generation), END, 1)
-        return (split_member(anchors[0])[0], self._names[shard][anchors[0]]) if anchors else None
+        If `owners` is given, the queues of other namespaces are skipped, at no cost.
+        """
+        if shard not in self._queue_order:
+            return None
+        low = member_prefix(shard, generation)
+        if owners is None:
+            anchors = self._queue_order.select(shard, low, END, 1)
+        else:
+            suffixes = self._queues_by_owner.suffixes
+            anchors = [first for name in owners for first in suffixes(shard, _with_owner(name), low, END, 1, False)]
+        return (split_member(anchor := min(anchors))[0], self._names[shard][anchor]) if anchors else None
+
+    def _index_queue(self, shard: int, name: Key, anchor: bytes, *, exists: bool) -> None:
+        self._queue_order.update(shard, anchor, exists=exists)
+        if (owner := owner_of(name)) is not None:
+            self._queues_by_owner.update(shard, _with_owner(owner, anchor), exists=exists)
 
     def update_members(self, shard: int, anchor: bytes, grown_bytes: int, changes: Sequence[tuple[bytes, bool]]) -> int:
         """Record new entries of one generation, which are `grown_bytes` larger. Return the growth of this registry.
@@ -156,6 +176,8 @@ class Registry:
         added = self.members.apply(shard, changes) if changes else 0
         if added > 0:
             self.created += added
+            if self.created % REVIEW_KEYS < added:
+                self._ledger.review()
         anchors = changes.count((anchor, True)) - changes.count((anchor, False))
         overhead = KEY_BYTES * added + ANCHOR_BYTES * anchors
         self._resize(shard, anchor, grown_bytes + overhead)
@@ -214,7 +236,7 @@ class Registry:
                 self.trims.set(shard, named, header.cursor)
             if header is not None and header.kind == QUEUE:
                 self._queues[shard].add(named)
-                self._queue_order.update(shard, named, exists=True)
+                self._index_queue(shard, name, named, exists=True)
                 self._resize_queues(shard, self._sizes[shard][named])
             elif is_pubsub(name):
                 self._pubsub.setdefault(shard, set()).add(named)
@@ -226,7 +248,7 @@ class Registry:
         self.trims.set(shard, anchor, 0)
         if anchor in self._queues.get(shard, ()):
             self._queues[shard].remove(anchor)
-            self._queue_order.update(shard, anchor, exists=False)
+            self._index_queue(shard, name, anchor, exists=False)
             self._resize_queues(shard, -self._sizes.get(shard, {}).get(anchor, 0))
         elif anchor in self._pubsub.get(shard, ()):
             self._pubsub[shard].remove(anchor)
@@ -277,6 +299,7 @@ class Registry:
         if queues := self._queues.pop(shard, None):
             chores.free(queues, queues.pop)
         self._queue_order.clear(shard, chores)
+        self._queues_by_owner.clear(shard, chores)
         self.queue_bytes -= self._queue_bytes.pop(shard, 0)
         self.garbage_bytes.pop(shard, None)
         return size

@@ -3,7 +3,7 @@
 A paged scan (`scans`) needs at least one request per shard, even if the cluster holds a single key. A multi-shard scan
 instead names all shards that the client's map assigns to this node. The reply contains the keys of the small shards and
 lists the shards that were omitted, which the client requests again or scans page by page. An empty shard costs only its
-number.
+number. Only the keys of the prefix's namespace count for the size of a shard (`storage.selections`).
 
 The reply contains either all of a shard's current keys or none of them. Each key is therefore seen exactly once,
 whichever nodes serve the other shards.
@@ -30,6 +30,7 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import RequestHandler
 from zkv.core.node.serving.scan import REPLY_BYTES, Scans, page_of
 from zkv.core.node.sizes import size_of, size_of_all
+from zkv.core.node.storage.selections import Selection, namespace_of_scan
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins
@@ -115,8 +116,11 @@ class MultiScanHandler(RequestHandler):
 
     def _is_small(self, request: ClientRequest) -> bool:
         store = self.state.storage.store
-        shards = chain.from_iterable(map(store.shards_to_scan, request.values or (), request.keys))
-        return sum(store.counts_in(shards)) <= SMALL_SCAN_KEYS
+        counts = (
+            Selection(store, namespace_of_scan(prefix)).counts_in(store.shards_to_scan(shards, prefix))
+            for shards, prefix in zip(request.values or (), request.keys, strict=True)
+        )
+        return sum(map(sum, counts)) <= SMALL_SCAN_KEYS
 
     def execute(self, reply: MultiScanReply, request: ClientRequest) -> None:
         """Scan the shards that are served here now, and list the others as omitted."""
@@ -161,11 +165,11 @@ class MultiScanHandler(RequestHandler):
     def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_keys: int) -> tuple[Page, list[int], int]:
         """Return the result of one scan, the omitted shards, and the number of keys examined (at most `max_keys`)."""
         store, cluster_ms, kind = self.state.storage.store, self.state.cluster_ms, type(prefix)
-        shards = store.shards_to_scan(shards, prefix)
+        shards, selection = store.shards_to_scan(shards, prefix), Selection(store, namespace_of_scan(prefix))
         chosen: list[int] = []
         left: list[int] = []
         examined = 0
-        for shard, count in filter(itemgetter(1), zip(shards, store.counts_in(shards), strict=True)):
+        for shard, count in filter(itemgetter(1), zip(shards, selection.counts_in(shards), strict=True)):
             fits = examined + count <= max_keys
             examined += count if fits else 0
             (chosen if fits else left).append(shard)
@@ -174,7 +178,7 @@ class MultiScanHandler(RequestHandler):
         rows = [
             (shard, key, entry)
             for shard in chosen
-            for key, entry in store.view(shard).items()
+            for key, entry in selection.items_in(shard)
             if type(key) is kind
             and key.startswith(selected)
             and not key.startswith(hidden)

@@ -1,16 +1,17 @@
 """Serve QUEUES, which lists the work queues of a shard with their sizes, without a look at any other key.
 
-QUEUES names a shard, an empty key, and a cursor as its operand, at first 0. It returns `[[[stored key, summary…], …],
-next cursor or nil]`, or nil without queues. Its version is the number of the shard's entries. It is for monitoring, so
-it needs no lease, may show uncommitted writes, and does not end idle mode. A user gets only the queues that it may
-read, and the version 0.
+QUEUES names a shard, a key, and a cursor as its operand, at first 0. The key is empty for all queues, or names one
+namespace as the prefix of a dump does. QUEUES returns `[[[stored key, summary…], …], next cursor or nil]`, or nil
+without queues. Its version is the number of entries that a scan of the shard would examine. It is for monitoring, so it
+needs no lease, may show uncommitted writes, and does not end idle mode. A user gets the queues that it may read,
+whatever the key, and the version 0.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from zkv.core.namespaces import ConfinedPrefix, Key, is_shown
+from zkv.core.namespaces import ConfinedPrefix, Key
 from zkv.core.node.collections import queues
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.entries import is_live
@@ -18,6 +19,7 @@ from zkv.core.node.execution import validation
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.storage.selections import Selection, namespace_of_dump
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import header_of
 
@@ -53,27 +55,38 @@ class QueueListHandler(RequestHandler):
                 is_primary = shard < len(state.map.shards) and state.map.shards[shard].primary == state.boot
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
                 continue
-            versions[at] = 0 if isinstance(request.keys[at], ConfinedPrefix) else store.count_in(shard)
-            if not store.collections.has_queues(shard):
+            versions[at], owners = self._scope(shard, request.keys[at])
+            if store.collections.next_queue(shard, 0, owners) is None:
                 continue
             if state.cluster_ms:
-                values[at], room = self._page(shard, request.keys[at], cursor, room)
+                values[at], room = self._page(shard, owners, cursor, room)
             else:
                 reply.set_status(at, wire.NOT_READY)
         reply.timing = None  # monitoring is not a part of the load that it shows
         state.outbox.send_reply(reply)
 
-    def _page(self, shard: int, prefix: Key, cursor: int, room: int) -> tuple[tuple[list[Any], int | None], int]:
+    def _scope(self, shard: int, key: Key) -> tuple[int, frozenset[str] | None]:
+        """Return the version of the reply, and the namespaces whose queues are listed, or None for all."""
+        store = self.state.storage.store
+        if isinstance(key, ConfinedPrefix):
+            return 0, key.namespaces
+        if (namespace := namespace_of_dump(key)) is None:
+            return store.count_in(shard), None
+        return sum(Selection(store, namespace).counts_in((shard,))), frozenset((namespace,))
+
+    def _page(
+        self, shard: int, owners: frozenset[str] | None, cursor: int, room: int
+    ) -> tuple[tuple[list[Any], int | None], int]:
         """Return (rows, the next cursor or None), and the room that is left."""
         state, store = self.state, self.state.storage.store
         rows: list[Any] = []
         while room > 0:
-            if (found := store.collections.next_queue(shard, cursor)) is None:
+            if (found := store.collections.next_queue(shard, cursor, owners)) is None:
                 return (rows, None), room
             generation, key = found
             cursor, room = generation + 1, room - QUEUE_WORK_BYTES - len(key)
             header = header_of(store.value(shard, key))
-            if header is not None and is_shown(prefix, key) and is_live(store.entry(shard, key), state.cluster_ms):
+            if header is not None and is_live(store.entry(shard, key), state.cluster_ms):
                 queue = Collection(state, shard, header)
                 rows.append((key, *queues.summary(queue)))
                 room -= queue.work_bytes
