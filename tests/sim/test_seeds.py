@@ -42,7 +42,7 @@ DISK_RULES = (34, 35, 36, 37, 41)
 STANDBY_RULES = (39, 40)
 TRANSACTION_SEEDS = (1, 2, 4, 14, 32, 41, 2612291099)
 """Seeds that cover `TRANSACTION_COUNTERS`."""
-TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58)
+TRANSACTION_RULES = (*range(42, 49), *range(50, 55), 58, 59)
 DUMP_RULES = (49,)
 USER_SEEDS = (120, 121, 128, 129)
 """Seeds that cover `USER_COUNTERS`."""

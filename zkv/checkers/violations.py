@@ -44,6 +44,8 @@ KINDS: Final[dict[str, KindInfo]] = {
     "version-conflict": KindInfo("One version identifies two different writes.", (3, 9)),
     "missing-commit": KindInfo("A node that counts as in sync lacks a committed write.", (1, 5, 7, 16, 17, 21, 22)),
     "replica-divergence": KindInfo("In-sync replicas have different entries or session records.", (16, 17, 23, 24)),
+    "wrong-shard": KindInfo("A key is stored in another shard than its own, or than its namespace's.", (59,)),
+    "wrong-count": KindInfo("The keys or bytes that a node counts for a namespace differ from a recount.", (60,)),
     "under-replicated": KindInfo("A write was acknowledged with fewer than `min_in_sync` replicas.", (27,)),
     "fencing": KindInfo("A node ignored an epoch change or a refusal that should have fenced it.", (3, 6, 19)),
     "wrong-backfill": KindInfo("A backfill dropped a tombstone, or was reported too early or too late.", (20, 22)),

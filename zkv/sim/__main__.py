@@ -177,7 +177,7 @@ STANDBY_COUNTERS: Final = (
 LIMITER_COUNTERS: Final = tuple(map(op_counter, limiter_run.OPS))
 TRANSACTION_COUNTERS: Final = (
     *FAST_CALL_COUNTERS.values(),
-    *(name for rule in (*range(42, 49), *range(50, 55), 58) for name in RULE_COUNTERS[rule]),
+    *(name for rule in (*range(42, 49), *range(50, 55), 58, 59) for name in RULE_COUNTERS[rule]),
     *map(op_counter, transaction_run.OPS),
     "clients killed in a transaction",
     "clients paused in a transaction",

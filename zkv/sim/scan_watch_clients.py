@@ -228,7 +228,7 @@ class Watcher:
         self._read_positions()
 
     def _start(self, shards: list[int]) -> None:
-        Interpreter(self.client, self._follow(shards), lambda: None, self._before_call).start()
+        Interpreter(self.client, self._follow(shards), lambda: None, self._before_call, has_namespace=False).start()
 
     def _before_call(self, _: ClientProcess, plan: Any) -> None:
         """In some runs, send idle long polls as a client of zkv 0.2 does."""

@@ -8,6 +8,8 @@
 - `connection_order`: no frame overtakes another by taking a direct connection, or by leaving one.
 - `request_order`: no request overtakes a write of its client that a node holds.
 - `access`: confirmed changes of users take effect and last.
+- `one_shard`: each key is written to its own shard, and a namespace in braces has only one.
+- `namespace_counts`: the lists and totals of each namespace equal a recount.
 - `tombstones`: no replica keeps a tombstone for good, or forgets that a key has been deleted.
 - `true_health`: the status reports a stall while it lasts, and no longer.
 - `room`: how long a write may wait at a full node.

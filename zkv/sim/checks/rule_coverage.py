@@ -69,6 +69,8 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     56: ("calls of users served", "calls of users refused"),
     57: ("user-remove commands confirmed", "user-revoke commands confirmed", "tables of users recovered from nodes"),
     58: ("waits for a turn", "crowds checked", "requests that waited for a lock"),
+    59: ("writes in a namespace in braces", "transactions committed", "takeovers"),
+    60: (),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

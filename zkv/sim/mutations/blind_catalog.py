@@ -36,6 +36,7 @@ from zkv.sim.mutations import (  # noqa: F401
     collection_catalog,
     health_catalog,
     missing_key_catalog,
+    namespace_catalog,
     restore_catalog,
     result_catalog,
     transaction_catalog,

@@ -12,6 +12,7 @@
 - `waiters`: every way to wait, and the check that each waiter is woken promptly.
 - `crowds`: more callers of one client on one key than any window has room for, and the check that they take turns.
 - `stopped_jobs`: workers that are always stopped, and the check that their job becomes a dead letter.
+- `namespace`: puts all these clients into one namespace.
 - `committers`: what the production coordinator needs of a simulated client.
 - `interpreter`: runs the production client's procedures on a simulated client.
 - `interruptions`: raises exceptions at any point of those procedures.

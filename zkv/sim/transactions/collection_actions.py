@@ -12,7 +12,6 @@ from zkv.client.arguments import checked_key
 from zkv.client.plans import Pause, Procedure
 from zkv.client.polling.interests import Item, wait_for
 from zkv.core.keys import pack_tuple
-from zkv.core.shardmap import shard_of
 from zkv.errors import LockLost, UsageError, WrongType, ZkvError
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, Function, GaveUp, RecordingTransaction
@@ -353,11 +352,11 @@ class CollectionActions:
 
     def check(self, *, is_complete: bool) -> None:
         """Check all calls against the model. `is_complete` means that no shard was lost."""
-        actions, shards = self._actions, self._actions.sim.settings.shards
+        actions = self._actions
         stored = {key: pack_tuple(key) if isinstance(key, tuple) else key for key, _ in self.names}
         check = ModelCheck(
             {name: key for key, name in stored.items()},
-            lambda key: shard_of(stored[key], shards),
+            lambda key: actions.shard_of(stored[key]),
             is_complete=is_complete,
         )
         check.check(actions.timeline.effects(), actions.supervisor.authors(), actions.observations)

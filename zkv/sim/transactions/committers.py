@@ -6,13 +6,13 @@ from zkv.client.contention.shared import SharedState
 from zkv.client.plans import Procedure
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S, Interpreter
+from zkv.sim.transactions.namespace import InNamespace
 
 
-class SimCommitter:
+class SimCommitter(InNamespace):
     """A `Committer` for one simulated client."""
 
     manager = MANAGER_PID
-    namespace: str | None = None
     timeout_s = DEFAULT_TIMEOUT_S
 
     def __init__(self, client: ClientProcess, *, finishes_itself: bool) -> None:

@@ -25,11 +25,11 @@ from zkv.core.keys import anchor_of, is_member, member_prefix
 from zkv.core.protocol.collections import header_of
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.streams import STREAM_ID_BYTES
-from zkv.core.shardmap import shard_of
 from zkv.errors import EntriesLost, ZkvError
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, GaveUp, RecordingTransaction
 from zkv.sim.transactions.model_calls import CLIENT
+from zkv.sim.transactions.namespace import as_named
 
 ADD_MS: Final = 6000.0
 CATCH_UP_MS: Final = 3000.0
@@ -56,8 +56,8 @@ class _Entry(NamedTuple):
 class _Stream:
     """A stream, and what the nodes have done to it."""
 
-    def __init__(self, key: bytes, shard: int, maxlen: int, max_age_s: float | None) -> None:
-        self.key, self.shard, self.maxlen, self.max_age_s = key, shard, maxlen, max_age_s
+    def __init__(self, key: bytes, maxlen: int, max_age_s: float | None) -> None:
+        self.key, self.maxlen, self.max_age_s = key, maxlen, max_age_s
         self.applied: list[_Entry] = []
         """In the order of their versions."""
 
@@ -83,7 +83,7 @@ class StreamFollowers:
         rng = self._rng = random.Random(f"{self._sim.seed} streams")
         ages_s = (None, None, 0.08, 0.4) if any(actions.ttls_ms) else (None,)
         self._streams = [
-            _Stream(key, shard_of(key, self._sim.settings.shards), rng.choice(MAXLENS), rng.choice(ages_s))
+            _Stream(key, rng.choice(MAXLENS), rng.choice(ages_s))
             for key in (b"followed1", b"followed2")[: rng.choice((1, 2))]
         ]
         self._readers: list[_Reader] = []
@@ -105,7 +105,7 @@ class StreamFollowers:
         for part in applied:
             for shard, version, key, value in zip(part.shards, part.versions, part.keys, part.values, strict=True):
                 if isinstance(key, bytes) and value is None:
-                    self._deletes[key].add(version)
+                    self._deletes[as_named(key)].add(version)
                 elif (header := header_of(value)) is not None:
                     self._headers[member_prefix(shard, header.generation)].add(version)
                 elif isinstance(key, bytes) and type(value) is str and value in self._stream_of and is_member(key):
@@ -115,7 +115,7 @@ class StreamFollowers:
 
     def _committed(self, stream: _Stream, after: bytes = b"") -> list[_Entry]:
         """Return the entries after an id. One that was written ahead counts only with its header (SAFETY 51)."""
-        is_committed = partial(self._sim.commit_checker.is_committed, stream.shard)
+        is_committed = partial(self._sim.commit_checker.is_committed, self._actions.shard_of(stream.key))
         return [
             entry
             for entry in stream.applied
@@ -126,7 +126,8 @@ class StreamFollowers:
 
     def _is_removed(self, stream: _Stream, entry: _Entry) -> bool:
         versions = self._deletes[entry.member] | self._deletes[stream.key]
-        return any(at > entry.version and self._sim.commit_checker.is_committed(stream.shard, at) for at in versions)
+        shard = self._actions.shard_of(stream.key)
+        return any(at > entry.version and self._sim.commit_checker.is_committed(shard, at) for at in versions)
 
     @property
     def _is_void(self) -> bool:

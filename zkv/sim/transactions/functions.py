@@ -34,6 +34,7 @@ from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.committers import SimCommitter
 from zkv.sim.transactions.history import LIST, Observation, SeenRange
 from zkv.sim.transactions.interruptions import INTERRUPTIONS, ProcedureSupervisor
+from zkv.sim.transactions.namespace import InNamespace, as_named, as_stored
 from zkv.sim.transactions.timeline import Timeline
 from zkv.values import TYPED
 
@@ -53,12 +54,11 @@ class GaveUp(Exception):
     """The exception with which a function gives up."""
 
 
-class RecordingTransaction:
+class RecordingTransaction(InNamespace):
     """The production interface of one attempt, with stored keys. It records the attempt's reads and writes."""
 
-    namespace = None
     _codec = TYPED
-    """`TransactionOperations` needs only these two attributes of a client, because the simulator runs its plans."""
+    """`TransactionOperations` needs only this and the namespace of a client, because the simulator runs its plans."""
 
     def __init__(
         self, seen: Observation, coordinator: Coordinator, footprint: Footprint, attempt: TransactionAttempt
@@ -161,6 +161,10 @@ class Actions:
         self.plain: list[Action] = [*self.reads, self._write, self._write, self._scan]
 
     # --- Keys and values ----------------------------------------------------------------------------------------------
+
+    def shard_of(self, key: bytes) -> int:
+        """Return the shard of a key of the workload."""
+        return shard_of(as_stored(key), self.sim.settings.shards)
 
     def _lists(self) -> list[bytes]:
         first = self._list_tokens // TOKENS_PER_LIST
@@ -371,9 +375,9 @@ class Actions:
 
     def touch_everything(self, tx: RecordingTransaction, shards: Iterable[int]) -> Procedure[None]:
         """Read all keys in `shards`, and write the cells among them."""
-        wanted, total = set(shards), self.sim.settings.shards
+        wanted = set(shards)
         lists = [b"%b%d" % (LIST, number) for number in range(self._list_tokens // TOKENS_PER_LIST + self.size)]
-        keys = [key for key in (*lists, *self.accounts, *self.cells, *self.items) if shard_of(key, total) in wanted]
+        keys = [key for key in (*lists, *self.accounts, *self.cells, *self.items) if self.shard_of(key) in wanted]
         yield from tx.get(*keys)
         for key in keys:
             if key in self.cells:
@@ -407,7 +411,7 @@ class Actions:
                 ops.append(Op(operations.PUT_IF_ABSENT, key, self._new_value(), 0, self._ttl_ms()))
                 tx.seen.reads[key], tx.seen.buffered[key] = None, ops[-1].value
             for step_op in ops:
-                tx.footprint.add_op(step_op)
+                tx.footprint.add_op(step_op._replace(key=as_stored(step_op.key)))
             tx.footprint.needs_versions = True
             yield from ()
 
@@ -495,7 +499,7 @@ class Actions:
             self.fail(seen, error)
             return
         bounds = _stored_bounds(partition, start, stop)
-        whole = SeenRange(*bounds, reverse, limit, {}, [(row.key, row.value) for row in found.rows])
+        whole = SeenRange(*bounds, reverse, limit, {}, [(as_named(row.key), row.value) for row in found.rows])
         for part in [whole] if found.requests == 1 else whole.parts():  # several pages need not show one moment
             observation = self.begin(client)
             observation.first_moment, observation.ranges = seen.first_moment, [part]
@@ -505,7 +509,7 @@ class Actions:
         """Scan one shard for all bytes keys, and then ask a watch for the events since the scan began."""
         shard, start_ms = self.rng.randrange(self.sim.settings.shards), self.sim.clock.now_ms
         mode = next(self._numbers) << wire.SCAN_MODE_BITS | self.rng.choice((wire.SCAN_ENTRIES, wire.SCAN_FROZEN))
-        lists = [key for key in self._lists() if shard_of(key, self.sim.settings.shards) == shard]
+        lists = [key for key in self._lists() if self.shard_of(key) == shard]
         found: dict[Any, Any] = {}
         cursor: int | None = 0
         if (watch := (yield from _read_shard(operations.WATCH, shard, None, wire.NOW))) is None:
@@ -514,7 +518,7 @@ class Actions:
             if (reply := (yield from _read_shard(operations.SCAN, shard, mode, cursor))) is None:
                 return
             page = Page(*reply.value)
-            found.update(zip(page.keys or (), page.values or (), strict=True))
+            found.update(zip(map(as_named, page.keys or ()), page.values or (), strict=True))
             cursor = page.next
         for key in lists:
             seen = self.begin(client)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from zkv.client.contention.key_queues import Park
+from zkv.client.namespaces import in_namespace
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, One, Pause, Procedure, Protected, WaitAny
 from zkv.client.translate import call_of, outcome_of
 from zkv.core.client.calls import Call
@@ -16,6 +17,7 @@ from zkv.errors import ZkvError
 from zkv.runtime import clock as real_clock
 from zkv.sim.mutations.patch import Patch
 from zkv.sim.processes import MANAGER_PID, ClientProcess
+from zkv.sim.transactions.namespace import InNamespace
 
 RESUME_POLL_MS: Final = 10.0
 """How often a procedure looks whether its paused client has resumed."""
@@ -65,9 +67,12 @@ class Interpreter:
         procedure: Procedure[None],
         on_done: Callable[[], None],
         before_call: Callable[[ClientProcess, One[Any] | Many[Any]], None],
+        *,
+        has_namespace: bool = True,
     ) -> None:
         """`before_call` may kill or pause the client before a plan is sent."""
         self.client = client
+        self._namespace = InNamespace.namespace if has_namespace else None
         self._procedures = [procedure]
         """The procedure, and those that it runs as steps."""
         self._time = SimpleNamespace(clock_gettime=lambda _: client.now_ms() / 1000)
@@ -141,7 +146,7 @@ class Interpreter:
     def _run_on_pending_calls(self, step: Begin | WaitAny | Cancel) -> None:
         if isinstance(step, Begin):
             self._before_call(self.client, step.plan)
-            pending = PendingCall(self.client, self._call_of(step.plan))
+            pending = PendingCall(self.client, self._call_of(self._as_sent(step.plan)))
             self._advance(lambda: pending)
         elif isinstance(step, WaitAny):
             self._wait_any(step.pending, 1000 * step.seconds)
@@ -177,12 +182,16 @@ class Interpreter:
         self.client.sim.counters["waits for a turn"] += 1
         clock.after(max(1000 * step.seconds / self.client.rate, MIN_PARK_MS), wake)
 
+    def _as_sent(self, plan: Any) -> Any:
+        return plan if self._namespace is None else in_namespace(self._namespace, plan)
+
     def _call_of(self, plan: One[Any] | Many[Any] | FetchMap) -> Call:
         timeout_s = plan.timeout_s or DEFAULT_TIMEOUT_S
         assert isinstance(timeout_s, int | float)
         return call_of(plan, self.client.now_ms(), 1000 * timeout_s)
 
     def _call(self, plan: One[Any] | Many[Any] | FetchMap, watched: Watched | None = None) -> None:
+        plan = self._as_sent(plan)
         client, call, is_waiting = self.client, self._call_of(plan), True
 
         def end_wait(outcome: Callable[[], Any]) -> None:

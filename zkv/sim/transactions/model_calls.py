@@ -25,6 +25,7 @@ from zkv.core.protocol import wire
 from zkv.sim.processes import MANAGER_PID
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
 from zkv.sim.transactions.model import JOB_STATES, NO_RESULT, RANGE, VALUE, ModelCall
+from zkv.sim.transactions.namespace import InNamespace
 from zkv.sim.transactions.random_calls import BLIND, DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM
 from zkv.values import TYPED
 
@@ -40,10 +41,9 @@ _LINES: Final = dict(
 )
 
 
-class _Client(KeyOperations, CollectionCalls):
+class _Client(InNamespace, KeyOperations, CollectionCalls):
     """All that a collection or a pipeline needs of a client."""
 
-    namespace: str | None = None
     manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
     _numbers, _ack, _read = TYPED, wire.ACK_DEFAULT, operations.GET
 

@@ -26,6 +26,7 @@ from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.interruptions import INTERRUPTIONS
 from zkv.sim.transactions.model import Key, ModelCall
 from zkv.sim.transactions.model_calls import CLIENT, enqueue, modelled
+from zkv.sim.transactions.namespace import as_stored
 
 TIMEOUTS_S: Final = (0.15, 1.5, 1.5)
 
@@ -60,7 +61,7 @@ def run_atomic_pipeline(actions: Actions, client: ClientProcess, calls: Sequence
     def function(tx: RecordingTransaction) -> Procedure[None]:
         tx.seen.calls, tx.footprint.needs_versions = list(calls), True
         for plan in pipeline.plans:
-            tx.footprint.add_op(Op(plan.op, plan.key, plan.value, plan.operand or 0, plan.ttl_ms))
+            tx.footprint.add_op(Op(plan.op, as_stored(plan.key), plan.value, plan.operand or 0, plan.ttl_ms))
         yield from ()
 
     def on_commit(_: Observation, committed: Committed) -> None:

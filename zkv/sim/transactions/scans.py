@@ -20,6 +20,7 @@ from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.transactions.functions import PARTITIONS, Actions
 from zkv.sim.transactions.history import LIST, SeenScan
 from zkv.sim.transactions.interpreter import DEFAULT_TIMEOUT_S
+from zkv.sim.transactions.namespace import InNamespace
 from zkv.values import TYPED
 
 PLAIN_PREFIXES: Final = (b"cell", b"cell1", b"account", LIST)
@@ -28,10 +29,9 @@ MAX_SCAN_MS: Final = 2000.0
 """A scan sends no further request after this time. Its timeout applies to each request, so it has no deadline."""
 
 
-class _Client(ScanOperations):
+class _Client(InNamespace, ScanOperations):
     """All that a scan needs of a client."""
 
-    namespace: str | None = None
     manager, timeout_s, _codec = MANAGER_PID, DEFAULT_TIMEOUT_S, TYPED
 
     def __init__(self) -> None:

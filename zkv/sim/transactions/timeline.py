@@ -26,6 +26,7 @@ from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import COMMITTED, LOCKED, PREPARED, Intent
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.transactions.history import Observation, SeenRange, SeenScan, token_of
+from zkv.sim.transactions.namespace import as_named
 
 Identity = tuple[int, int, int]
 """(client, batch number, index in the batch) of a write."""
@@ -79,7 +80,7 @@ class Timeline:
     def record_applied(self, part: WritesPart, cluster_ms: int) -> None:
         """Record the writes that a node has applied at its time `cluster_ms`."""
         for step in self._commits.steps_in(part):
-            rows = [(part.shards[at], part.versions[at], part.keys[at], part.values[at]) for at in step]
+            rows = [(part.shards[at], part.versions[at], as_named(part.keys[at]), part.values[at]) for at in step]
             if isinstance(rows[0][2], bytes) and rows[0][:2] not in self._known:
                 self._known.update(row[:2] for row in rows)
                 expiries = [part.expiries[at] if part.expiries else 0 for at in step]

@@ -40,6 +40,7 @@ from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, RecordingTransaction
 from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.namespace import InNamespace
 from zkv.sim.waiting_client import WaitingOwner
 
 PROMPT_MS: Final = 150.0
@@ -69,7 +70,7 @@ def _write(op: int, key: bytes, value: Any = None, ttl_ms: int = 0) -> One[int]:
     return One(op, key, lambda reply, _: reply.version, value=value, ttl_ms=ttl_ms)
 
 
-class _Owner(WaitingOwner, FirstOperations):
+class _Owner(InNamespace, WaitingOwner, FirstOperations):
     """A client with all operations that wait."""
 
 

@@ -20,6 +20,7 @@ from zkv.sim.processes import ClientProcess
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Action, Actions, RecordingTransaction
 from zkv.sim.transactions.history import Observation
 from zkv.sim.transactions.interpreter import Watched
+from zkv.sim.transactions.namespace import as_stored
 
 COMMITTED: Final = "watched transactions committed"
 REFUSED: Final = "watched transactions refused"
@@ -81,7 +82,7 @@ class WatchedReads:
         actions, rng = self._actions, self._rng
         keys = actions._some(rng.choice((self._flags, self._flags, actions.cells, actions.items)))
         try:
-            found = yield from observe(actions.committer_of(client), keys, actions._timeout_s(), rng)
+            found = yield from observe(actions.committer_of(client), map(as_stored, keys), actions._timeout_s(), rng)
         except EXPECTED_ERRORS:
             return
         since = dict.fromkeys(keys, actions.timeline.moment)
@@ -124,7 +125,7 @@ class WatchedReads:
 
         def queue(tx: RecordingTransaction) -> Procedure[None]:
             for key in keys:
-                tx.footprint.add_op(Op(operations.GET, key))
+                tx.footprint.add_op(Op(operations.GET, as_stored(key)))
             yield from ()
 
         def on_commit(seen: Observation, committed: Committed) -> None:

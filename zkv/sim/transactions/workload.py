@@ -14,6 +14,7 @@ from zkv.client.plans import Many, One, Procedure
 from zkv.core import operations
 from zkv.core.client.replies import RESULT_LOST
 from zkv.core.keys import split_internal
+from zkv.core.namespaces import is_one_shard
 from zkv.core.node.entries import ABSENT, expires_ms_of
 from zkv.core.node.storage import sessions
 from zkv.core.protocol import wire
@@ -22,6 +23,7 @@ from zkv.core.protocol.steps import COMMITTED
 from zkv.errors import OutOfMemory, ZkvError
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.in_step import CheckedNode
+from zkv.sim.checks.namespace_counts import check_namespace_counts
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.transactions.collection_actions import CollectionActions
@@ -31,6 +33,7 @@ from zkv.sim.transactions.followers import StreamFollowers
 from zkv.sim.transactions.functions import Action, Actions
 from zkv.sim.transactions.history import check_lists
 from zkv.sim.transactions.interpreter import Interpreter
+from zkv.sim.transactions.namespace import InNamespace
 from zkv.sim.transactions.scans import scan_in_every_way, scan_keys
 from zkv.sim.transactions.stopped_jobs import stop_every_worker
 from zkv.sim.transactions.timeline import Timeline
@@ -153,6 +156,8 @@ class TransactionWorkload:
     def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
+        if plan.op == operations.PREPARE and is_one_shard(InNamespace.namespace):
+            raise Violation("wrong-shard", f"a transaction in {InNamespace.namespace} does not commit in one step")
         if plan.op in operations.STEPS and plan.op != operations.ABORT and self._in_fault_phase():
             self._abort_at_random(client, plan)
         if plan.op in operations.STEPS and self._in_fault_phase() and rng.random() < self._fault_rate:
@@ -216,6 +221,7 @@ class TransactionWorkload:
         if self._node_steps % DERIVED_INTERVAL or not (self._in_fault_phase() or applied):
             return
         check_derived_state(process)
+        check_namespace_counts(process, counters)
         store, waiting = core.state.storage.store, core.admission.lock_queue.waiting
         counters["reads seen waiting for a lock"] += sum(not run.writes for run in waiting)
         counters["locked keys seen expired"] += sum(
@@ -265,6 +271,7 @@ class TransactionWorkload:
         for process in sim.nodes.values():
             if process.alive:
                 check_derived_state(process)
+                check_namespace_counts(process, sim.counters)
         for client_process in self._clients:
             sim.counters.update(client_process.core.counts)
             client_process.kill()

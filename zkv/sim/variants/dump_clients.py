@@ -143,7 +143,7 @@ class SimulatedDump(SimulatedCommand):
         return 0 if self._state is None else self._state.restarts
 
     def _begin(self, cluster_ms: int) -> None:
-        Interpreter(self.client, self._run(cluster_ms), lambda: None, self._before_call).start()
+        Interpreter(self.client, self._run(cluster_ms), lambda: None, self._before_call, has_namespace=False).start()
 
     def _run(self, cluster_ms: int) -> Procedure[None]:
         try:

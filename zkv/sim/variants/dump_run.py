@@ -86,9 +86,9 @@ class DumpRun(SimRun):
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
         return replace(settings, history_bytes=16 * 2**20)  # the ledger reads the nodes' watch histories
 
-    def run(self, fault_phase_ms: float | None = FAULT_PHASE_MS) -> SimCluster:
+    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
         with random_scan_timeout(self.variant_rng):
-            return super().run(fault_phase_ms)
+            return super().run(FAULT_PHASE_MS if fault_phase_ms is None else fault_phase_ms)
 
     def _form(self) -> None:
         super()._form()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from zkv.checkers.violations import Violation
 from zkv.sim.run import SimRun
 from zkv.sim.transactions.functions import balance_of
+from zkv.sim.transactions.namespace import as_named
 from zkv.sim.variants.dump_clients import SimulatedDump, entries_of
 from zkv.sim.variants.dump_run import DumpRun
 from zkv.sim.variants.transaction_run import TransactionRun
@@ -23,7 +24,7 @@ class DumpTransactionRun(TransactionRun, DumpRun):
         accounts = set(self.transactions.actions.accounts)
         if self.sim.counters["shards reset"] or not accounts.isdisjoint(self.transactions.timeline.evicted):
             return
-        held = {key: value for key, (value, _) in entries_of(dump.data).items() if key in accounts}
+        held = {key: value for key, (value, _) in entries_of(dump.data).items() if as_named(key) in accounts}
         self.sim.counters["bank totals checked in dumps"] += bool(held)
         if total := sum(map(balance_of, held.values())):
             raise Violation("wrong-dump", f"the balances in a dump add up to {total} instead of 0: {held}")

@@ -8,9 +8,12 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
+from zkv.sim.checks.one_shard import ShardChecker
+from zkv.sim.cluster import SimCluster
 from zkv.sim.faults.overrides import is_overloaded
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
+from zkv.sim.transactions.namespace import clients_in
 from zkv.sim.transactions.workload import TransactionWorkload
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.standby_run import StandbyRun
@@ -23,6 +26,8 @@ FAULT_PHASE_SHARE: Final = 0.5
 """The length of the fault phase, relative to that of the run without transactions."""
 PLAIN_PAUSE_MS: Final = 250.0
 """Mean additional pause between two calls of the standard workload."""
+NAMESPACES: Final = {"{shop}": 15, "{shop}.1": 10, "shop": 5, None: 70}
+"""The namespaces of the transactions' clients, and the percentage of runs with each."""
 
 
 class TransactionRun(SimRun):
@@ -44,6 +49,12 @@ class TransactionRun(SimRun):
             self.fault_phase_ms /= 2
         self._latency_ms = self.sim.network.latency_ms
         self.transactions = TransactionWorkload(self.sim, lambda: self.in_fault_phase, expires=self.expires)
+        self.namespace = namespace_of_run(seed)
+        self.sim.node_observers.append(ShardChecker(self.sim.counters).check_writes)
+
+    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
+        with clients_in(self.namespace):
+            return super().run(fault_phase_ms)
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
         limit_bytes = self.rng.choice(LIMITS_BYTES) if self.rng.random() < LIMITED_SHARE else 0
@@ -87,6 +98,11 @@ class DiskTransactionRun(TransactionRun, DiskRun):
 
 class StandbyTransactionRun(TransactionRun, StandbyRun):
     """A run with transactions and several managers."""
+
+
+def namespace_of_run(seed: int) -> str | None:
+    """Return the namespace in which the transactions of a seed run."""
+    return random.Random(f"{seed} namespace").choices(list(NAMESPACES), list(NAMESPACES.values()))[0]
 
 
 def choose_run(seed: int) -> TransactionRun:

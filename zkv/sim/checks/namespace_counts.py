@@ -1,0 +1,43 @@
+"""Check the lists of keys and the totals that a store keeps for each namespace against a recount (SAFETY 60)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from zkv.checkers.violations import Violation
+from zkv.core.node.storage.ledger import LIST_BYTES, LISTED_KEY_BYTES, recount
+from zkv.sim.processes import NodeProcess
+
+LISTS_COMPARED: Final = "lists of a namespace's keys compared"
+TOTALS_COMPARED: Final = "totals of a namespace compared"
+
+
+def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None:
+    """Raise `Violation` unless a node's ledger follows from its tables, in its primary and backup shards alike."""
+    store = process.core.state.storage.store
+    ledger, index_bytes = store.ledger, 0
+
+    def compare(what: str, found: object, implied: object) -> None:
+        if found != implied:
+            raise Violation("wrong-count", f"{process.pid} has {found} as {what}, but its tables imply {implied}")
+
+    for shard in range(len(store.tables)):
+        found = recount(store, shard)
+        for name in sorted({*found, *ledger.accounts, *ledger._lists.get(shard, ())}):
+            sizes, listed = found.get(name, {}), set(ledger.keys_in(name, shard))
+            expected = set(sizes) if ledger.is_listed(name) else listed.intersection(sizes)
+            compare(f"the keys of {name!r} in shard {shard}", listed, expected)
+            counters[LISTS_COMPARED] += bool(listed)
+            index_bytes += LIST_BYTES * bool(listed) + LISTED_KEY_BYTES * len(listed)
+            if ledger.is_counted(name):
+                account = ledger.accounts[name]
+                totals = account.bytes.get(shard, 0), account.keys.get(shard, 0)
+                implied = sum(sizes.values()), sum(map(bool, sizes.values()))
+                compare(f"the bytes and keys of {name!r} in shard {shard}", totals, implied)
+                counters[TOTALS_COMPARED] += bool(sizes)
+    compare("the size of its lists of keys", ledger.index_bytes, index_bytes)
+    own = [shard for shard, entry in enumerate(process.core.map.shards) if entry.primary == process.boot]
+    for name, account in ledger.accounts.items():
+        implied = sum(account.bytes.get(shard, 0) for shard in own), sum(account.keys.get(shard, 0) for shard in own)
+        compare(f"the bytes and keys of {name!r} in its primary shards", (account.own_bytes, account.own_keys), implied)
