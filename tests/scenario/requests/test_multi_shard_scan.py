@@ -178,7 +178,8 @@ def test_malformed_multi_shard_scan_is_refused(
 def test_scan_for_old_jobs_examines_only_the_shards_that_have_some(prefix: str) -> None:
     bench = Bench(s="PB", t="PB")
     job = next(key for number in range(100) if shard_of(key := f"{prefix}{number}", 2) == 0)
-    bench.put("P", OTHERS, ["v"] * len(OTHERS))
+    others = [prefix.partition("zkv:queue:")[0] + key for key in OTHERS]  # in the same namespace
+    bench.put("P", others, ["v"] * len(others))
 
     def scan(at: str) -> tuple[list[str], list[int], int]:
         bench.advance(1)
@@ -187,7 +188,7 @@ def test_scan_for_old_jobs_examines_only_the_shards_that_have_some(prefix: str) 
 
     assert scan("P") == ([], [], 0)
     bench.put("P", job, "v")
-    found = [job], [], 1 + sum(shard_of(key, 2) == 0 for key in OTHERS)
+    found = [job], [], 1 + sum(shard_of(key, 2) == 0 for key in others)
     assert scan("P") == found
     bench.change(s="BP", t="BP")
     bench.advance(1000)
