@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import nlargest
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import xxhash
 
@@ -27,9 +27,11 @@ FORMAT: Final = 1
 EVICTIONS: Final = ("none", "lru", "ttl")
 MAX_POLICIES: Final = 256
 """The number of policies that an operator can set. Every node keeps a count for each of them."""
-REMEMBERED_REMOVALS: Final = 1024
+REMEMBERED_REMOVALS: Final = 512
 """The number of removals that a table records. Only a copy that has missed more could bring a policy back."""
 MAX_QUOTA_BYTES: Final = 2**50
+SETTING: Final = "policies"
+"""The entry with the packed table among the settings in a node's WAL. It is absent if the table is empty."""
 _MAX_VERSION: Final = 2**63 - 1
 
 
@@ -51,6 +53,21 @@ class Allowance(NamedTuple):
     """What the namespace may hold in all the shards whose primary this node is."""
     others_bytes: int = 0
     """What it holds in the other shards, according to the manager's last message."""
+
+
+class Usage(NamedTuple):
+    """What one namespace has in the shards of one primary."""
+
+    counted: int
+    """1 if the primary has finished counting, and otherwise 0."""
+    keys: int
+    used_bytes: int
+    allowed_bytes: int
+    """The allowance that is in force, or 0 if the namespace has no quota."""
+    needed_bytes: int
+    """The allowance that a recent write has needed and not found, or 0."""
+    refused: int
+    """A counter of the writes that the quota has refused."""
 
 
 class Change(NamedTuple):
@@ -110,24 +127,29 @@ class PolicyTable:
             raise wire.Malformed(f"the table of policies has format {number}, but this version of zkv reads {FORMAT}")
         (rows,) = parts
         changes = [Change(name, wire.number(version, _MAX_VERSION), Policy(*policy)) for name, version, *policy in rows]
-        if not all(is_name(change.name) and is_valid(change.policy) for change in changes):
-            raise wire.Malformed("the table of policies has an invalid field")
+        try:
+            for change in changes:
+                checked_namespace(change.name)
+                check_policy(change.policy)
+        except SettingError as error:
+            raise wire.Malformed("the table of policies has an invalid field") from error
         return _resolved(changes)
 
 
-def is_name(name: Any) -> bool:
-    """Return whether a namespace may have this name."""
-    try:
-        return bool(checked_namespace(name))
-    except SettingError:
-        return False
-
-
-def is_valid(policy: Policy) -> bool:
-    """Return whether the fields of a policy have the right types and ranges."""
+def check_policy(policy: Policy) -> None:
+    """Raise SettingError unless the fields of a policy have the right types and ranges."""
     quota_bytes, eviction = policy
-    is_size = quota_bytes is None or (type(quota_bytes) is int and 0 < quota_bytes <= MAX_QUOTA_BYTES)
-    return is_size and (eviction is None or eviction in EVICTIONS)
+    if quota_bytes is not None and (type(quota_bytes) is not int or not 0 < quota_bytes <= MAX_QUOTA_BYTES):
+        raise SettingError(f"the quota is {quota_bytes!r}, but must be from 1 to {MAX_QUOTA_BYTES} bytes")
+    if eviction is not None and eviction not in EVICTIONS:
+        raise SettingError(f"the eviction policy is {eviction!r}, but must be one of {', '.join(EVICTIONS)}")
+
+
+def describe_policy(policy: Policy) -> str:
+    """Return a policy for use in a sentence."""
+    quota = "no quota" if policy.quota_bytes is None else f"a quota of {policy.quota_bytes} bytes"
+    eviction = "the cluster's eviction policy" if policy.eviction is None else f"the eviction policy {policy.eviction}"
+    return f"{quota} and {eviction}"
 
 
 def _rank(change: Change) -> tuple[int, int, str, str]:

@@ -14,6 +14,7 @@ Everything here is a pure state machine; `zkv.runtime.manager` runs it. Start re
 - `effects`: the output of a step, and the stored state.
 - `membership/`: joins and failure detection.
 - `shards/`: the decisions about the replicas of each shard.
+- `quotas/`: the policies of namespaces, and each primary's allowance of a quota.
 - `state/`: the stored state, its recovery, and leader election.
 - `admin/`: operator commands and status.
 """

@@ -33,7 +33,7 @@ class Beacons:
     def end_step(self, *, changed: bool) -> Beacon | Rest | None:
         """Update idle mode and the timers, and return the beacon to publish if one is due.
 
-        `changed` says whether the map, the placement file or the table of users has changed in this step.
+        `changed` says whether the map, the placement file, the users or the policies have changed in this step.
         """
         state, is_tick = self._state, self.is_tick_due
         idle, roster, now_ms = state.idle_mode, state.roster, state.now_ms

@@ -19,6 +19,8 @@ from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.membership.memory_reports import MemoryReports
 from zkv.core.manager.membership.roster import LivenessVerdict, Roster
 from zkv.core.manager.membership.user_sync import UserSync
+from zkv.core.manager.quotas.allocator import Allocator
+from zkv.core.manager.quotas.policy_sync import PolicySync
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.lost_shards import LostShards
 from zkv.core.manager.shards.memory_pressure import MemoryPressure
@@ -72,7 +74,7 @@ class ClusterState:
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)
         self.is_relearning = adopted
-        """Whether the features, the users or the time that the stored state lacked are still to come from the nodes."""
+        """Whether features, users, policies or the time that the stored state lacked are still to come from nodes."""
         self.diverged = DivergedNodes(log)
         self.idle_mode = IdleMode(settings, now_ms)
         self.reports = PrimaryReports(self.map, stored.backfilled, adopted=adopted)
@@ -82,6 +84,8 @@ class ClusterState:
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
         self.users = UserSync(stored.users, log, is_new=is_new)
+        self.policies = PolicySync(stored.policies, log, is_new=is_new)
+        self.allocator = Allocator(self.map, log, lambda: self.policies.table)
         self.starting = StartingShards()
         self.lost_shards = LostShards(settings, log, self.starting)
         self.disk_rejoin = DiskRejoin()
@@ -142,8 +146,8 @@ class ClusterState:
             self._health = None
 
     def finish_relearning(self) -> None:
-        """End `is_relearning` if the users and the time are known. Call this once the features are restored."""
-        if self.users.is_decided and self.clock.is_known:
+        """End `is_relearning` if the users, policies and time are known. Call this once the features are restored."""
+        if self.users.is_decided and self.policies.is_decided and self.clock.is_known:
             self.is_relearning, self._health = False, None
 
     def update_starting(self) -> None:
@@ -200,6 +204,7 @@ class ClusterState:
             size = f"{len(map.shards)} shards on {len(map.members)} nodes, {self.settings.replicas} replicas"
             self.log.add("formed", f"map 1: {size}", shards=len(map.shards))
         self.reports.on_delta(delta, map)
+        self.allocator.on_delta(delta)
         self.scheduler.mark_changed(delta.shards)
         self.durations.record_delta(delta, self.now_ms)
 
@@ -253,7 +258,9 @@ class ClusterState:
         members = self.roster.members
         if self.scheduler.is_planning or self.memory.lacks_settings(self.settings, members):
             return True
-        if self.users.is_spreading(members) or self.stalls.current:
+        if self.users.is_spreading(members) or self.policies.is_spreading(members) or self.stalls.current:
+            return True
+        if self.allocator.awaits_reports(members):
             return True
         report = self.health()
         return report.health in ("forming", "healing") or report.moving > 0 or report.inactive > report.lost

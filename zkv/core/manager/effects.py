@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
+from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 from zkv.core.users import UserTable
@@ -63,6 +64,7 @@ class StoredState:
     """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
     users: UserTable = field(default_factory=UserTable)
     backups: tuple[StoredBackup, ...] = ()
+    policies: PolicyTable = field(default_factory=PolicyTable)
 
 
 class Persist(NamedTuple):
@@ -85,6 +87,7 @@ class Persist(NamedTuple):
     settings: ClusterSettings | None = None
     users: UserTable | None = None
     backups: tuple[StoredBackup, ...] | None = None
+    policies: PolicyTable | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -109,6 +112,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, users=persist.users)
     if persist.backups is not None:
         stored = replace(stored, backups=persist.backups)
+    if persist.policies is not None:
+        stored = replace(stored, policies=persist.policies)
     if persist.delta is not None:
         before = stored.map
         resets = count_resets(before, persist.delta)

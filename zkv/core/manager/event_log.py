@@ -43,6 +43,7 @@ KINDS: Final = frozenset(
         "features",
         "settings",  # an operator has changed them
         "users",
+        "quota",  # the policy of a namespace has changed, or the namespace refuses writes
         "backup",  # automatic backups work, have ended, or keep a backup from before a loss of data
         "backup_failed",
         "protocol",  # a peer with another protocol version was refused

@@ -44,6 +44,8 @@ from zkv.core.protocol.messages import (
     Join,
     Leader,
     Load,
+    Policies,
+    QuotaReport,
     Renew,
     Resolve,
     Status,
@@ -51,6 +53,7 @@ from zkv.core.protocol.messages import (
     read,
 )
 from zkv.core.protocol.wire import Header, Malformed
+from zkv.core.quotas import PolicyTable
 from zkv.core.shardmap import is_large
 from zkv.core.stalls import Stall
 from zkv.core.transport.fragments import Fragments
@@ -172,6 +175,11 @@ class FrameHandler:
             case wire.USERS:
                 if boot in roster.members:
                     state.users.merge(roster.members[boot], UserTable.unpacked(read(Users, frame).table))
+            case wire.POLICIES:
+                if boot in roster.members:
+                    state.policies.merge(roster.members[boot], PolicyTable.unpacked(read(Policies, frame).table))
+            case wire.QUOTA_REPORT:
+                self._on_quota_report(state, header, read(QuotaReport, frame))
             case wire.RESOLVE:
                 self._relay(state, header, read(Resolve, frame))
             case wire.REST:
@@ -181,6 +189,12 @@ class FrameHandler:
             case _:
                 name = wire.KIND_NAMES.get(header.kind, str(header.kind))
                 raise Malformed(f"a manager does not accept {name} messages")
+
+    def _on_quota_report(self, state: ClusterState, header: Header, report: QuotaReport) -> None:
+        """Record a report that is addressed to this manager, if the manager knows the newest map and policies."""
+        is_current = header.target == self._boot and state.map.descends_from(header.map_version)
+        if is_current and state.policies.is_decided:
+            state.allocator.record(header.sender, header.map_version, report, state.now_ms)
 
     def _relay(self, state: ClusterState, header: Header, message: Resolve) -> None:
         """Pass a member's RESOLVE on to a primary that the member may be unable to reach (SAFETY 47)."""
@@ -198,7 +212,9 @@ class FrameHandler:
             return
         release = Release.announced(request.version, request.features, features.enabled_in(request.settings or {}))
         if boot not in roster.members:
-            self._features.check_join(release, has_users=bool(state.users.table.digest))
+            self._features.check_join(
+                release, has_users=bool(state.users.table.digest), has_policies=bool(state.policies.table.digest)
+            )
         admit(roster, boot, request)
         self._features.record(boot, route, release)
         if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
@@ -206,6 +222,8 @@ class FrameHandler:
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header, request.sent_ms)
+        if state.policies.table.digest and features.QUOTAS in release.features:
+            self._outbox.reply_deferred(route, boot, Policies)  # it should have them before it becomes a primary
 
     def _on_hello(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Welcome a client or a node, which need not be a member."""
@@ -224,7 +242,7 @@ class FrameHandler:
     def _record_announcement(
         self, state: ClusterState, route: bytes, header: Header, announcement: Announcement | None
     ) -> None:
-        """Record the release, disk, stalls, memory, users and time in a member's HELLO."""
+        """Record the release, disk, stalls, memory, users, policies and time in a member's HELLO."""
         member, is_recent = state.roster.members[header.sender], header.target == self._boot
         if announcement is None or announcement.sent_ms is None:
             state.clock.waive_bound()
@@ -234,8 +252,9 @@ class FrameHandler:
             self._features.record(member.boot, route, Release.announced(None, None))
             state.memory.settings[member.boot] = None
             state.users.record(member.boot, None, is_recent=is_recent)
+            state.policies.record(member.boot, None, is_recent=is_recent)
             return
-        version, supported, disk_trouble, enabled, memory, settings, users, _, _, stalls = announcement
+        version, supported, disk_trouble, enabled, memory, settings, users, _, _, stalls, *_ = announcement
         self._features.record(member.boot, route, Release.announced(version, supported, enabled))
         self._disks.record(member, disk_trouble)
         state.stalls.record(member.boot, list(map(Stall, *stalls)) if stalls else ())
@@ -243,6 +262,9 @@ class FrameHandler:
         state.memory.settings[member.boot] = settings
         if state.users.record(member.boot, users, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)
+        policies = (announcement.policies or 0) if features.QUOTAS in supported else None
+        if state.policies.record(member.boot, policies, is_recent=is_recent):
+            self._outbox.reply_deferred(route, member.boot, Policies)
 
     def _welcome(
         self, state: ClusterState, route: bytes, header: Header, sent_ms: float | None, known: int = 0

@@ -11,7 +11,8 @@ No reply therefore shows a state that a crash could undo.
 
 Only what a restarted manager needs is durable (`StoredState`): the cluster's id and settings, the map with its members,
 the learners reported as backfilled (one may hold the last copy of a shard), the placement file, the weight factors, the
-enabled features, the users, the anchor of cluster time, the reports of automatic backups, and the events.
+enabled features, the users, the policies of namespaces, the anchor of cluster time, the reports of automatic backups,
+and the events.
 
 The stored state may be stale, damaged or missing, so the manager changes nothing until it has heard from the members
 (`MapRecovery`). If one of them has a newer map, the manager adopts it (`MapAdoption`). A manager without a map may even
@@ -48,7 +49,7 @@ from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.manager.state.map_recovery import MapRecovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections
-from zkv.core.protocol.messages import Status, Users, Welcome
+from zkv.core.protocol.messages import Policies, Status, Users, Welcome
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 
@@ -143,7 +144,7 @@ class Manager:
         """The latest time at which `step` must be called if nothing arrives."""
         if self._outbox.has_backlog:
             return self.state.now_ms
-        return min(self._beacons.due_ms, self.state.roster.next_wake_ms)
+        return min(self._beacons.due_ms, self.state.roster.next_wake_ms, self.state.allocator.due_ms)
 
     @property
     def defers_heartbeats(self) -> bool:
@@ -227,8 +228,10 @@ class Manager:
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
         enabled = self._features.advance(state.roster.members) if knows_members else None
         state.users.is_enabled = features.USERS in self._features.enabled
+        state.policies.is_enabled = features.QUOTAS in self._features.enabled
         if state.map.version and state.recovery.is_done and not state.awaits_users():
             state.users.decide(state.roster.members)
+            state.policies.decide(state.roster.members)
         if state.is_relearning and knows_members and self._features.knows_releases(state.roster.members):
             state.finish_relearning()
         anchor = state.clock.renew_anchor(state.now_ms, wall_ms)
@@ -242,6 +245,7 @@ class Manager:
             settings=state.take_changed_settings(),
             users=state.users.take_changed(),
             backups=state.backups.take_changed(),
+            policies=state.policies.take_changed(),
         )
 
     def _next_delta(self) -> Delta | None:
@@ -269,7 +273,8 @@ class Manager:
         if persist.features is not None:
             for boot, route in self._features.routes_to(state.roster.members).items():
                 outbox.reply_deferred(route, boot, Welcome)
-        has_changed = delta is not None or persist.layout is not None or persist.users is not None
+        self._queue_quota_messages(persist)
+        has_changed = any(change is not None for change in (delta, persist.layout, persist.users, persist.policies))
         if beacon := self._beacons.end_step(changed=has_changed):
             effects.append(Publish(outbox.encode(beacon, state.map)))
         effects += self._frames.take_acks(state.now_ms)
@@ -277,12 +282,23 @@ class Manager:
         effects += outbox.flush(state.map, state.now_ms, self._build_reply)
         return effects
 
+    def _queue_quota_messages(self, persist: Persist) -> None:
+        """Queue a changed table of policies for every member, and the allowances that have changed."""
+        state, members = self.state, self.state.roster.members
+        if persist.policies is not None and state.policies.is_enabled:
+            for boot, route in self._features.routes_to(members).items():
+                self._outbox.reply_deferred(route, boot, Policies)
+        for boot, message in state.allocator.take_allowances(members, state.settings.eviction, state.now_ms).items():
+            self._outbox.reply(self._features.route_to(boot), boot, message)
+
     def _build_reply(self, kind: type[Message]) -> Message:
-        """Build a STATUS, a USERS or a WELCOME from the state at the end of the step."""
+        """Build a STATUS, a USERS, a POLICIES or a WELCOME from the state at the end of the step."""
         if kind is Status:
             return Status(self.status())
         if kind is Users:
             return Users(self.state.users.table.packed)
+        if kind is Policies:
+            return Policies(self.state.policies.table.packed)
         settings = self.settings.to_wire() | features.as_setting(self._features.enabled)
         if self.state.map.version and self._features.is_undecided(self.state.roster.members):
             settings[features.UNDECIDED] = True
@@ -330,6 +346,7 @@ class Manager:
             ],
             "secrets": self.secrets,
             "users": {"count": len(state.users.table.users), "shared_secrets": state.users.table.shared_secrets},
+            "namespaces": state.allocator.status(state.now_ms),
             "backups": state.backups.status(state.estimate_cluster_ms()),
             "gateways": state.gateways.status(state.now_ms),
             "rejected": dict(self.rejections.counts),

@@ -60,6 +60,8 @@ class ManagerLink:
         """The disk trouble reported in the last announcement."""
         self._announced_stalls = 0
         """The number of stalls in it."""
+        self._announced_policies = 0
+        """The digest of the policies in it."""
         self.rejected: str | None = None
         """If set, the reason why this node must stop: the manager refuses it permanently, and it holds no data."""
         self.trouble: str | None = None
@@ -154,6 +156,7 @@ class ManagerLink:
         if state.users.table.digest or state.stats.process.secrets:  # without a secret, there are no users to wait for
             is_due = is_due or state.users.needs_announcement(now_ms)
         has_news = state.wal.disk.trouble != self._announced_trouble or len(stalls) != self._announced_stalls
+        has_news = has_news or state.quotas.table.digest != self._announced_policies
         if self._joined and (is_due or has_news):
             self._announce(state, stalls)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
@@ -169,6 +172,9 @@ class ManagerLink:
         settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
         trouble, users = state.wal.disk.trouble, state.users.announce(state.now_ms)
         announcement = Announcement(__version__, supported, trouble, enabled, memory, settings, users)
+        self._announced_policies = state.quotas.table.digest
+        if self._announced_policies:
+            announcement = announcement._replace(policies=self._announced_policies)
         if stalls:
             announcement = announcement._replace(stalls=StallReport(*zip(*stalls, strict=True)))
         state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))

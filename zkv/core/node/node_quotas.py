@@ -5,6 +5,7 @@ The parts that admit writes and evict keys read this. `usage.quota_link` keeps i
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 
 from zkv.core.node.tick_timer import TickTimer
@@ -21,22 +22,32 @@ class NodeQuotas:
         """By namespace. It is empty in a cluster without policies."""
         self.allowances: dict[str, Allowance] = {}
         """By namespace, for exactly those that have a quota."""
+        self.provisional: set[str] = set()
+        """The namespaces whose quota is new, and is allowed in full until the node has counted its bytes."""
+        self.reserved_bytes: Counter[str] = Counter()
+        """By namespace, the growth that has been admitted but is not stored yet. It is reported as used."""
         self.wanted_bytes: dict[str, int] = {}
         """By namespace, the largest growth that has not fitted into the allowance since the last report."""
+        self.refused: Counter[str] = Counter()
+        """By namespace, the writes that its quota has refused."""
         self.listeners: list[Callable[[], None]] = []
         """The functions that are called after a policy or an allowance has changed."""
 
     def merge(self, other: PolicyTable) -> None:
-        """Add the changes in another table. A new quota is allowed in full, until the node has counted its bytes."""
+        """Add the changes in another table."""
         old, self.table = self.table, self.table.merged(other)
         if self.table.digest != old.digest:
             self.policies = self.table.policies
-            kept = {name: allowance for name, allowance in self.allowances.items() if name in self.table.quotas}
-            self.allowances = {name: Allowance(quota_bytes) for name, quota_bytes in self.table.quotas.items()} | kept
+            quotas, same = self.table.quotas, {name for name, _ in old.policies.items() & self.policies.items()}
+            self.provisional = {name for name in quotas if name not in same or name in self.provisional}
+            self.allowances = {
+                name: Allowance(quotas[name]) if name in self.provisional else self.allowances[name] for name in quotas
+            }
             self._notify()
 
     def allow(self, allowances: Mapping[str, Allowance]) -> None:
         """Replace the allowances of these namespaces, which have a quota."""
+        self.provisional.difference_update(allowances)
         if any(self.allowances[name] != allowance for name, allowance in allowances.items()):
             self.allowances.update(allowances)
             self._notify()

@@ -141,15 +141,15 @@ def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
     return RecordCodec(lambda instance: fields_of(instance)[0], lambda body: record_of([body]))
 
 
-def open_ended(record: type[tuple[Any, ...]], appended: int = 0, *, omits_last: bool = False) -> RecordCodec:
+def open_ended(record: type[tuple[Any, ...]], appended: int = 0, *, omitted: int = 0) -> RecordCodec:
     """Return the codec of a record that is sent as an array to which later releases may append fields.
 
-    Earlier releases omit the last `appended` fields, which are then None. With `omits_last`, the last field is not sent
-    if it is None.
+    Earlier releases omit the last `appended` fields, which are then None. Up to `omitted` fields at the end are not
+    sent if they are None.
     """
     length = len(record._fields)  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
-    encode = with_optional_last(record).encode if omits_last else fields_of
+    encode = with_optional_fields(record, omitted).encode if omitted else fields_of
     return RecordCodec(encode, lambda body: record_of((_as_list(body) + [None] * appended)[:length]))
 
 

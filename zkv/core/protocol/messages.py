@@ -466,7 +466,7 @@ class StallReport(NamedTuple):
     durations_ms: _ReportedCounts
 
 
-@_body(wire.HELLO, partial(open_ended, appended=6, omits_last=True))
+@_body(wire.HELLO, partial(open_ended, appended=7, omitted=2))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -488,6 +488,8 @@ class Announcement(NamedTuple):
     time_bound: Annotated[TimeBound, nested(TimeBound)] | None = None
     stalls: Annotated[StallReport, nested(StallReport)] | None = None
     """None if the node has no stall, or runs a release before 0.4."""
+    policies: Number | None = None
+    """The digest of the node's table of policies, or None if the cluster has never had a policy."""
 
 
 @_body(wire.USERS, as_single_field)
@@ -495,6 +497,61 @@ class Users(NamedTuple):
     """The sender's table of users, which the receiver merges into its own (SAFETY 57)."""
 
     table: Octets
+
+
+@_body(wire.POLICIES, as_single_field)
+class Policies(NamedTuple):
+    """The sender's table of policies, which the receiver merges into its own (SAFETY 60)."""
+
+    table: Octets
+
+
+def _read_counts(item: Any) -> list[int]:
+    if max(counts := list(wire.unpack_u64(item)), default=0) > MAX_COUNT:
+        raise Malformed("a count is too high")
+    return counts
+
+
+_CountColumn = Annotated[Sequence[int], FieldCodec(wire.pack_u64, _read_counts, is_column=True)]
+
+
+@_body(wire.QUOTA_REPORT)
+class QuotaReport(NamedTuple):
+    """A primary's use of each namespace that has a policy, in the order of their names (SAFETY 60).
+
+    There is a column for each field of `zkv.core.quotas.Usage`.
+    """
+
+    digest: Number
+    """The digest of the sender's table of policies."""
+    number: Number
+    """It rises with each report of a node."""
+    applied: Number
+    """The number of the last ALLOWANCES that the node has received from this manager."""
+    counted: U8s
+    keys: _CountColumn
+    used_bytes: _CountColumn
+    allowed_bytes: _CountColumn
+    needed_bytes: _CountColumn
+    refused: _CountColumn
+
+
+@_body(wire.ALLOWANCES)
+class Allowances(NamedTuple):
+    """The changed allowances of one primary (SAFETY 60)."""
+
+    digest: Number
+    """The digest of the manager's table of policies."""
+    number: Number
+    """It rises with each such message of a manager."""
+    report: Number
+    """The number of the primary's last QUOTA_REPORT that the manager has seen."""
+    places: U16s
+    """The row of each namespace in that report."""
+    allowed_bytes: _CountColumn
+    others_bytes: U64s
+    shrinks: U8s
+    """Whether the allowance is meant to be less than what the primary holds."""
 
 
 DURABILITIES: Final = ("none", "process", "disk")

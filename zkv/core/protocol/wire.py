@@ -115,6 +115,9 @@ DIRECT_PORT: Final = 51
 RESOLVE: Final = 52
 # Node <-> manager, continued
 USERS: Final = 53
+POLICIES: Final = 54
+QUOTA_REPORT: Final = 55
+ALLOWANCES: Final = 56
 
 KIND_NAMES: Final = {
     value: name
@@ -150,6 +153,9 @@ LONG: Final = frozenset(
         OFFER,
         LEADER,
         USERS,
+        POLICIES,
+        QUOTA_REPORT,
+        ALLOWANCES,
         FRAGMENT,
     )
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zkv.core import users
 from zkv.core.manager.cluster_state import ClusterState
-from zkv.core.manager.membership.user_sync import UserSync
+from zkv.core.manager.membership.table_sync import TableSync
 from zkv.core.node.access.node_users import NodeUsers
 from zkv.sim.mutations.catalog import user_mutation
 from zkv.sim.mutations.patch import Patch
@@ -19,7 +19,7 @@ def rule_57_merge_ignores_removals(patch: Patch) -> None:
 @user_mutation
 def rule_57_manager_trusts_its_own_table(patch: Patch) -> None:
     """A manager that has started does not wait for the tables of the nodes."""
-    patch.edit(UserSync, "decide", "all(self._digests.get(boot) == self.table.digest for boot in up)", "True")
+    patch.edit(TableSync, "decide", "all(self._digests.get(boot) == self.table.digest for boot in up)", "True")
 
 
 @user_mutation
@@ -31,7 +31,7 @@ def rule_57_starting_nodes_not_awaited(patch: Patch) -> None:
 @user_mutation
 def rule_57_change_confirmed_at_once(patch: Patch) -> None:
     """The manager reports a change as confirmed before the nodes have it."""
-    patch.set(UserSync, "unconfirmed", lambda self, members: [])
+    patch.set(TableSync, "unconfirmed", lambda self, members: [])
 
 
 @user_mutation

@@ -15,6 +15,7 @@ from zkv.core.manager.admin.bulk_changes import RECORD, record
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.gateway_reports import REPORT_GATEWAY
+from zkv.core.manager.admin.namespace_commands import NAMESPACE_VERBS
 from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.manager.admin.status import count_copies
@@ -324,6 +325,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "report-blocked": _report_blocked,
     "events": _events,
     **USER_VERBS,
+    **NAMESPACE_VERBS,
     **BACKUP_VERBS,
 }
 

@@ -16,7 +16,6 @@ from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, STRANGER
-from zkv.core.shardmap import UP
 from zkv.core.users import ID_LIMIT, MAX_GRANTS, MAX_TABLE_BYTES, MAX_USERS, User, UserTable, are_grants, is_name
 
 Arguments = Mapping[str, Any]
@@ -24,13 +23,7 @@ Arguments = Mapping[str, Any]
 
 def _progress(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Return whether the table is decided, and the members that lack it: those that are up, and the silent ones."""
-    behind = state.users.unconfirmed(state.roster.members)
-    return {
-        "is_decided": bool(state.map.version) and state.users.is_decided,
-        "version": state.users.table.version,
-        "behind": sorted(member.name for member in behind if member.state == UP),
-        "silent": sorted(member.name for member in behind if member.state != UP),
-    }
+    return state.users.progress(state.map.version, state.roster.members)
 
 
 def _list(state: ClusterState, args: Arguments) -> dict[str, Any]:

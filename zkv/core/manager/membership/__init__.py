@@ -10,7 +10,8 @@
 - `flap_damping`: growing penalties for repeated failures.
 - `foreign_nodes`: nodes whose map the manager does not know.
 - `feature_negotiation`: the members' releases, and the enabled features.
-- `user_sync`: the table of users, and its agreement with the members' copies.
+- `table_sync`: the agreement of a table with the members' copies of it.
+- `user_sync`: the table of users.
 - `disk_reports`: the disk problems that members report.
 - `memory_reports`: the nodes that refuse writes, and their largest shards and keys.
 """

@@ -48,12 +48,13 @@ class FeatureNegotiation:
         self._routes: dict[int, bytes] = {}
         """By boot id, the route on which that announcement has arrived."""
 
-    def check_join(self, release: Release, *, has_users: bool) -> None:
+    def check_join(self, release: Release, *, has_users: bool, has_policies: bool = False) -> None:
         """Raise `FrameRefused` if a node of this release may not become a member.
 
-        A manager that has lost its state may recover the table of users before it enables that feature again.
+        A manager that has lost its state may recover the users or the policies before it enables their feature again.
         """
-        if missing := self.enabled.union([features.USERS] if has_users else []) - release.features:
+        used = self.enabled.union([features.USERS] * has_users, [features.QUOTAS] * has_policies)
+        if missing := used - release.features:
             raise FrameRefused(
                 wire.UNSUPPORTED,
                 f"this node runs zkv {release.version}, which lacks features that the cluster uses "

@@ -33,6 +33,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.messages import Join, Welcome, read
 from zkv.core.protocol.wire import Header, Malformed
+from zkv.core.quotas import PolicyTable
 from zkv.core.settings import LIVE, ClusterSettings
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
 from zkv.core.users import UserTable
@@ -159,6 +160,7 @@ class MapAdoption:
             anchor=state.clock.anchor if is_same_cluster else None,
             users=state.users.table if is_same_cluster else UserTable(),
             backups=state.backups.stored if is_same_cluster else (),
+            policies=state.policies.table if is_same_cluster else PolicyTable(),
         )
         self._on_adopt(adopted)
         replaced = f"map {old.version}" if old.version else "the lost state"

@@ -4,6 +4,7 @@
     cluster      the format (8, or 7 until a feature is enabled), cluster id, settings, map version, placement, features
     members      the table of members
     users        the table of users (`zkv.core.users`), if `cluster` says that there is one
+    policies     the table of policies (`zkv.core.quotas`), likewise
     shards/N     the entries of 1,024 shards
     events/N     200 events of a ring buffer, in which the newest page replaces the oldest
 
@@ -26,6 +27,7 @@ from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredBacku
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
+from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 from zkv.core.users import NewerFormat, UserTable
@@ -144,6 +146,10 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
         pages["cluster"]["has_users"] = True
         if persist.created or persist.users is not None:
             pages["users"] = stored.users.packed
+    if stored.policies.digest:
+        pages["cluster"]["has_policies"] = True
+        if persist.created or persist.policies is not None:
+            pages["policies"] = stored.policies.packed
     if persist.created or delta.members or delta.removed:
         pages["members"] = ShardMap(0, 0, map.members, ()).to_wire()
     for page in {number // PAGE_SHARDS for number in (range(len(map.shards)) if persist.created else delta.shards)}:
@@ -186,4 +192,5 @@ def _read(pages: Pages) -> StoredState:
         anchor and Anchor(*anchor),
         UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
         tuple(StoredBackup(BackupReport.from_wire(report), since_ms) for report, since_ms in about.get("backups", ())),
+        PolicyTable.unpacked(body("policies")) if about.get("has_policies") else PolicyTable(),
     )

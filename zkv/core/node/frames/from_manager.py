@@ -16,16 +16,18 @@ from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.takeover import Takeovers
 from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.state import NodeState
+from zkv.core.node.usage.quota_link import QuotaLink
 from zkv.core.node.wal.port import WalPort
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
-from zkv.core.protocol.messages import ActiveAck, Beacon, FilledAck, Rest, Users, Welcome, read
+from zkv.core.protocol.messages import ActiveAck, Allowances, Beacon, FilledAck, Policies, Rest, Users, Welcome, read
+from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
 
 
 @dataclass
 class ManagerFrames:
-    """Follows the manager's settings, features, users and restarts."""
+    """Follows the manager's settings, features, users, policies and restarts."""
 
     state: NodeState
     manager_link: ManagerLink
@@ -36,6 +38,7 @@ class ManagerFrames:
     backfills: Backfills
     memory: MemoryLimit
     dispatcher: Dispatcher
+    quota_link: QuotaLink
     last_rest: tuple[Sequence[tuple[Address, bytes]], Rest] | None = None
     """The frames of a step that only repeats the last REST, as most steps of an idle node do, and that REST."""
     _welcome_settings: dict[str, Any] = field(default_factory=dict)
@@ -47,6 +50,8 @@ class ManagerFrames:
             wire.BEACON: self._on_beacon,
             wire.REST: self._on_rest,
             wire.USERS: self._on_users,
+            wire.POLICIES: self._on_policies,
+            wire.ALLOWANCES: self._on_allowances,
             wire.ACTIVE_ACK: self._on_active_ack,
             wire.FILLED_ACK: self._on_filled_ack,
             wire.RELAY: self.map_sync.on_relay,
@@ -86,6 +91,22 @@ class ManagerFrames:
         if own.table.digest != received.digest:
             self.state.outbox.send(MANAGER, Users(own.table.packed))
 
+    def _on_policies(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        """Merge the manager's table of policies, and send the result back if the manager lacks a change (SAFETY 60)."""
+        own, received = self.state.quotas, PolicyTable.unpacked(read(Policies, frame).table)
+        if header.cluster != self.state.map.cluster:
+            return
+        digest = own.table.digest
+        own.merge(received)
+        if own.table.digest != digest:
+            self.wal.repeat_header()
+            self.memory.apply_settings()
+        if own.table.digest != received.digest:
+            self.state.outbox.send(MANAGER, Policies(own.table.packed))
+
+    def _on_allowances(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        self.quota_link.on_allowances(header.sender, read(Allowances, frame))
+
     def _on_beacon(self, source: Address, header: wire.Header, frame: bytes) -> None:
         beacon = read(Beacon, frame)
         self.idle_mode.leave()
@@ -112,6 +133,7 @@ class ManagerFrames:
         self.state.outbox.set_manager(self.manager_link.manager_boot)
         self.takeovers.report_again()
         self.backfills.report_again()
+        self.quota_link.report_again()
 
     def _on_active_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if header.sender == self.manager_link.manager_boot:  # only the current manager's acknowledgement counts

@@ -31,7 +31,7 @@ class NodeStarted(NamedTuple):
     boot: Number
     cluster: Number
     settings: dict[str, Any]
-    """The settings of the cluster, with further entries for the features in use and for `RESTORED`."""
+    """The settings of the cluster, with further entries for the features in use, the policies and `RESTORED`."""
     formers: Numbers
     """The boot ids of the earlier boots whose data it holds."""
 

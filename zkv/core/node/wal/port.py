@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from zkv.core import features
+from zkv.core import features, quotas
 from zkv.core.keys import is_internal
 from zkv.core.node.entries import WalLocation, is_tombstone
 from zkv.core.node.events import DiskReport
@@ -105,6 +105,8 @@ class WalPort:
                         formers.clear()
                         self.recovered.discarded.clear()
                     self.state.used_features |= features.SUPPORTED & features.enabled_in(record.settings)
+                    if quotas.SETTING in record.settings:
+                        self.state.quotas.merge(quotas.PolicyTable.unpacked(record.settings[quotas.SETTING]))
                     formers.update(dict.fromkeys((*record.formers, record.boot)))
                     self.state.storage.sessions.clear()  # the segment header lists all sessions again
                 elif isinstance(record, CopiesDiscarded):
@@ -203,14 +205,15 @@ class WalPort:
         return pack_records(header_records(self.state, self.recovered))
 
     def record_features(self, enabled: frozenset[str]) -> None:
-        """Remember the `enabled` features across restarts, for a manager that loses its state (SAFETY 30).
-
-        They are part of the segment header, which is repeated within the segment.
-        """
+        """Remember the `enabled` features across restarts, for a manager that loses its state (SAFETY 30)."""
         if new := (enabled & features.SUPPORTED) - self.state.used_features:
             self.state.used_features |= new
-            for record in header_records(self.state, self.recovered) if self.state.wal.exists else ():
-                self.state.wal.add(record)
+            self.repeat_header()
+
+    def repeat_header(self) -> None:
+        """Repeat the segment header within the segment, because the features or the policies in it have changed."""
+        for record in header_records(self.state, self.recovered) if self.state.wal.exists else ():
+            self.state.wal.add(record)
 
     def compact(self, old: Iterable[EntryRow]) -> None:
         """Queue WAL records for those of the `old` entries that are current, so that their segment can be deleted."""

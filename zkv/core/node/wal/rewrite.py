@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from zkv.core import quotas
 from zkv.core.node.entries import columns_of, expires_ms_of, version_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.wal_records import (
@@ -33,6 +34,8 @@ def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalReco
     """Return the records that start a WAL segment: all of the node's durable state except its entries."""
     shard_map = state.map
     settings = state.recorded_settings() | ({RESTORED: True} if recovered.is_restored and recovered.shards else {})
+    if state.quotas.table.digest:
+        settings[quotas.SETTING] = state.quotas.table.packed
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
     if shard_map.version:
         records.append(MapInstalled(shard_map.to_wire()))

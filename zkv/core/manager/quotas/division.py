@@ -1,0 +1,70 @@
+"""Divide a quota among the primaries.
+
+Invariant: the parts add up to at most the quota. A part is lower than what its primary holds only if the namespace is
+over its quota, or if it evicts and another primary has a write for which nothing is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+RESERVED_SHARE: Final = 8
+"""While some primaries ask for room, one in this many of the bytes that are left is still divided among all."""
+CATCH_UP_SHARE: Final = 8
+"""In a full cache, a primary that asks for room gets one in this many of the bytes that it lacks of its fair share."""
+
+
+class Claim(NamedTuple):
+    """One primary's use of a quota."""
+
+    shards: int
+    used_bytes: int
+    needed_bytes: int
+    """The part that its waiting writes need, or 0 if it has not asked for room lately."""
+
+
+def divide(quota_bytes: int, claims: Sequence[Claim], *, evicts: bool) -> list[int]:
+    """Return the part of each primary: its bytes, the room that it needs, and a share of what is then left."""
+    parts = [claim.used_bytes for claim in claims]
+    if sum(parts) > quota_bytes:
+        parts = _split(quota_bytes, parts)
+    left_bytes = quota_bytes - sum(parts)
+    needs = [max(0, claim.needed_bytes - claim.used_bytes) for claim in claims]
+    if evicts and sum(needs) > left_bytes:
+        return _make_room(quota_bytes, claims, parts, needs)
+    for place in sorted(range(len(claims)), key=needs.__getitem__):
+        if needs[place] <= left_bytes:
+            parts[place] += needs[place]
+            left_bytes -= needs[place]
+    askers = [int(claim.needed_bytes > 0) for claim in claims]
+    common_bytes = left_bytes // RESERVED_SHARE if any(askers) else left_bytes
+    common = _split(common_bytes, [claim.shards for claim in claims])
+    return list(map(sum, zip(parts, common, _split(left_bytes - common_bytes, askers), strict=True)))
+
+
+def _make_room(quota_bytes: int, claims: Sequence[Claim], held: Sequence[int], needs: Sequence[int]) -> list[int]:
+    """Return parts that meet the needs, at the expense of the primaries that have not asked for room.
+
+    If those have too little, the rest comes from the primaries that have more than their share by shards.
+    """
+    fair = _split(quota_bytes, [claim.shards for claim in claims])
+    parts = [
+        size + max(need, (share - size) // CATCH_UP_SHARE) if need else size
+        for size, need, share in zip(held, needs, fair, strict=True)
+    ]
+    unasked = [0 if claim.needed_bytes else part for claim, part in zip(claims, parts, strict=True)]
+    parts = _reduced(parts, unasked, quota_bytes)
+    return _reduced(parts, [max(0, part - share) for part, share in zip(parts, fair, strict=True)], quota_bytes)
+
+
+def _reduced(parts: Sequence[int], spare: Sequence[int], quota_bytes: int) -> list[int]:
+    """Return parts that fit into the quota as far as possible, by taking from each at most its `spare` bytes."""
+    kept = _split(max(0, sum(spare) - max(0, sum(parts) - quota_bytes)), spare)
+    return [part - offered + rest for part, offered, rest in zip(parts, spare, kept, strict=True)]
+
+
+def _split(size: int, weights: Sequence[int]) -> list[int]:
+    """Return shares of `size` in proportion to the weights, rounded down."""
+    total = sum(weights) or 1
+    return [size * weight // total for weight in weights]
