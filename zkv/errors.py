@@ -13,7 +13,7 @@
     │   ├── NotFormed                  the manager is waiting for nodes to join
     │   └── ShardUnavailable           the key's shard has no active primary
     ├── TimedOut (also TimeoutError)   the deadline passed; check `outcome_unknown`
-    ├── OutOfMemory                    the node has no room for the write; nothing was changed
+    ├── OutOfMemory                    the node or the quota has no room for the write; nothing was changed
     ├── ConditionFailed                a condition in an atomic pipeline did not hold; nothing was changed
     ├── WatchLost                      the cluster no longer has the events that a watch missed
     ├── EntriesLost                    entries of a stream were removed before a follower read them
@@ -148,11 +148,13 @@ class TooLarge(UsageError):
 
 
 class OutOfMemory(ZkvError):
-    """The write would exceed the memory limit of the key's primary.
+    """The write would exceed the memory limit of the key's primary, or the quota of its namespace.
 
     Nothing was changed, and reads and deletes still work.
 
-    `used_bytes` is the memory that the node's entries use by its own accounting, and `limit_bytes` is its limit.
+    `used_bytes` is the memory that the node's entries use by its own accounting, and `limit_bytes` is its limit. If a
+    quota has refused the write, `namespace` is the name of the namespace, and the two numbers are the bytes of the
+    namespace and its quota. Otherwise `namespace` is None.
     """
 
     def __init__(
@@ -161,6 +163,7 @@ class OutOfMemory(ZkvError):
         *,
         used_bytes: int = 0,
         limit_bytes: int = 0,
+        namespace: str | None = None,
         outcome_unknown: bool = False,
         endpoint: str | None = None,
         shard: int | None = None,
@@ -169,6 +172,7 @@ class OutOfMemory(ZkvError):
         super().__init__(message, outcome_unknown=outcome_unknown, endpoint=endpoint, shard=shard, tries=tries)
         self.used_bytes = used_bytes
         self.limit_bytes = limit_bytes
+        self.namespace = namespace
 
 
 class ConditionFailed(ZkvError):

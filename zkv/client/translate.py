@@ -192,10 +192,18 @@ def _too_large(details: Any, name: KeyName) -> TooLarge:
 
 
 def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory:
-    """Return the exception for a write that a node rejected for lack of memory or disk space."""
+    """Return the exception for a write that a node rejected for lack of memory or disk space, or for a quota."""
     if details == []:
         text = f"{shard_map.name_of(source)} rejects writes because its disk is nearly full or has failed"
         return OutOfMemory(text, used_bytes=0, limit_bytes=0, endpoint=shard_map.endpoint_of(source))
+    if isinstance(details, list) and len(details) == 3:
+        used, quota, namespace = details
+        text = (
+            f"the namespace {namespace!r} has no room for this write: it uses {used:,} bytes, and its quota is "
+            f"{quota:,}; delete keys, or raise the quota with `zkv admin namespace set {namespace} --quota SIZE`"
+        )
+        endpoint = shard_map.endpoint_of(source)
+        return OutOfMemory(text, used_bytes=used, limit_bytes=quota, namespace=namespace, endpoint=endpoint)
     used, limit = details if isinstance(details, list) and len(details) == 2 else (0, 0)
     return OutOfMemory(
         (

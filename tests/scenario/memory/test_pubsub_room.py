@@ -72,7 +72,7 @@ def test_rule_54_messages_stay_for_the_grace_period_and_their_removal_is_recorde
     bench.advance(pubsub_room.GRACE_MS - 200)
     assert call(bench, "stream.length", key=MESSAGES) == added
     bench.advance(400)
-    assert 0 < pubsub_bytes(bench) <= pubsub_room.kept_bytes(bench.node("P").state)
+    assert 0 < pubsub_bytes(bench) <= pubsub_room.kept_bytes(bench.node("P").state, MESSAGES)
     page = StreamPage(*call(bench, "stream.read", ZERO_ID, None, 100, False, key=MESSAGES))
     assert ZERO_ID < page.trimmed < page.ids[0]
     assert page.is_exact

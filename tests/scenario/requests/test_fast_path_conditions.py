@@ -113,6 +113,7 @@ CASES = {
         "session.records": {"batch": 5},
         "admission_status": {"batch": 2},
         "has_room": {".state.storage.limit_bytes": 1, ".memory.has_room": lambda growth: False},
+        "is_within_quota": {".memory.policies.quotas": {"": SimpleNamespace(has_room=lambda growth: False)}},
         "SPILLED": {"op": ops.GETSET, "before": "spilled"},
         "not changes": {"op": ops.INCR, "values": [1]},
     },

@@ -26,12 +26,12 @@ from zkv.core.node.entries import ABSENT, SPILLED, header_in, is_tombstone, unpa
 from zkv.core.node.execution.staging import FUNCTIONS, MAX_WORK_BYTES
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.memory.expiration import Expiration
+from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
 from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.requests.replies import PendingReply, single_get_body
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.dispatcher import Dispatcher
-from zkv.core.node.serving.executor import MAX_ENTRY_OVERHEAD
 from zkv.core.node.serving.handlers.steps import NEVER_WAITING, logged_key
 from zkv.core.node.storage.sessions import admission_status
 from zkv.core.node.storage.watch_history import SYSTEM
@@ -73,6 +73,7 @@ class FastPath:
         self.primary = admission.primary
         self.admission = admission
         self.memory = admission.memory
+        self._policies = admission.memory.policies
         self._lock_queue = admission.lock_queue
         self._order = admission.order
         self.collections = dispatcher.collections
@@ -161,7 +162,7 @@ class FastPath:
             is_served = self.try_write(source, client, body, shards)
         if not is_served:
             return False
-        if storage.limit_bytes and op not in _EXECUTED:  # their executors have recorded it
+        if (storage.limit_bytes or self._policies.quotas) and op not in _EXECUTED:  # their executors have recorded it
             self.memory.record_access(shards, keys)
         self.manager_link.last_request_ms = now_ms
         state.stats.operations += 1
@@ -259,6 +260,7 @@ class FastPath:
             or batch in session.records
             or admission_status(session, batch)
             or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
+            or (self._policies.quotas and op not in _EXECUTED and not self._policies.is_within_quota(keys[0], value))
         ):
             return False
         if op in _EXECUTED:

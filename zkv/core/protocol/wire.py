@@ -197,6 +197,8 @@ PUT_EVENT: Final = 0
 DELETE_EVENT: Final = 1
 EXPIRE_EVENT: Final = 2
 EVICT_EVENT: Final = 3
+FOR_QUOTA: Final = 1
+"""In place of the watermark of an eviction: its cause is a quota, and not a full node (feature `quotas`)."""
 
 # Statuses of an operation
 OK: Final = 0

@@ -5,6 +5,8 @@ It always has a small part of the memory that keys may not use, and beyond that 
 
 A message stays for at least `GRACE_MS`, in which the gateways fetch it. After that, the trimmer removes it if the
 stream is larger than `kept_bytes`. A publisher that finds no room waits for the trimmer.
+
+In a namespace with a quota, `Quota.admit_pubsub` must admit the write as well.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing import Final
 
 from zkv.core.gateway_keys import is_messages
 from zkv.core.limits import MIB
+from zkv.core.namespaces import owner_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
@@ -28,9 +31,14 @@ BURST_BYTES: Final = 128 * MIB
 """The size to which a stream of messages is trimmed, and that at which publishers wait, whatever the memory limit."""
 
 
-def kept_bytes(state: NodeState) -> float:
+def least_limit_bytes(state: NodeState, key: Key) -> float:
+    """Return the node's memory limit, or the quota of a key's namespace if that is less. Infinity means neither."""
+    return min(state.storage.limit_bytes or inf, state.quotas.table.quotas.get(owner_of(key) or "", inf))
+
+
+def kept_bytes(state: NodeState, key: Key) -> float:
     """Return the size to which a stream of messages is trimmed."""
-    return min(KEPT_BYTES, ASSURED / 2 * (state.storage.limit_bytes or inf))
+    return min(KEPT_BYTES, ASSURED / 2 * least_limit_bytes(state, key))
 
 
 def stored_bytes(state: NodeState, shard: int, key: Key) -> int:
@@ -43,7 +51,7 @@ def admit(state: NodeState, shard: int, key: Key, growth: int) -> int:
     """Return OK if the Pub/Sub data under `key` may grow, BUSY if the write must wait, and NO_ROOM if it is refused."""
     storage, limit = state.storage, state.storage.limit_bytes or inf
     size = stored_bytes(state, shard, key)
-    is_small = size <= kept_bytes(state)
+    is_small = size <= kept_bytes(state, key)
     will_shrink = is_messages(key) and not is_small
     total = storage.store.collections.pubsub_bytes + growth
     is_free = storage.used_bytes + growth <= limit
@@ -52,11 +60,11 @@ def admit(state: NodeState, shard: int, key: Key, growth: int) -> int:
         return wire.OK
     if not will_shrink or growth > limit:
         return wire.NO_ROOM
-    _hasten_trimmer(state, shard, key)
+    hasten_trimmer(state, shard, key)
     return wire.BUSY
 
 
-def _hasten_trimmer(state: NodeState, shard: int, key: Key) -> None:
+def hasten_trimmer(state: NodeState, shard: int, key: Key) -> None:
     """Make the trimmer visit a stream whose header was written under a higher limit, or by zkv 0.3."""
     registry = state.storage.store.collections
     anchor = registry.live_anchor(shard, key)

@@ -68,7 +68,8 @@ def _surplus_bytes(stream: Collection) -> float:
     """Return by how much the stored stream of a gateway's messages is too large. No other stream has such a limit."""
     if not is_messages(stream.name):
         return -inf
-    return pubsub_room.stored_bytes(stream.state, stream.shard, stream.name) - pubsub_room.kept_bytes(stream.state)
+    kept_bytes = pubsub_room.kept_bytes(stream.state, stream.name)
+    return pubsub_room.stored_bytes(stream.state, stream.shard, stream.name) - kept_bytes
 
 
 def _schedule_by_size(stream: Collection, growth: int) -> None:

@@ -7,7 +7,6 @@ change their order. The primary executes as many as it has time for, and the cli
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import inf
 from typing import Any, Final
 
 from msgpack import ExtType
@@ -16,7 +15,7 @@ from zkv.core import operations
 from zkv.core.limits import KIB, SHARE_BYTES, SHARE_ENTRIES, SHARE_NEW_ENTRIES
 from zkv.core.node.execution import drafts
 from zkv.core.node.execution.drafts import Draft
-from zkv.core.node.execution.room import admit_writes
+from zkv.core.node.execution.room import admit_put_back, admit_writes
 from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.step_executor import StepExecutor, Writer
 from zkv.core.node.replication.groups import Group
@@ -35,8 +34,6 @@ SERIES_OP_BYTES: Final = 12 * KIB
 """The same for an operation of a series, apart from its entries."""
 WORK_WEIGHT: Final = 8
 """The factor for `Staging.work_bytes`."""
-PUT_BACK_FACTOR: Final = 1.25
-"""Items are put back until a node uses this multiple of its memory limit."""
 DRAFT_ROWS: Final = SHARE_ENTRIES + SHARE_NEW_ENTRIES
 """The entries that a draft may stage. The commit writes fewer, because each call stages the header again."""
 
@@ -82,7 +79,7 @@ class CollectionExecutor:
         steps, key, writes = self.steps, request.keys[at], request.op in operations.WRITES
         if self.state.storage.store.locks.blocks(shard, key, writes=writes):
             raise Failed(wire.BUSY)
-        if (steps.memory.limited or steps.expiration.is_behind) and not steps.access(shard, [key]):
+        if (steps.memory.is_active or steps.expiration.is_behind) and not steps.access(shard, [key]):
             raise Failed(wire.BUSY)
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
@@ -104,8 +101,8 @@ class CollectionExecutor:
         if writes and staging.rows:
             if staging.pops and not self.state.storage.sessions.has_room_for_pop(request.client, request.batch):
                 raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
-            if steps.memory.limited and not self._may_put_back(request, at):
-                admit_writes(steps.memory, staging, staging.rows, [request.keys[at]])
+            if steps.memory.is_active:
+                self._admit(staging, request, at)
         packed = self._packed(result if results is None else StepResult(steps.next_version(shard), results))
         if not writes:
             return packed
@@ -114,11 +111,12 @@ class CollectionExecutor:
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         return steps.apply(writer, shard, staging.rows, ExtType(CODE_POPPED, packed) if staging.pops else packed)
 
-    def _may_put_back(self, request: ClientRequest, at: int) -> bool:
-        """Return whether a call is exempt from the memory limit. Other writes may have taken the room of its items."""
-        storage = self.state.storage
-        is_put_back = request.op == operations.COLLECTION and bool(request.operands and request.operands[at] & PUT_BACK)
-        return is_put_back and storage.used_bytes <= PUT_BACK_FACTOR * (storage.limit_bytes or inf)
+    def _admit(self, staging: Staging, request: ClientRequest, at: int) -> None:
+        """Raise `Failed` unless there is room for the staged writes of a call."""
+        if request.op == operations.COLLECTION and request.operands and request.operands[at] & PUT_BACK:
+            admit_put_back(self.steps.memory, staging, [request.keys[at]])
+        else:
+            admit_writes(self.steps.memory, staging, staging.rows, [request.keys[at]])
 
     def _evaluate_series(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
         """Stage the first operations, at least one, and return their results. One that fails changes nothing."""

@@ -1,21 +1,33 @@
-"""Ask `MemoryLimit` to admit the steps of transactions and the calls on collections.
+"""Ask the quotas and `MemoryLimit` to admit the steps of transactions and the calls on collections.
 
 What counts is the growth of a transaction at this node, summed over its shards in the order in which they are prepared.
 A later shard may offset the growth of an earlier one. If a full node holds the home and another shard, the intents
 therefore use the reserve, and the decision is postponed to COMMIT, which may still fail. What this needs is not
 replicated: a new primary commits what it finds prepared, which is at most the reserve and one transaction.
+
+A quota is treated in the same way, for the growth in its namespace. What it admits for an intent, or for members that
+are written ahead, stays reserved until the transaction ends (see `memory.reservations`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from zkv.core.keys import internal_key, split_internal
 from zkv.core.node.execution.staging import Failed, Row, Staging
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
+from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
+from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Key, OpenTransaction
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import Intent
+
+CAUSES_OF_WAITING: Final = WAITS_FOR_ROOM, WAITS_FOR_QUOTA
+PUT_BACK_FACTOR: Final = 1.25
+"""Items are put back until a node uses this multiple of its memory limit."""
+POSTPONED_SHARE: Final = 0.1
+"""The fraction of a quota beyond which the admission of no further transaction is postponed."""
 
 
 def admit_writes(
@@ -25,8 +37,73 @@ def admit_writes(
 
     `holder` is the internal key of their transaction, if that holds locks.
     """
-    if not staging.may_grow:
+    if staging.may_grow:
+        for quota, growth in staging.quota_growths(rows).items():
+            _admit_to_quota(quota, growth, spared, holder)
+        _admit_to_node(memory, staging, rows, spared, holder)
+
+
+def admit_ahead(
+    memory: MemoryLimit, staging: Staging, ahead: Sequence[Row], spared: Sequence[Key], holder: bytes
+) -> None:
+    """Like `admit_writes`, for members that are written ahead. A quota admits the growth of all staged writes."""
+    growths = staging.quota_growths(staging.rows)
+    for quota, growth in growths.items():
+        _admit_to_quota(quota, growth + quota.reservations.growth_elsewhere(holder), spared, holder)
+    _admit_to_node(memory, staging, ahead, spared, holder)
+    for quota, growth in growths.items():
+        quota.reservations.add(holder, growth)
+
+
+def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key]) -> None:
+    """Like `admit_writes`, for popped items that return. Other writes may have taken their room, so they get more."""
+    for quota, growth in staging.quota_growths(staging.rows).items():
+        if not quota.may_put_back(growth):
+            _admit_to_quota(quota, growth, spared, None)
+    storage = memory.state.storage
+    if staging.may_grow and storage.used_bytes > PUT_BACK_FACTOR * storage.limit_bytes > 0:
+        _admit_to_node(memory, staging, staging.rows, spared, None)
+
+
+def reserve_in_quotas(
+    memory: MemoryLimit, key: bytes, intent: Intent, growths: dict[Quota, int], spared: Sequence[Key]
+) -> None:
+    """Raise `Failed` unless the quotas admit the growth of an intent or postpone that. Record it in either case."""
+    for quota, own_growth in growths.items():
+        reservations = quota.reservations
+        growth = own_growth + reservations.growth_elsewhere(key)
+        is_postponed = (
+            growth <= quota.quota_bytes
+            and _may_postpone(memory, key, intent)
+            and not (quota.has_room(growth, key) or quota.evictor.has_victims)
+        )
+        if not is_postponed:
+            _admit_to_quota(quota, growth, spared, key)
+        elif reservations.postponed_by_others(key) > POSTPONED_SHARE * quota.quota_bytes:
+            raise Failed(wire.CONFLICT)
+        reservations.add(key, own_growth, is_postponed=is_postponed)
+
+
+def _admit_to_quota(quota: Quota, growth: int, spared: Sequence[Key], holder: bytes | None) -> None:
+    if quota.has_room(growth, holder):
         return
+    quota.evict_for([growth], set(spared), holder)
+    if not (status := quota.admit(growth, holder=holder)):
+        return
+    if status == wire.BUSY and holder is not None:
+        # Transactions that hold locks or reservations must not wait for each other, and none for itself.
+        if quota.waits_for_reservations(growth, holder):
+            raise Failed(wire.CONFLICT)
+        if quota.waits_for_locks(growth):
+            if _has_other_intents(quota.state, holder):
+                raise Failed(wire.CONFLICT)
+            status = quota.refuse()
+    raise Failed(status, [0, quota.details], WAITS_FOR_QUOTA)
+
+
+def _admit_to_node(
+    memory: MemoryLimit, staging: Staging, rows: Sequence[Row], spared: Sequence[Key], holder: bytes | None
+) -> None:
     growth, transient = staging.growth(rows)
     try:
         _admit(memory, growth, spared, transient=transient)
@@ -42,15 +119,11 @@ def admit_intent(
     """Raise `Failed` unless an intent may be stored under `key`. Return whether its growth remains to be admitted."""
     if not memory.limited:
         return False
-    prepared = list(_intents_of(memory, key))
+    prepared = list(_intents_of(memory.state, key))
     growth += sum(other.growth for other in prepared)
-    active = memory.primary.active
-    if split_internal(key)[0] == intent.home:
-        may_postpone = not active.isdisjoint(intent.participants)
-    else:
-        may_postpone = intent.home in active
+    may_postpone = _may_postpone(memory, key, intent)
     # A node that can evict makes room instead, and no write can free more than the node holds.
-    may_postpone &= growth <= memory.max_bytes and not (memory.evictor.has_victims or memory.state.wal.disk.is_full)
+    may_postpone &= growth <= memory.max_bytes and not (memory.policies.has_victims or memory.state.wal.disk.is_full)
     is_postponed = may_postpone and not memory.has_room(growth)
     own_intents = sum(len(other.packed) for other in prepared)
     growth = 0 if is_postponed else growth
@@ -68,6 +141,18 @@ def admit_intent(
     return is_postponed
 
 
+def _may_postpone(memory: MemoryLimit, key: bytes, intent: Intent) -> bool:
+    """Return whether this node has the home of a transaction and another of its shards."""
+    active = memory.primary.active
+    if split_internal(key)[0] == intent.home:
+        return not active.isdisjoint(intent.participants)
+    return intent.home in active
+
+
+def _has_other_intents(state: NodeState, key: bytes) -> bool:
+    return state.storage.store.locks.size > sum(len(own.packed) for own in _intents_of(state, key))
+
+
 def _refuse_wait_for_locks(memory: MemoryLimit, key: bytes, growth: int) -> None:
     """Raise `Failed` if a transaction would wait for the eviction of locked entries.
 
@@ -75,21 +160,25 @@ def _refuse_wait_for_locks(memory: MemoryLimit, key: bytes, growth: int) -> None
     """
     if not memory.waits_for_locks(growth):
         return
-    if memory.state.storage.store.locks.size > sum(len(own.packed) for own in _intents_of(memory, key)):
+    if _has_other_intents(memory.state, key):
         raise Failed(wire.CONFLICT)
     raise Failed(wire.NO_ROOM, [0, memory.limit_details])
 
 
 def admit_commit(memory: MemoryLimit, key: bytes) -> None:
     """Raise `Failed` unless a transaction may commit, if the admission of its growth was postponed."""
-    intents = list(_intents_of(memory, key)) if memory.limited else []
+    for quota in memory.policies.quotas.values():
+        if quota.reservations and (growth := quota.reservations.postponed_growth(key)) is not None:
+            _admit_to_quota(quota, growth, (), key)
+            quota.reservations.confirm(key)
+    intents = list(_intents_of(memory.state, key)) if memory.limited else []
     if any(intent.is_postponed for intent in intents):
         _admit(memory, sum(intent.growth for intent in intents), ())
 
 
-def _intents_of(memory: MemoryLimit, key: bytes) -> Iterator[OpenTransaction]:
+def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:
     """Yield the record and intents that this node stores for the transaction with the internal key `key`."""
-    locks, transaction = memory.state.storage.store.locks, split_internal(key)[1]
+    locks, transaction = state.storage.store.locks, split_internal(key)[1]
     return filter(None, (locks.find(shard, internal_key(shard, transaction)) for shard in locks.by_shard))
 
 

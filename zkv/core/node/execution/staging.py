@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.gateway_keys import is_pubsub
-from zkv.core.keys import is_member, member_prefix, split_member
+from zkv.core.keys import anchor_of, is_member, member_prefix, split_member
 from zkv.core.limits import MIB
 from zkv.core.node.collections import deques, hashes, pubsub_room, queues, sets, sorted_sets, streams
 from zkv.core.node.collections.collection import CallFailed, Collection
 from zkv.core.node.entries import SPILLED, Entry, unpack_entry
 from zkv.core.node.execution.validation import is_too_large, limit_details
-from zkv.core.node.memory.memory_limit import MemoryLimit, ends_collection
+from zkv.core.node.memory.growth import ends_collection, quota_growth
+from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.quota import Quota
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.sizes import size_of
 from zkv.core.node.storage.locks import Key
@@ -105,7 +107,7 @@ class Staging:
         entry = self._entries.get(step_op.key) or unpack_entry(self._store.entry(self._shard, step_op.key))
         outcome = self._call(step_op, entry) if step_op.op == operations.COLLECTION else self._operate(step_op, entry)
         if outcome.status and (step_op.op not in UNCONDITIONAL or outcome.status != wire.UNMET):
-            raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory)])
+            raise Failed(outcome.status, [self._evaluated, limit_details(outcome.status, self._memory, step_op.key)])
         if outcome.changes:
             self.rows.append((step_op.key, outcome.value, outcome.expires_ms))
             entry = self._entries[step_op.key] = -len(self.rows), outcome.value, outcome.expires_ms
@@ -209,7 +211,11 @@ class Staging:
         """Return the status with which `pubsub_room` answers a call that writes these members of `key`."""
         growths = {member: self._memory.growth(self._shard, member, self._stored(member), new) for member, *new in rows}
         self._pubsub_growth += (growth := sum(growths.values()))
-        if status := pubsub_room.admit(self.state, self._shard, key, self._pubsub_growth):
+        status = wire.OK
+        if quota := self._memory.policies.quota_of(key):
+            whole = sum(quota_growth(self._store, self._shard, name, self._stored(name), new) for name, *new in rows)
+            status = quota.admit_pubsub(self._shard, key, self._pubsub_growth - growth + whole)
+        if status := status or pubsub_room.admit(self.state, self._shard, key, self._pubsub_growth):
             self._pubsub_growth -= growth
         else:
             self._pubsub.update(growths, (key,))
@@ -241,17 +247,47 @@ class Staging:
         """Return the growth of some staged writes, and the transient memory that they need besides (`MemoryLimit`)."""
         if not self._memory.limited:
             return 0, 0
+        net = added = 0
+        for key, old, new, has_ended in self._changes(rows):
+            growth = self._memory.growth(self._shard, key, old, new)
+            added += max(growth, 0)
+            net += 0 if has_ended else growth
+        return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
+
+    def quota_growths(self, rows: Sequence[Row]) -> dict[Quota, int]:
+        """Return the growth of staged writes in each quota, including the members that were written ahead."""
+        policies, store, shard = self._memory.policies, self._store, self._shard
+        if not policies.quotas:
+            return {}
+        by_anchor = {
+            collection.prefix: quota
+            for collection in self._collections.values()
+            if (quota := policies.quota_of(collection.name))
+        }
+
+        def find(key: Any) -> Quota | None:
+            return by_anchor.get(anchor_of(key)) if is_member(key) else policies.quota_of(key)
+
+        quota_of = {key: quota for key, _, _ in rows if (quota := find(key))}
+        growths = dict.fromkeys(quota_of.values(), 0)
+        for key, old, new, has_ended in self._changes(row for row in rows if row[0] in quota_of):
+            growths[quota_of[key]] += 0 if has_ended else quota_growth(store, shard, key, old, new)
+        for anchor, quota in by_anchor.items():
+            if anchor in store.collections.garbage.get(shard, ()):
+                growths[quota] = growths.get(quota, 0) + store.collections.whole_size(shard, anchor)
+        return growths if self.may_grow else {quota: min(growth, 0) for quota, growth in growths.items()}
+
+    def _changes(self, rows: Iterable[Row]) -> Iterator[tuple[Key, tuple[Any, int], tuple[Any, int], bool]]:
+        """Yield each written key, its stored and its last (value, expiry), and whether its generation is ended.
+
+        The growth of a header includes the members of a generation that it ends, so these must not count again.
+        """
         writes = {key: (value, expires_ms) for key, value, expires_ms in rows if key not in self._pubsub}
         olds = {key: self._stored(key) for key in writes}
-        # The growth of a header includes the members of a generation that it ends, so these must not count again.
         ended = tuple(
             member_prefix(self._shard, header.generation)
             for key, (old, _) in olds.items()
             if (header := header_of(old)) and ends_collection(old, writes[key][0])
         )
-        net = added = 0
         for key, new in writes.items():
-            growth = self._memory.growth(self._shard, key, olds[key], new)
-            added += max(growth, 0)
-            net += 0 if isinstance(key, bytes) and key.startswith(ended) else growth
-        return (net, added - max(net, 0)) if self.may_grow else (min(net, 0), 0)
+            yield key, olds[key], new, isinstance(key, bytes) and key.startswith(ended)

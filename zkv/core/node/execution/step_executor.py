@@ -27,7 +27,7 @@ from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.parts import Parts, Result, result_of
 from zkv.core.node.execution.staging import MAX_ROWS, Failed, Row, Staging
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
+from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
@@ -116,7 +116,7 @@ class StepExecutor:
                 self.state.stats.conflicts += failure.status == wire.CONFLICT
                 values[at], reply.busy_cause = failure.result, failure.busy_cause or reply.busy_cause
                 reply.set_status(at, failure.status)
-                if failure.status == wire.BUSY and failure.busy_cause == WAITS_FOR_ROOM:
+                if failure.status == wire.BUSY and failure.busy_cause in room.CAUSES_OF_WAITING:
                     home = request.values[at].home if request.values and request.op != operations.ATOMIC else shard
                     self.on_wait_for_room(shard, request.keys[at], home)
         waits: dict[Group, int] = {}
@@ -167,6 +167,7 @@ class StepExecutor:
         if op == operations.PREPARE:
             intent = intent._replace(state=PREPARED, rows=rows, anchors=() if own is None else own.intent.anchors)
             packed, growth = intent.packed(), staging.growth(rows)[0]
+            room.reserve_in_quotas(self.memory, key, intent, staging.quota_growths(rows), used)
             is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, used)
             stored = key, packed, 0
             result = self.apply(
@@ -234,7 +235,7 @@ class StepExecutor:
 
     def _remove_due_entries(self, shard: int, step: TransactionStep, claim: Claim, *, may_wait: bool) -> list[Key]:
         """Expire the entries that a step uses, before it is validated. Return the keys that must not be evicted."""
-        if not (self.memory.limited or self.expiration.is_behind):
+        if not (self.memory.is_active or self.expiration.is_behind):
             return []
         keys = [*claim.reads, *claim.writes]
         for low, high, length, _ in step.ranges:
@@ -247,7 +248,7 @@ class StepExecutor:
         """Expire these entries if they are due, and mark them as used. Return False if one is due but locked."""
         if self.expiration.is_behind and not self.expiration.expire_on_access(repeat(shard, len(keys)), keys):
             return False
-        if self.memory.limited:
+        if self.memory.is_active:
             self.memory.record_access(repeat(shard), keys)
         return True
 
@@ -323,7 +324,7 @@ class StepExecutor:
         self._handled_bytes += MAX_REPLY_BYTES + 1
         try:
             if ahead := parts.due_rows():
-                room.admit_writes(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
+                room.admit_ahead(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
                 parts.forget_due_rows()
             count = 0 if ahead else parts.add(step.ops)
         except Failed as failure:

@@ -17,6 +17,7 @@ from zkv.core.columns import types_in
 from zkv.core.keys import any_special, are_plain, is_internal
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.requests.request import ClientRequest
+from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import FORGED_HEADER, is_header
@@ -142,9 +143,10 @@ def _longest(keys: Sequence[str | bytes], limit_bytes: int) -> int:
     return max(len(key.encode() if isinstance(key, str) else key) for key in keys)
 
 
-def limit_details(status: int, memory: MemoryLimit) -> list[int] | None:
-    """Return the numbers that a reply includes when `status` reports an exceeded limit, or None."""
+def limit_details(status: int, memory: MemoryLimit, key: Key | None = None) -> Sequence[int | str] | None:
+    """Return what a reply includes when `status` reports that a write to `key` exceeds a limit, or else None."""
     if status == wire.NO_ROOM:
-        return memory.limit_details
+        quota = None if key is None else memory.policies.quota_of(key)
+        return quota.details if quota and (quota.has_refused or not memory.limited) else memory.limit_details
     settings = memory.state.settings
     return [settings.key_limit_bytes, settings.value_limit_bytes] if status == wire.TOO_LARGE else None

@@ -1,7 +1,14 @@
-"""Keeps a node within its memory limit, and frees the memory of entries that are no longer needed.
+"""Keeps a node within its memory limit and namespaces within their quotas, and frees entries that are not needed.
 
 - `memory_limit`: admits, delays or refuses writes at the memory limit.
+- `growth`: computes by how much a write enlarges the entries.
 - `memory_port`: the runtime's view of the memory in use.
+
+Quotas:
+
+- `policies`: finds the quota and the evictor that are responsible for a key.
+- `quota`: admits, delays or refuses the writes of one namespace, and evicts its keys.
+- `reservations`: keeps room in a quota for the transactions that are not applied yet.
 
 Eviction:
 

@@ -9,6 +9,8 @@ ones, the older generation first.
 
 Policy *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots. If the front of the wheel
 holds only entries that this node cannot evict, the hand finds others. It never evicts an entry without a TTL.
+
+Each namespace with a policy has an evictor of its own, whose hand visits only that namespace (see `policies`).
 """
 
 from __future__ import annotations
@@ -18,30 +20,45 @@ from itertools import islice
 from typing import Final
 
 from zkv.core.keys import is_internal
+from zkv.core.namespaces import owner_of
 from zkv.core.node.entries import expires_ms_of, is_tombstone
 from zkv.core.node.memory.key_filter import KeyFilter
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.memory.size_bias import SizeBias
 from zkv.core.node.memory.sweep import MAX_MISSES, Sweep
 from zkv.core.node.replication.primary import Primary
+from zkv.core.node.storage.ledger import Account
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
 
+TRACK_ACCESS_THRESHOLD: Final = 0.7
+"""Above this fraction of a limit or an allowance, key accesses are recorded. Below it, no eviction is imminent."""
+EVICTED_AT_ONCE: Final = 2048
+"""Maximum number of entries evicted for one request."""
+WANTED_MS: Final = 500.0
+"""How long a node makes room for a write that it has told to wait."""
+SEARCH_MS: Final = 100.0
+"""Interval between searches for victims after a sweep has found none."""
 CANDIDATES_PER_VICTIM: Final = 8
 """Entries that a search may examine for each that it may evict."""
+TTL_SAMPLE: Final = 2048
+"""Entries of the timing wheel, and then under the hand, among which a namespace looks for the soonest expiries."""
 MIN_GENERATION_KEYS: Final = 1024
 SAME_WAIT_MS: Final = 500.0
 """Searches that follow each other within this time continue one search for a waiting write."""
 
 
 class Evictor:
-    """Evicts the entries of one node, according to the cluster's policy."""
+    """Evicts the keys of one namespace at one node, or without `namespace` those of all that have no policy."""
 
-    def __init__(self, primary: Primary) -> None:
+    def __init__(self, primary: Primary, protected: ProtectedKeys, namespace: str | None = None) -> None:
         self.state = primary.state
         self.primary = primary
-        self.protected = ProtectedKeys(self.state)
-        self.sweep = Sweep(primary, self._is_evictable, self._rotate_filters)
+        self.protected = protected
+        self.namespace = namespace
+        self._account = Account() if namespace is None else self.state.storage.store.ledger.accounts[namespace]
+        self._seen_bytes = 0
+        self.sweep = Sweep(primary, self._is_evictable, self._rotate_filters, namespace)
         self._bias = SizeBias()
         self._recent = KeyFilter()
         self._former = KeyFilter()
@@ -52,29 +69,58 @@ class Evictor:
         """The entries that these searches have seen at least, and the time of the last."""
 
     @property
+    def policy(self) -> str:
+        """The eviction policy of these keys."""
+        own = None if self.namespace is None else self.state.quotas.policies[self.namespace].eviction
+        return own or self.state.settings.eviction
+
+    @property
+    def own_bytes(self) -> int:
+        """The bytes of the namespace in the shards whose primary this node is."""
+        return self._account.own_bytes
+
+    @property
     def has_victims(self) -> bool:
         """Whether evicting may free more memory. This is true until a whole sweep has found nothing to evict."""
-        policy = self.state.settings.eviction
+        policy = self.policy
         if policy == "none" or (policy == "ttl" and not self.state.storage.store.expiry.count):
             return False
+        if self.namespace is not None:
+            seen_bytes, self._seen_bytes = self._seen_bytes, self.own_bytes
+            if not self.own_bytes:
+                return False
+            if self.own_bytes > seen_bytes:
+                self.sweep.restart()  # the new keys may be evictable
         return not self.sweep.is_exhausted
+
+    def _count_entries(self) -> int:
+        return self.state.storage.store.count() if self.namespace is None else self._account.own_keys
 
     def record_access(self, keys: Sequence[Key]) -> None:
         """Record that operations have accessed `keys`."""
-        entries = self.state.storage.store.count()
+        entries = self._count_entries()
         self._recent.update(keys, entries)
         if len(self._recent) > max(MIN_GENERATION_KEYS, 2 * entries) or self._recent.is_full:
             self._rotate_filters()  # the filter is saturated, or lists many keys that no longer exist
 
-    def evict(self, excess_bytes: float, limit: int, spared: Container[Key] = (), *, include_recent: bool) -> int:
+    def evict(
+        self,
+        excess_bytes: float,
+        limit: int,
+        spared: Container[Key] = (),
+        *,
+        include_recent: bool,
+        quota_margin: float | None = None,
+    ) -> int:
         """Evict up to `limit` entries, other than `spared`, to free `excess_bytes`. Return the number evicted.
 
-        If `include_recent` is true, recently accessed keys are evicted when there are no others.
+        If `include_recent` is true, recently accessed keys are evicted when there are no others. A `quota_margin` means
+        that the cause is a quota. Further victims are then evicted if they fit into so many bytes.
         """
         state, store, open_shards = self.state, self.state.storage.store, self._open_shards()
         victims: dict[tuple[int, Key], None] = {}
-        examined, is_lru = limit * CANDIDATES_PER_VICTIM, state.settings.eviction == "lru"
-        has_pinned = has_others = False
+        examined, is_lru = limit * CANDIDATES_PER_VICTIM, self.policy == "lru"
+        has_pinned, has_others, margin = False, False, quota_margin or 0
         for shard, key in self._least_used(examined, include_recent) if is_lru else self._soonest_due(examined):
             if store.locks.prevents_eviction(shard, key):
                 has_pinned = True
@@ -82,28 +128,36 @@ class Evictor:
             has_others = True
             if shard not in open_shards or key in spared or (shard, key) in victims:
                 continue
+            size = store.size_of_key(shard, key) if quota_margin is None else store.sizes_of(shard, key)[0]
+            if victims and excess_bytes <= 0 and size > excess_bytes + margin:
+                break
             victims[shard, key] = None
-            excess_bytes -= store.size_of_key(shard, key)
-            if excess_bytes <= 0 or len(victims) >= limit:
+            excess_bytes -= size
+            if excess_bytes + margin <= 0 or len(victims) >= limit:
                 break
         seen = self._seen_in_vain if state.now_ms < self._searched_ms + SAME_WAIT_MS else 0
         is_in_vain = include_recent and not has_others and (has_pinned or seen > 0)
         self._seen_in_vain = seen + min(examined // 3, MAX_MISSES) if is_in_vain else 0
-        self.has_only_pinned, self._searched_ms = store.count() < self._seen_in_vain, state.now_ms
+        self.has_only_pinned, self._searched_ms = self._count_entries() < self._seen_in_vain, state.now_ms
         if victims:
             self.sweep.restart()
-            self.primary.remove(list(victims), wire.EVICT_EVENT)
+            self.primary.remove(list(victims), wire.EVICT_EVENT, is_for_quota=quota_margin is not None)
             state.stats.evicted += len(victims)
             state.counters["entries evicted"] += len(victims)
         return len(victims)
 
     def _is_evictable(self, shard: int, key: Key) -> bool:
-        if is_internal(key):
+        if is_internal(key) or not self._is_responsible_for(key):
             return False
         entry = self.state.storage.store.entry(shard, key)
-        if is_tombstone(entry) or (self.state.settings.eviction == "ttl" and not expires_ms_of(entry)):
+        if is_tombstone(entry) or (not expires_ms_of(entry) and self.policy == "ttl"):
             return False
         return not self.protected.includes(shard, key)
+
+    def _is_responsible_for(self, key: Key) -> bool:
+        if not (policies := self.state.quotas.policies):
+            return True
+        return owner_of(key) not in policies if self.namespace is None else owner_of(key) == self.namespace
 
     def _open_shards(self) -> set[int]:
         """Return the active shards for which no receiver's stream is full."""
@@ -116,10 +170,14 @@ class Evictor:
 
     def _soonest_due(self, limit: int) -> Iterator[tuple[int, Key]]:
         """Yield the evictable ones among the `limit` entries that expire soonest, and then those under the hand."""
-        for shard, key in islice(self.state.storage.store.expiry.soonest(), limit):
+        store = self.state.storage.store
+        limit = limit if self.namespace is None else min(limit, TTL_SAMPLE)
+        for shard, key in islice(store.expiry.soonest(), limit):
             if shard in self.primary.active and self._is_evictable(shard, key):
                 yield shard, key
-        yield from self.sweep.advance(limit)
+        under_hand = self.sweep.advance(limit)
+        # The front of the wheel often belongs to other namespaces, so the hand's keys are not a rare last resort.
+        yield from under_hand if self.namespace is None else sorted(under_hand, key=lambda row: store.expires_ms(*row))
 
     def _least_used(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
         """Advance the hand and yield the chosen ones of the unused keys, then all others if `include_recent`."""

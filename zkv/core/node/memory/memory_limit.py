@@ -16,6 +16,8 @@ A write waits at its client, which gets the status BUSY and tries again.
 
 Memory that is about to be freed counts as free, and every replica knows the size of each collection, so a node evicts
 only what it needs.
+
+A write to a namespace with a quota must first be admitted by its `Quota`, which `MemoryLimit.policies` finds.
 """
 
 from __future__ import annotations
@@ -24,36 +26,26 @@ from collections.abc import Container, Iterable, Sequence
 from math import inf
 from typing import Any, Final
 
-from zkv.core.keys import is_anchor, is_member, is_tuple
-from zkv.core.node.entries import SPILLED, SPILLED_ENTRY_BYTES, is_large, pack_entry, size_of_stored
+from zkv.core.node.entries import SPILLED, is_large
 from zkv.core.node.memory.eviction_share import Share
-from zkv.core.node.memory.evictor import Evictor
+from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
+from zkv.core.node.memory.growth import ends_collection, size_in_memory
+from zkv.core.node.memory.policies import Policies
+from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.overflow import spillable_bytes_in
-from zkv.core.node.storage.registry import ANCHOR_BYTES
 from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import header_of
 
 WRITE_THRESHOLD: Final = 0.9
 """The fraction of the limit that a primary's own writes may use."""
 EVICT_AHEAD_THRESHOLD: Final = 0.88
 """Above this fraction of the limit, entries are evicted ahead of need."""
-TRACK_ACCESS_THRESHOLD: Final = 0.7
-"""Above this fraction of the limit, key accesses are recorded. Below it, no eviction is imminent."""
 RESERVE: Final = 0.05
 """The fraction of the limit that transient memory may use on a full node."""
-EVICTED_AT_ONCE: Final = 2048
-"""Maximum number of entries evicted for one request."""
-WANTED_MS: Final = 500.0
-"""How long a node makes room for a write that it has told to wait."""
 EVICTED_TOMBSTONE_MS: Final = 200.0
 """The time after which the tombstones of evicted entries are assumed to have been dropped."""
-SEARCH_MS: Final = 100.0
-"""Interval between searches for victims after a sweep has found none."""
 SHRINKING_PER_S: Final = 0.85
 """A cache that exceeds a new limit approaches it by this factor in each second. The nodes learn of the limit at
 different times, and the first would otherwise evict all its own keys before LRU had seen any of them being used.
@@ -61,7 +53,6 @@ different times, and the first would otherwise evict all its own keys before LRU
 SHRINKING_STEP_MS: Final = 50.0
 WAITS_FOR_ROOM: Final = "its memory is full, and evicted or deleted data has not been freed yet"
 """The cause that a reply names when `admit` has returned BUSY."""
-_LARGEST_NUMBER: Final = 2**63
 
 
 class MemoryLimit:
@@ -70,8 +61,10 @@ class MemoryLimit:
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
         self.primary = primary
-        self.evictor = Evictor(primary)
+        self.evictor = Evictor(primary, ProtectedKeys(state))
+        """The evictor of the keys whose namespace has no policy."""
         self._share = Share(primary)
+        self.policies = Policies(self.evictor, self._share)
         self._wanted_until_ms = self._evicted_ms = self._searched_ms = self._shrunk_ms = -inf
         self._final_limit_bytes = 0
         """The limit that `storage.limit_bytes` is approaching, or 0."""
@@ -80,9 +73,9 @@ class MemoryLimit:
         """Apply a changed limit or policy."""
         state, storage = self.state, self.state.storage
         storage.update_limit()
-        self.evictor.sweep.restart()  # another policy may find victims
+        self.policies.restart()
         self._final_limit_bytes = 0
-        is_cache = state.settings.eviction != "none" and not storage.overflow.max_bytes
+        is_cache = self.policies.evicts and not storage.overflow.max_bytes
         if is_cache and self.primary.active and 0 < storage.limit_bytes < storage.used_bytes:
             self._final_limit_bytes, self._shrunk_ms = storage.limit_bytes, state.now_ms
             storage.limit_bytes = int(storage.used_bytes / TRACK_ACCESS_THRESHOLD)  # accesses are seen for a second
@@ -92,6 +85,11 @@ class MemoryLimit:
     def limited(self) -> bool:
         """Whether writes may be refused for lack of room."""
         return self.state.storage.limit_bytes > 0 or self.state.wal.disk.is_full
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any write may be refused or any key evicted, for the node's limit or for a quota."""
+        return self.state.storage.limit_bytes > 0 or self.state.wal.disk.is_full or bool(self.policies.quotas)
 
     @property
     def limit_details(self) -> list[int]:
@@ -143,12 +141,12 @@ class MemoryLimit:
     def _will_have_room(self, growth: int, unapplied: int) -> bool:
         if growth > self.max_bytes:
             return False
-        will_evict = self.evictor.has_victims and self._may_evict_for(growth)
+        will_evict = self.policies.has_victims and self._may_evict_for(growth)
         return will_evict or self._lasting_excess(self.max_bytes - growth - unapplied) <= 0
 
     def waits_for_locks(self, growth: int) -> bool:
         """Return whether a write that was just told to wait can get room only once a transaction has ended."""
-        return growth > 0 and self.evictor.has_only_pinned and self._lasting_excess(self.max_bytes - growth) > 0
+        return growth > 0 and self.policies.has_only_pinned and self._lasting_excess(self.max_bytes - growth) > 0
 
     def _may_evict_for(self, growth: int) -> bool:
         """Return False for a write so large that it would probably not fit even if this node evicted all its keys."""
@@ -189,19 +187,9 @@ class MemoryLimit:
     # --- sizes --------------------------------------------------------------------------------------------------------
 
     def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
-        """Return the memory that an entry will still use after its value has been spilled, if it can be.
-
-        All numbers count alike, so that a counter can be incremented on a full node.
-        """
-        if value is None:
-            return 0
-        if value is SPILLED or (self.state.storage.overflow.max_bytes and is_large(value)):
-            size = SPILLED_ENTRY_BYTES
-        else:
-            size = size_of_stored(pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms))
-        if type(key) is bytes and (is_tuple(key) or is_member(key)):
-            size += KEY_BYTES + (ANCHOR_BYTES if is_member(key) and is_anchor(key) else 0)
-        return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
+        """Return the memory that an entry will still use after its value has been spilled, if it can be."""
+        is_spilled = self.state.storage.overflow.max_bytes and is_large(value)
+        return size_in_memory(key, SPILLED if is_spilled else value, expires_ms)
 
     def growth(self, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
         """Return the growth of replacing the (value, expiry) `old` by `new`."""
@@ -219,8 +207,10 @@ class MemoryLimit:
         storage = self.state.storage
         if storage.overflow.max_bytes:
             storage.overflow.record_access(zip(shards, keys, strict=False))
-        is_lru = self.state.settings.eviction == "lru"
-        if is_lru and storage.used_bytes > TRACK_ACCESS_THRESHOLD * storage.limit_bytes > 0:
+        is_nearly_full = storage.used_bytes > TRACK_ACCESS_THRESHOLD * storage.limit_bytes > 0
+        if self.policies.evictors:
+            self.policies.record_access(keys, is_node_nearly_full=is_nearly_full)
+        elif is_nearly_full and self.state.settings.eviction == "lru":
             self.evictor.record_access(keys)
 
     def evict_for(self, growths: Sequence[int], spared: Iterable[Key]) -> None:
@@ -228,18 +218,18 @@ class MemoryLimit:
 
         Evictions take versions, so this must precede the allocation of the writes' versions.
         """
-        if self.state.settings.eviction == "none" or self.state.wal.disk.is_full:
+        if not self.policies.evicts or self.state.wal.disk.is_full:
             return
         if possible := [growth for growth in growths if growth > 0 and self._may_evict_for(growth)]:
             # One request must not evict much at once. The client retries the writes that do not fit.
             need = min(sum(possible), max(*possible, self.reserve_bytes))
             if (excess := self._lasting_excess(self.max_bytes - need)) > 0:
-                limit = EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8
+                limit = EVICTED_AT_ONCE if self.policies.has_victims else EVICTED_AT_ONCE // 8
                 self._evict(excess, limit, set(spared), include_recent=True)
 
     def tick(self) -> float:
         """Lower the limit if it is shrinking, and evict entries. Return the time of the next tick."""
-        return min(self._shrink(), self._evict_ahead())
+        return min(self._shrink(), self._evict_ahead(), self.policies.tick() if self.policies.quotas else inf)
 
     def _shrink(self) -> float:
         storage, now_ms = self.state.storage, self.state.now_ms
@@ -255,7 +245,7 @@ class MemoryLimit:
         state = self.state
         if state.now_ms >= self._wanted_until_ms:
             state.storage.wanted_bytes = 0
-        if not state.storage.limit_bytes or state.settings.eviction == "none":
+        if not state.storage.limit_bytes or not self.policies.evicts:
             return inf
         state.timer.request()  # any write may need room
         wanted = state.storage.wanted_bytes
@@ -263,20 +253,12 @@ class MemoryLimit:
         excess = max(excess, self._share.take_bytes_to_give(self.max_bytes))
         if excess <= 0:
             self.evictor.sweep.restart()
-        elif self.evictor.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
+        elif self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
             self._evict(excess, EVICTED_AT_ONCE // 4, (), include_recent=wanted > 0)
-            return state.now_ms if self.evictor.has_victims else inf
+            return state.now_ms if self.policies.has_victims else inf
         return inf
 
     def _evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool) -> None:
         self._searched_ms = self.state.now_ms
-        if self.evictor.evict(excess_bytes, limit, spared, include_recent=include_recent):
+        if self.policies.evict(excess_bytes, limit, spared, include_recent=include_recent):
             self._evicted_ms = self.state.now_ms
-
-
-def ends_collection(old: Any, new: Any) -> bool:
-    """Return whether the value `old` is the header of a generation that the value `new` does not name."""
-    if (before := header_of(old)) is None:
-        return False
-    after = header_of(new)
-    return after is None or after.generation != before.generation

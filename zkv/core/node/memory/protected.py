@@ -12,6 +12,7 @@ from typing import Final
 
 from zkv.core import namespaces
 from zkv.core.gateway_keys import SCRIPTS_SHARE, is_pubsub, is_script
+from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import StoredEntry, pack_entry, unpack_entry
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Key
@@ -33,8 +34,8 @@ MAX_EPHEMERAL_KEYS: Final = 2**16
 RENEWAL_SLACK_MS: Final = 2000
 """An ephemeral key expires within this time of what its last RENEW asked for, which a PUT may have followed."""
 PROTECTED_SCRIPTS_SHARE: Final = 2 * SCRIPTS_SHARE
-"""The scripts of a shard lose their protection while they use more than this fraction of the memory limit. A gateway of
-zkv 0.3 stores scripts without a limit, and they could otherwise fill the node.
+"""The scripts of a shard lose their protection while they use more than this fraction of the memory limit or of their
+quota. A gateway of zkv 0.3 stores scripts without a limit, and they could otherwise fill the node.
 """
 
 
@@ -95,7 +96,7 @@ class ProtectedKeys:
         if has_protected_name(key) or self._is_ephemeral(shard, key):
             return True
         if shard in store.script_bytes and is_script(key):
-            return store.script_bytes[shard] <= PROTECTED_SCRIPTS_SHARE * self._state.storage.limit_bytes
+            return store.script_bytes[shard] <= PROTECTED_SCRIPTS_SHARE * least_limit_bytes(self._state, key)
         if key not in store.collections.anchors.get(shard, ()):
             return False
         header = header_of(store.value(shard, key))

@@ -32,9 +32,19 @@ MAX_NEW_SWEEPS: Final = 2
 
 
 class Sweep:
-    """The hand of one node. It yields the keys that `is_wanted`, and calls `on_begin` before each sweep."""
+    """A hand that yields the keys that `is_wanted`, and calls `on_begin` before each sweep.
 
-    def __init__(self, primary: Primary, is_wanted: Callable[[int, Key], bool], on_begin: Callable[[], None]) -> None:
+    With a `namespace`, which the ledger must track, it visits the lists of that namespace instead of the tables.
+    """
+
+    def __init__(
+        self,
+        primary: Primary,
+        is_wanted: Callable[[int, Key], bool],
+        on_begin: Callable[[], None],
+        namespace: str | None = None,
+    ) -> None:
+        self._namespace = namespace
         self._primary = primary
         self._is_wanted = is_wanted
         self._on_begin = on_begin
@@ -80,7 +90,10 @@ class Sweep:
     def _slices(self, shard: int, *, may_skip: bool) -> Iterator[list[Key]]:
         """Yield the keys of a shard that one sweep looks at. The store may change between two slices."""
         state = self._primary.state
-        registry = state.storage.store.collections
+        registry, ledger, namespace = state.storage.store.collections, state.storage.store.ledger, self._namespace
+        if namespace is not None:
+            yield from _in_slices(len(ledger.keys_in(namespace, shard)), partial(ledger.rotate, namespace, shard))
+            return
         entries, collections = state.storage.store.count_in(shard), len(registry.anchors.get(shard, ()))
         share = ENTRIES_PER_KEY * (entries - collections - registry.members.count_in(shard))
         if may_skip and share < entries:

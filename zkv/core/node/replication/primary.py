@@ -216,11 +216,11 @@ class Primary:
             elif group.backups:
                 group.suffixes[len(group.parts) - 1] = short.pick(positions)
 
-    def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int) -> None:
+    def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int, *, is_for_quota: bool = False) -> None:
         """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
         shards, keys = [shard for shard, _ in rows], [key for _, key in rows]
-        versions = self.next_versions(shards)
-        self.write({}, WritesPart(SYSTEM, kind, 0, None, shards, versions, keys, [None] * len(rows)))
+        versions, mark = self.next_versions(shards), wire.FOR_QUOTA if is_for_quota else 0
+        self.write({}, WritesPart(SYSTEM, kind, mark, None, shards, versions, keys, [None] * len(rows)))
 
     def notify(self, group: Group, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
         """Queue a part that creates no version for the group's next batch."""

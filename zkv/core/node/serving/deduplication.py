@@ -114,10 +114,9 @@ class Deduplicator:
             return False
         assert reply.values is not None
         reply.versions[position] = reply.seen[position] = stored_result.version
-        reply.values[position] = (
-            limit_details(stored_result.status, self.memory) if stored_result.status else stored_result.result
-        )
+        reply.values[position] = stored_result.result
         if stored_result.status:
+            reply.values[position] = limit_details(stored_result.status, self.memory, request.keys[position])
             reply.set_status(position, stored_result.status)
         return True
 

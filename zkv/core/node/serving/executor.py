@@ -18,7 +18,6 @@ from zkv.core import operations
 from zkv.core.node.entries import (
     ABSENT,
     SPILLED,
-    TUPLE_BYTES,
     Entry,
     StoredEntry,
     is_tombstone,
@@ -28,13 +27,15 @@ from zkv.core.node.entries import (
 )
 from zkv.core.node.execution.validation import limit_details
 from zkv.core.node.memory.expiration import Expiration
+from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, quota_growth
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
+from zkv.core.node.memory.quota import WAITS_FOR_QUOTA, Quota
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.deduplication import Deduplicator
-from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
+from zkv.core.node.sizes import size_of, size_of_all
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, shorten
 from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import wire
@@ -42,8 +43,6 @@ from zkv.core.protocol.messages import WritesPart
 
 GETS_AND_PUTS: Final = frozenset((operations.GET, operations.PUT))
 _PLAIN_WRITES: Final = (operations.PUT, operations.DELETE)
-MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
-"""Maximum memory of an entry in addition to its key and value."""
 _BUSY: Final = 0, Outcome(wire.BUSY)
 
 
@@ -57,6 +56,7 @@ class _Effects:
         "outcomes",
         "overtaken",
         "positions",
+        "quota_growths",
         "suffixes",
         "unchanged",
     )
@@ -74,6 +74,7 @@ class _Effects:
         self.overtaken: list[int] = []
         """The operations that left their key unchanged, and were followed by a write to it."""
         self.grown_bytes = 0
+        self.quota_growths: dict[Quota, int] = {}
         self.copied_bytes = 0
         """The size of the stored values that were read."""
 
@@ -101,9 +102,9 @@ class Executor:
         if self.expiration.is_behind:
             self.expiration.expire_on_access(shards, request.keys)
         has_room = True
-        if self.memory.limited:
+        if self.memory.is_active:
             self.memory.record_access(shards, request.keys)
-            has_room = self.memory.has_room(self._evict_for(request, shards, chosen))
+            has_room = self._make_room(request, shards, chosen)
         if not (whole and self._try_bulk(waits, reply, request, has_room=has_room)):
             state.timer.request()
             self._execute_each(waits, reply, request, chosen)
@@ -219,7 +220,7 @@ class Executor:
             version, outcome = _BUSY if shard in busy else self._evaluate(reply, request, position, effects)
             versions[position], values[position] = version, outcome.result
             if outcome.status:
-                values[position] = limit_details(outcome.status, self.memory)
+                values[position] = limit_details(outcome.status, self.memory, keys[position])
                 reply.set_status(position, outcome.status)
                 if outcome.status in wire.FAILED:
                     failed.append((position, outcome.status))
@@ -267,12 +268,8 @@ class Executor:
             self.memory.evictor.protected.record_renewal(shard, key, until_ms)
         if op not in operations.BLIND_WRITES:
             reply.seen[position] = version
-        if outcome.changes and self.memory.limited:
-            growth = self.memory.growth(shard, key, entry[1:], (outcome.value, outcome.expires_ms))
-            if refusal := self.memory.admit(growth, unapplied=effects.grown_bytes):
-                outcome, reply.busy_cause = Outcome(refusal), WAITS_FOR_ROOM
-            else:
-                effects.grown_bytes += growth
+        if outcome.changes and self.memory.is_active:
+            outcome = self._admit(reply, shard, key, entry[1:], outcome, effects)
         if outcome.changes:
             if op == operations.APPEND and self._has_short_form(entry[1]):
                 effects.suffixes[len(effects.positions)] = version, value
@@ -284,6 +281,27 @@ class Executor:
         elif outcome.status in wire.FINAL_STATUSES:
             effects.unchanged[key].append(position)
         return version, outcome
+
+    def _admit(
+        self, reply: PendingReply, shard: int, key: Any, old: Sequence[Any], outcome: Outcome, effects: _Effects
+    ) -> Outcome:
+        """Return the outcome of a write, or its refusal if the quota of its key or the node has no room for it."""
+        memory, new = self.memory, (outcome.value, outcome.expires_ms)
+        if quota := memory.policies.quota_of(key):
+            in_quota = quota_growth(self.state.storage.store, shard, key, old, new)
+            unapplied = effects.quota_growths.get(quota, 0)
+            if refusal := quota.admit(in_quota, unapplied=unapplied):
+                reply.busy_cause = WAITS_FOR_QUOTA
+                return Outcome(refusal)
+        if memory.limited:
+            growth = memory.growth(shard, key, old, new)
+            if refusal := memory.admit(growth, unapplied=effects.grown_bytes):
+                reply.busy_cause = WAITS_FOR_ROOM
+                return Outcome(refusal)
+            effects.grown_bytes += growth
+        if quota:
+            effects.quota_growths[quota] = unapplied + in_quota
+        return outcome
 
     def _has_short_form(self, base: str | bytes | None) -> bool:
         """Return whether an append to the value `base` is sent and logged as its suffix (SAFETY 41)."""
@@ -301,19 +319,60 @@ class Executor:
 
     # --- shared by both -----------------------------------------------------------------------------------------------
 
-    def _evict_for(self, request: ClientRequest, shards: Sequence[int], chosen: Sequence[int]) -> int:
-        """Evict entries if the chosen operations need room. Return an upper bound on the growth of their puts."""
+    def _make_room(self, request: ClientRequest, shards: Sequence[int], chosen: Sequence[int]) -> bool:
+        """Evict entries if the chosen operations need room. Return whether all of their puts are admitted."""
         keys, values, memory = request.keys, request.values, self.memory
         if not (chosen and request.writes) or (values is None and request.expiries is None):
-            return 0
+            return True
         values, expiries = values or [None] * len(keys), request.expiries or [0] * len(keys)
+        has_room = True
+        if memory.policies.quotas:
+            for quota, positions in memory.policies.by_quota(keys, chosen).items():
+                has_room &= quota.has_room(self._evict_for_quota(quota, request, positions, values, expiries))
+        if memory.limited:
+            has_room &= memory.has_room(self._evict_for(keys, shards, chosen, values, expiries))
+        return has_room
+
+    def _evict_for_quota(
+        self,
+        quota: Quota,
+        request: ClientRequest,
+        positions: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int],
+    ) -> int:
+        """Do what `_evict_for` does for the operations in one namespace."""
+        keys, shards, store = request.keys, request.shards, self.state.storage.store
+        bound = size_of_all(values) + size_of_all(keys) + 2 * MAX_ENTRY_OVERHEAD * len(keys)
+        if quota.has_room(bound):
+            return bound
+        growths = []
+        for at in positions:
+            shard, key, is_append = shards[at], keys[at], request.op_at(at) == operations.APPEND
+            old = (b"", expiries[at]) if is_append and store.version(shard, key) else self._stored(shard, key)
+            growths.append(quota_growth(store, shard, key, old, (values[at], expiries[at])))
+        quota.evict_for(growths, set(keys))
+        return sum(growth for growth in growths if growth > 0)
+
+    def _stored(self, shard: int, key: Any) -> tuple[Any, int]:
+        return unpack_entry(self.state.storage.store.entry(shard, key))[1:]
+
+    def _evict_for(
+        self,
+        keys: Sequence[Any],
+        shards: Sequence[int],
+        chosen: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int],
+    ) -> int:
+        """Evict entries if the node lacks room for some operations. Return an upper bound on their puts' growth."""
+        memory = self.memory
         bound = size_of_all(values) + size_of_all(keys) + MAX_ENTRY_OVERHEAD * len(keys)
         if memory.has_room(bound):
             return bound
-        olds = [self._current_entry(shards[at], keys[at], {})[1:] for at in chosen]
         growths = [
-            memory.growth(shards[at], keys[at], old, (values[at], expiries[at]))
-            for at, old in zip(chosen, olds, strict=True)
+            memory.growth(shards[at], keys[at], self._stored(shards[at], keys[at]), (values[at], expiries[at]))
+            for at in chosen
         ]
         memory.evict_for(growths, keys)
         return sum(growth for growth in growths if growth > 0)

@@ -103,7 +103,7 @@ class Registry:
         """Shard -> anchor -> the memory of the generation's members. During a backfill, the anchor may be missing."""
         self.spilled: dict[int, dict[bytes, int]] = {}
         """Shard -> anchor -> the length of the generation's values that are spilled to disk."""
-        self.large = LargeKeys(self._whole_size)
+        self.large = LargeKeys(self.whole_size)
         """The anchors of the largest generations."""
         self.trims = TrimSchedule()
 
@@ -133,7 +133,8 @@ class Registry:
         """Return the length of the spilled values of the collection under a key."""
         return self.spilled[shard].get(self.live_anchor(shard, name) or b"", 0) if shard in self.spilled else 0
 
-    def _whole_size(self, shard: int, anchor: bytes) -> int:
+    def whole_size(self, shard: int, anchor: bytes) -> int:
+        """Return the size of a generation, in memory and on disk."""
         size = self._sizes[shard].get(anchor, 0) if shard in self._sizes else 0
         return size + self.spilled[shard].get(anchor, 0) if shard in self.spilled else size
 
@@ -196,7 +197,7 @@ class Registry:
         if not sizes:
             del self._sizes[shard]
         elif grown_bytes > 0:
-            size = self._whole_size(shard, anchor) if self.spilled else sizes.get(anchor, 0)
+            size = self.whole_size(shard, anchor) if self.spilled else sizes.get(anchor, 0)
             if size > self.large.floor:
                 self.large.add(shard, anchor)
         if anchor in self.garbage.get(shard, ()):

@@ -117,7 +117,7 @@ class Storage:
         if has_none(part.values):
             if part.client == SYSTEM:
                 self._track_removals(part.shards, part.versions, part.keys)
-                if part.batch == wire.EVICT_EVENT:
+                if part.batch == wire.EVICT_EVENT and part.watermark != wire.FOR_QUOTA:
                     self.has_seen_eviction |= not self._is_primary_of(part.shards[0])
             else:
                 self._track_deletes(part.shards, part.versions, part.keys, part.values)

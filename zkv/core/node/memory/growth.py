@@ -1,0 +1,65 @@
+"""Compute by how much a write enlarges the entries of a node or of a namespace, before the write is applied."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from zkv.core.keys import is_anchor, is_member, is_tuple
+from zkv.core.node.entries import (
+    SPILLED,
+    SPILLED_ENTRY_BYTES,
+    TUPLE_BYTES,
+    is_large,
+    pack_entry,
+    size_of_stored,
+    spilled_length,
+)
+from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of
+from zkv.core.node.storage.locks import Key
+from zkv.core.node.storage.ordered_index import KEY_BYTES
+from zkv.core.node.storage.registry import ANCHOR_BYTES
+from zkv.core.node.storage.store import Store
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import header_of
+
+MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
+"""Maximum memory of an entry in addition to its key and value."""
+_LARGEST_NUMBER: Final = 2**63
+
+
+def size_in_memory(key: Key, value: Any, expires_ms: int) -> int:
+    """Return the memory that an entry will use, or 0 for a tombstone. `value` may be `SPILLED`.
+
+    All numbers count alike, so that a counter can be incremented on a full node.
+    """
+    if value is None:
+        return 0
+    if value is SPILLED:
+        size = SPILLED_ENTRY_BYTES
+    else:
+        size = size_of_stored(pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms))
+    if type(key) is bytes and (is_tuple(key) or is_member(key)):
+        size += KEY_BYTES + (ANCHOR_BYTES if is_member(key) and is_anchor(key) else 0)
+    return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
+
+
+def quota_growth(store: Store, shard: int, key: Key, old: Sequence[Any], new: Sequence[Any]) -> int:
+    """Return the growth, in memory and on disk together, of replacing the (value, expiry) `old` by `new`."""
+    value, expires_ms = new
+    growth = -size_in_memory(key, *old)
+    if old[0] is SPILLED:
+        growth -= spilled_length(store.entry(shard, key))
+        if is_large(value):  # compare both in the spilled form, so that a value of the same length does not grow
+            growth, value = growth + len(wire.pack(value)), SPILLED
+    elif ends_collection(old[0], value):
+        growth -= store.collections.size_of(shard, key) + store.collections.spilled_size_of(shard, key)
+    return growth + size_in_memory(key, value, expires_ms)
+
+
+def ends_collection(old: Any, new: Any) -> bool:
+    """Return whether the value `old` is the header of a generation that the value `new` does not name."""
+    if (before := header_of(old)) is None:
+        return False
+    after = header_of(new)
+    return after is None or after.generation != before.generation

@@ -1,0 +1,251 @@
+"""Keep one namespace within its quota at one primary (SAFETY 60).
+
+Invariant: the primary admits a write that grows only if the namespace's bytes in its shards, its `reservations` and the
+growth together fit into its *allowance*, which is its part of the quota (`zkv.core.quotas`). There are three
+exceptions. A cache that exceeds a lowered allowance may replace keys while it shrinks. Pub/Sub data and items that are
+put back may exceed the allowance by a fixed part of the quota.
+
+If a write does not fit, the primary asks the manager for a larger allowance, and then does the first of these that
+applies:
+
+1. If the quota has room for it, the write waits for the manager's answer, or for transactions that have reserved that
+   room. A cache that is nearly full does not wait.
+2. If the namespace evicts, the primary evicts its keys. If there are none here, the write waits for a limited time
+   while the other primaries evict theirs.
+3. The write is refused.
+
+Nothing is evicted ahead of need. The manager redistributes the room that a primary frees, so an idle namespace whose
+data is uneven would otherwise lose keys until it was even.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from math import inf
+from typing import Final
+
+from zkv.core.gateway_keys import is_messages
+from zkv.core.node.collections import pubsub_room
+from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, SEARCH_MS, TRACK_ACCESS_THRESHOLD, WANTED_MS, Evictor
+from zkv.core.node.memory.reservations import Reservations
+from zkv.core.node.storage.locks import Key
+from zkv.core.protocol import wire
+from zkv.core.quotas import Allowance
+
+MARGIN: Final = 0.02
+"""The fraction of its allowance that a primary evicts beyond the need, so that most writes evict nothing."""
+NEARLY_FULL: Final = 0.9
+"""Below this fraction of the quota, a cache waits for a larger allowance instead of evicting."""
+REQUEST_SHARE: Final = 0.25
+"""The fraction of the allowance that one request evicts at most, unless a single write needs more."""
+OTHERS_WAIT_MS: Final = 1000.0
+"""How long a write to a cache waits for the manager and the other primaries."""
+RESUME_MS: Final = 5.0
+"""Interval between the parts of a search that has found nothing yet."""
+PUBSUB_SHARE: Final = 0.1
+"""The fraction of the quota that published messages may use, even if the namespace is full."""
+PUT_BACK_SHARE: Final = 0.25
+"""The fraction of the quota by which items that are put back may exceed the allowance."""
+WAITS_FOR_QUOTA: Final = "the namespace has used this node's part of its quota, and no room has been made yet"
+"""The cause that a reply names when `admit` has returned BUSY."""
+
+
+class Quota:
+    """The quota of one namespace at one node. `holder` is the internal key of the transaction that writes, if any."""
+
+    def __init__(self, name: str, evictor: Evictor) -> None:
+        self.name = name
+        self.evictor = evictor
+        self.state = evictor.state
+        self.reservations = Reservations(self.state.storage.store.locks)
+        self.has_refused = False
+        """Whether the last write that grows has been refused."""
+        self._ceiling_bytes = inf
+        self._peak_bytes = 0
+        self._wanted_bytes = 0
+        """The largest growth of the writes that have found no room since `_wanted_since_ms`."""
+        self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = -inf
+        self._final_allowance: Allowance | None = None
+        """The allowance at the end of the last wait that was in vain."""
+        self._spared: Container[Key] = ()
+        """The keys of the last request that needed room."""
+
+    @property
+    def quota_bytes(self) -> int:
+        """The quota of the whole namespace."""
+        return self.state.quotas.table.quotas[self.name]
+
+    @property
+    def allowed_bytes(self) -> int:
+        """This primary's allowance."""
+        return self.state.quotas.allowances[self.name].allowed_bytes
+
+    @property
+    def total_bytes(self) -> int:
+        """The bytes of the namespace in all shards, as far as this node knows."""
+        return self.evictor.own_bytes + self.state.quotas.allowances[self.name].others_bytes
+
+    @property
+    def is_exceeded(self) -> bool:
+        """Whether the namespace has more than its allowance."""
+        return self.evictor.own_bytes > self.allowed_bytes
+
+    @property
+    def is_eviction_near(self) -> bool:
+        """Whether accesses must be recorded for LRU."""
+        return self.evictor.own_bytes > TRACK_ACCESS_THRESHOLD * self.allowed_bytes
+
+    @property
+    def details(self) -> list[int | str]:
+        """[bytes used, quota, namespace] for a NO_ROOM reply. Clients before 0.4 ignore details of this length."""
+        return [self.total_bytes, self.quota_bytes, self.name]
+
+    # --- admission ----------------------------------------------------------------------------------------------------
+
+    def has_room(self, growth: int, holder: bytes | None = None) -> bool:
+        """Return whether `admit` would accept writes that grow by at most `growth`, which the caller then executes."""
+        if growth <= 0:
+            return True
+        if self._lacking_bytes(growth, holder) > 0:
+            return False
+        self.has_refused = False
+        if growth >= self._wanted_bytes:
+            self._wanted_bytes = 0
+        return True
+
+    def admit(self, growth: int, *, unapplied: int = 0, holder: bytes | None = None) -> int:
+        """Return OK if a write may be executed, BUSY if it must wait, and NO_ROOM if it is refused.
+
+        `unapplied` is the growth of admitted writes that are not in the store yet.
+        """
+        if growth <= 0 or self.has_room(unapplied + growth, holder):
+            return wire.OK
+        if growth <= self.quota_bytes:
+            self._want(growth)
+            is_unused = self.total_bytes + unapplied + growth <= self.quota_bytes
+            if is_unused or self.evictor.has_victims or self._others_may_evict():
+                return wire.BUSY
+        return self.refuse()
+
+    def refuse(self) -> int:
+        """Record that a write is refused, and return NO_ROOM."""
+        self.has_refused = True
+        self.state.quotas.refused[self.name] += 1
+        return wire.NO_ROOM
+
+    def waits_for_reservations(self, growth: int, holder: bytes) -> bool:
+        """Return whether a write that was just told to wait can get room only once another transaction has aborted."""
+        reserved = self._reserved_by_others(holder)
+        return reserved > 0 and self.total_bytes + reserved + growth > self.quota_bytes and not self.evictor.has_victims
+
+    def waits_for_locks(self, growth: int) -> bool:
+        """Return whether a write that was just told to wait can get room only by the eviction of locked keys."""
+        is_full = self.total_bytes + growth > self.quota_bytes
+        return is_full and self.evictor.has_only_pinned and not self._others_may_evict()
+
+    def admit_pubsub(self, shard: int, key: Key, growth: int) -> int:
+        """Like `admit`, for Pub/Sub data (see `pubsub_room`). Its writes evict nothing, and wait for the trimmer."""
+        size, share = pubsub_room.stored_bytes(self.state, shard, key), PUBSUB_SHARE * self.quota_bytes
+        will_shrink = is_messages(key) and size > pubsub_room.kept_bytes(self.state, key)
+        fits = growth <= 0 or self._lacking_bytes(growth) <= share
+        if fits and not (will_shrink and size + growth > share):
+            return wire.OK
+        if will_shrink and growth <= self.quota_bytes:
+            pubsub_room.hasten_trimmer(self.state, shard, key)
+            return wire.BUSY
+        return self.refuse()
+
+    def may_put_back(self, growth: int) -> bool:
+        """Return whether popped items may return although other writes have taken their room."""
+        most_bytes = max(self.allowed_bytes + PUT_BACK_SHARE * self.quota_bytes, self._peak_bytes)
+        return self.evictor.own_bytes + growth <= most_bytes
+
+    def _lacking_bytes(self, growth: int, holder: bytes | None = None) -> float:
+        """Return by how much a write would exceed the limit."""
+        lacking = self.evictor.own_bytes + growth - self._limit_bytes()
+        if not self.reservations:
+            return lacking
+        if lacking + self.reservations.bytes > 0:
+            self.reservations.update()
+        return lacking + self._reserved_by_others(holder)
+
+    def _reserved_by_others(self, holder: bytes | None) -> int:
+        return self.reservations.bytes - (0 if holder is None else self.reservations.reserved_by(holder))
+
+    def _limit_bytes(self) -> float:
+        """Return the allowance, or for a cache that exceeds it a limit that falls as `tick` evicts."""
+        own_bytes, allowed_bytes = self.evictor.own_bytes, self.allowed_bytes
+        if own_bytes > allowed_bytes and self.evictor.has_victims:
+            self._ceiling_bytes = max(allowed_bytes, min(self._ceiling_bytes, (1 + MARGIN) * own_bytes))
+            return self._ceiling_bytes
+        self._ceiling_bytes = max(allowed_bytes, own_bytes)
+        return allowed_bytes
+
+    def _want(self, growth: int) -> None:
+        """Make room for a write that does not fit, until it stops being repeated."""
+        now_ms = self.state.now_ms
+        if not self._wanted_bytes or now_ms >= self._wanted_until_ms:
+            self._wanted_bytes, self._wanted_since_ms = 0, now_ms
+        self._wanted_bytes, self._wanted_until_ms = max(self._wanted_bytes, growth), now_ms + WANTED_MS
+        self.state.quotas.ask(self.name, growth)
+        if self.evictor.policy != "none":
+            self.state.timer.request()
+
+    def _has_waited(self) -> bool:
+        """Return whether a write has waited for the manager or the other primaries in vain since their last news."""
+        allowance = self.state.quotas.allowances[self.name]
+        if self._wanted_bytes and self._wanted_since_ms + OTHERS_WAIT_MS <= self.state.now_ms < self._wanted_until_ms:
+            self._final_allowance = allowance
+        return allowance == self._final_allowance
+
+    def _others_may_evict(self) -> bool:
+        return self.evictor.policy != "none" and self.total_bytes > self.evictor.own_bytes and not self._has_waited()
+
+    # --- eviction -----------------------------------------------------------------------------------------------------
+
+    def evict_for(self, growths: list[int], spared: Container[Key], holder: bytes | None = None) -> None:
+        """Evict keys other than `spared`, if the policy allows it, so that writes with these growths are admitted.
+
+        Evictions take versions, so this must precede the allocation of the writes' versions.
+        """
+        possible = [growth for growth in growths if 0 < growth <= self.quota_bytes]
+        if not possible or self.evictor.policy == "none" or self.state.wal.disk.is_full:
+            return
+        need = int(min(sum(possible), max(*possible, REQUEST_SHARE * self.allowed_bytes)))
+        if (lacking := self._lacking_bytes(need, holder)) > 0:
+            self._spared = spared
+            self.state.quotas.ask(self.name, need)
+            if not self._expects_allowance(need):
+                self._evict(lacking, EVICTED_AT_ONCE if self.evictor.has_victims else EVICTED_AT_ONCE // 8, spared)
+
+    def tick(self) -> float:
+        """Evict keys beyond the allowance, and for the writes that wait. Return the time of the next tick."""
+        now_ms, evictor = self.state.now_ms, self.evictor
+        self._peak_bytes = max(self._peak_bytes, evictor.own_bytes)
+        if self.reservations:
+            self.reservations.update()
+        self.state.quotas.reserved_bytes[self.name] = self.reservations.bytes
+        if now_ms >= self._wanted_until_ms:
+            self._wanted_bytes, self._spared = 0, ()
+        if evictor.policy == "none":
+            return inf
+        excess = evictor.own_bytes - self.allowed_bytes
+        if is_wanted := self._wanted_bytes > 0 and not self._expects_allowance(self._wanted_bytes):
+            excess += self._wanted_bytes + self.reservations.bytes
+        if excess <= 0 or not (evictor.has_victims or now_ms >= self._searched_ms + SEARCH_MS):
+            return inf
+        # The keys that are being written go last, because the other primaries may have keys that are used less.
+        spared = self._spared if self._others_may_evict() else ()
+        if self._evict(excess, EVICTED_AT_ONCE // 4, spared, include_recent=is_wanted):
+            return now_ms
+        return now_ms + RESUME_MS if evictor.has_victims else inf
+
+    def _expects_allowance(self, growth: int) -> bool:
+        """Return whether so much of the quota is unused that the manager will allow this growth."""
+        is_unused = self.total_bytes + self.reservations.bytes + growth <= NEARLY_FULL * self.quota_bytes
+        return is_unused and not self._has_waited()
+
+    def _evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool = True) -> int:
+        self._searched_ms = self.state.now_ms
+        margin = MARGIN * max(0, self.allowed_bytes)
+        return self.evictor.evict(excess_bytes, limit, spared, include_recent=include_recent, quota_margin=margin)
