@@ -87,6 +87,11 @@ class UserTable:
         changes: list[User | Removal] = [*self.users.values(), *self.removed.values()]
         return max([self.shared_version, *(change.version for change in changes)])
 
+    @property
+    def has_several(self) -> bool:
+        """Whether there are several users, so that each is limited to its share of a pool (`zkv.core.shares`)."""
+        return len(self.users) > 1
+
     @cached_property
     def packed(self) -> bytes:
         """The stored form. Equal tables have the same."""

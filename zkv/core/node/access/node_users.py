@@ -5,11 +5,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from math import inf
 from typing import Final
 
-from zkv.core.node.access.rights import Rights
-from zkv.core.protocol.addresses import SHARED, ClientRoute
+from zkv.core.keys import internal_key, split_internal
+from zkv.core.limits import OPEN_TRANSACTIONS
+from zkv.core.node.access.rights import TAG_BYTES, Rights
+from zkv.core.protocol.addresses import SHARED, Address, ClientRoute, user_of
+from zkv.core.shares import Shares, share_of
 from zkv.core.users import UserTable
 
 RETRY_MS: Final = 50.0
@@ -35,6 +39,23 @@ class NodeUsers:
     def accepts(self, route: ClientRoute) -> bool:
         """Return whether the secret of a connection is accepted."""
         return self.table.shared_secrets if route.user == SHARED else route.user in self.rights
+
+    def lacks_share(self, route: Address, shares: Shares, capacity: int) -> bool:
+        """Return whether the user of a connection may take no more of a pool."""
+        return self.table.has_several and shares.lacks_room(user_of(route), capacity)
+
+    def lacks_transactions(self, key: bytes, opened: Collection[bytes]) -> bool:
+        """Return whether the user of a new transaction already has its share of a shard's open transactions.
+
+        The arguments are internal keys. The id of a user's transaction begins with `Rights.tag`.
+        """
+        if len(opened) < share_of(OPEN_TRANSACTIONS) or not self.table.has_several:
+            return False
+        shard, transaction = split_internal(key)
+        if int.from_bytes(tag := transaction[:TAG_BYTES]) not in self.rights:
+            return False
+        start = internal_key(shard, tag)
+        return sum(other.startswith(start) for other in opened) >= share_of(OPEN_TRANSACTIONS)
 
     def merge(self, other: UserTable) -> set[int]:
         """Add the changes in another table. Return the ids of the changed and removed users, and maybe `SHARED`."""

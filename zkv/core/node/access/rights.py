@@ -10,6 +10,7 @@ from zkv.core.namespaces import common_owner, owner_of, prefix_of
 from zkv.core.protocol.access import Forbidden
 from zkv.core.users import UNNAMED, User, describe_namespace
 
+TAG_BYTES: Final = 8
 CACHED_CLIENTS: Final = 1024
 MANY_KEYS: Final = 8
 """Fewer keys are checked faster one by one."""
@@ -34,7 +35,7 @@ class Rights:
 
     def __init__(self, user: User) -> None:
         self.name = user.name
-        self.tag = user.id.to_bytes(8)
+        self.tag = user.id.to_bytes(TAG_BYTES)
         """Differs from that of any other user, past or present."""
         self.readable = frozenset(user.grants)
         self.writable = frozenset(namespace for namespace, writes in user.grants.items() if writes)

@@ -23,7 +23,7 @@ from zkv.core.node.state import NodeState
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.selections import Selection, namespace_of_dump
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import UserRoute
+from zkv.core.protocol.addresses import user_of
 
 MAX_BLOCK_MS: Final = 5000.0
 """Maximum duration of a block. If it is renewed beyond that, transactions are admitted for the same time."""
@@ -32,7 +32,7 @@ USER_PERIOD_MS: Final = 4000.0
 """The dumps of all users together block transactions for at most `USER_BLOCK_MS` in this time (SAFETY 56)."""
 MAX_DUMPS: Final = 4
 """Maximum number of dumps for which a node keeps copies. Another one displaces the least recently active, first
-among those of users.
+among those of the user that has the most.
 """
 MAX_WAITING_COPIES: Final = 8
 """A pin is dropped instead of copying its shard if so many copies of the shard have not been begun yet."""
@@ -61,8 +61,8 @@ class Snapshot(NamedTuple):
 class _Dump:
     """What a node keeps for the dump of one client."""
 
-    def __init__(self, *, is_of_user: bool) -> None:
-        self.is_of_user = is_of_user
+    def __init__(self, user: int | None) -> None:
+        self.user, self.is_of_user = user, bool(user)
         self.used_ms = self.blocks_until_ms = -inf
         self.namespace: str | None = None
         """What is dumped, or None for everything. The copies may lack other namespaces."""
@@ -91,7 +91,7 @@ class DumpBarrier:
         versions, values = reply.columns()
         if not self._has_block(of_users=False):
             self._blocked_since_ms = now_ms
-        dump = self._dumps.pop(request.client, None) or _Dump(is_of_user=isinstance(reply.route, UserRoute))
+        dump = self._dumps.pop(request.client, None) or _Dump(user_of(reply.route))
         dump.used_ms = now_ms
         if request.op == operations.RELEASE:
             first_needed = min(operands)
@@ -112,7 +112,8 @@ class DumpBarrier:
         if dump.pinned:
             self._dumps[request.client] = dump
         if len(self._dumps) > MAX_DUMPS:
-            del self._dumps[max(self._dumps, key=lambda client: self._dumps[client].is_of_user)]
+            users = [dump.user for dump in self._dumps.values() if dump.is_of_user]
+            del self._dumps[max(self._dumps, key=lambda client: users.count(self._dumps[client].user))]
 
     def snapshot(self, client: int, shard: int, prefix: str | bytes) -> Snapshot | None:
         """Return the copy of a shard that is kept for the dump of `client`, if it has what `prefix` names."""

@@ -24,8 +24,9 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.storage.registry import Key
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.protocol.collections import QUEUE, header_of
+from zkv.core.shares import Shares
 
 MAX_POLLS: Final = 8192
 """A further AWAIT is refused as BUSY."""
@@ -70,12 +71,13 @@ class ItemWaits:
         self._numbers = count()
         self._polls: dict[PendingReply, tuple[Key, Waiter]] = {}
         """The AWAIT requests."""
+        self._shares = Shares()
         self._map = self.state.map
         """The map of the last tick."""
 
     def add(self, reply: PendingReply, key: Key) -> None:
         """Hold an AWAIT until there is an item, for at most `wire.IDLE_POLL_MS`, and not beyond its deadline."""
-        if len(self._polls) >= MAX_POLLS:
+        if len(self._polls) >= MAX_POLLS or self.state.users.lacks_share(reply.route, self._shares, MAX_POLLS):
             reply.busy_ms = FULL_RETRY_MS
             self._send(reply, wire.BUSY, False)
             return
@@ -83,6 +85,7 @@ class ItemWaits:
         reply.timing = None  # the wait is not a latency
         waiter = partial(self._send, reply)
         self._polls[reply] = key, waiter
+        self._shares.add(user_of(reply.route))
         self.join(reply.shards[0], key, waiter)
         heappush(self._timers, (until_ms, next(self._numbers), key, waiter))
 
@@ -181,7 +184,8 @@ class ItemWaits:
         return queues.counts(queue)[0], state.now_ms + queues.next_due_ms(queue) - state.cluster_ms
 
     def _send(self, reply: PendingReply, status: int, has_item: bool) -> None:
-        self._polls.pop(reply, None)
+        if self._polls.pop(reply, None) is not None:
+            self._shares.add(user_of(reply.route), -1)
         reply.versions = [int(has_item)]
         if status:
             reply.set_status(0, status)

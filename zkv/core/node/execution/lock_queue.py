@@ -33,7 +33,9 @@ from zkv.core.node.requests.replies import BUSY_MS, PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import Claim, Key
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.protocol.steps import wait_limit_ms
+from zkv.core.shares import Shares
 
 MARGIN_MS: Final = 50.0
 """A wait ends this long before the request's deadline, so that the client learns that it was not executed."""
@@ -74,6 +76,7 @@ class Place:
     size: int = 0
     waiter: Waiter | None = None
     is_for_next_write: bool = False
+    user: int | None = None
 
 
 class LockQueue:
@@ -90,6 +93,7 @@ class LockQueue:
         self._by_client: dict[int, dict[Place, None]] = {}
         self._numbers = count()
         self._bytes = 0
+        self._place_shares, self._byte_shares = Shares(), Shares()
         self._map_version = 0
 
     @property
@@ -183,11 +187,14 @@ class LockQueue:
     def _add(self, name: Hashable, request: ClientRequest, reply: PendingReply, blocker: Blocker) -> None:
         state, place, size = self.state, self.places.get(name), len(request.arrival.frame)
         if place is None:
-            if len(self.places) >= MAX_WAITERS or self._bytes + size > MAX_WAITING_BYTES:
+            if self._is_full(reply.route, size):
                 raise QueueFull
             place = self.places[name] = Place(name, next(self._numbers), request.client, request.op == operations.LOCK)
             self._by_client.setdefault(place.client, {})[place] = None
+            place.user = user_of(reply.route)
+            self._place_shares.add(place.user)
         self._bytes += size - place.size
+        self._byte_shares.add(place.user, size - place.size)
         place.size, place.waiter = size, Waiter(blocker, request.writes, request.arrival)
         if request.writes:
             self._order.hold(request.arrival, request).end_wait = partial(self._release, place)
@@ -198,6 +205,15 @@ class LockQueue:
             place.until_ms = min(state.now_ms + blocker.wait_ms, reply.deadline_ms - MARGIN_MS)
         state.timer.advance(place.until_ms)
         state.counters["requests that waited for a lock"] += 1
+
+    def _is_full(self, route: Address, size: int) -> bool:
+        users = self.state.users
+        return (
+            len(self.places) >= MAX_WAITERS
+            or self._bytes + size > MAX_WAITING_BYTES
+            or users.lacks_share(route, self._place_shares, MAX_WAITERS)
+            or users.lacks_share(route, self._byte_shares, MAX_WAITING_BYTES)
+        )
 
     def _keep_for_retry(self, place: Place, request: ClientRequest, reply: PendingReply, blocker: Blocker) -> None:
         """Handle a request that is about to be refused for a lock. Keep its place if it will return."""
@@ -280,6 +296,8 @@ class LockQueue:
         if self.places.get(place.name) is place:
             del self.places[place.name]
             self._bytes -= place.size
+            self._place_shares.add(place.user, -1)
+            self._byte_shares.add(place.user, -place.size)
             _discard(self._by_client, place.client, place)
             self._set_claims(place, ())
 

@@ -228,6 +228,8 @@ class StepExecutor:
             own is None and len(locks.by_shard.get(shard, ())) >= OPEN_TRANSACTIONS
         ):
             raise Failed(wire.BUSY)
+        if own is None and self.state.users.lacks_transactions(key, locks.by_shard.get(shard, ())):
+            raise Failed(wire.BUSY)
         if own is None and step.home == shard and self.dumps.blocks_new_transactions():
             raise Failed(wire.BUSY)  # it holds no lock yet, so nothing waits for it
 

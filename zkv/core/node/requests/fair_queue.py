@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 
 from zkv.core.limits import WAITING_FRAMES
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, user_of
+from zkv.core.shares import Shares
 
 STEP_MS: Final = 5.0
 """A step starts no more work after this time. Finishing the step costs about a thirtieth of it."""
@@ -65,6 +66,7 @@ class FairQueue:
         "_clock",
         "_ends_ms",
         "_large",
+        "_shares",
         "_sizes",
         "_small",
         "is_paused",
@@ -78,6 +80,7 @@ class FairQueue:
         self._bytes = 0
         self._sizes: dict[Address, int] = {}
         """Sender -> queued bytes."""
+        self._shares = Shares()
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
         self.is_throttled = False
@@ -97,7 +100,7 @@ class FairQueue:
         """Whether this step may start more work."""
         return self._clock() < self._ends_ms and not (self.is_throttled or self.is_paused)
 
-    def push(self, arrival: QueuedFrame) -> bool:
+    def push(self, arrival: QueuedFrame, *, has_several_users: bool = False) -> bool:
         """Queue a frame. Return False if there is no room for it."""
         source, header, frame, _ = arrival
         is_batch = header.kind == wire.BATCH
@@ -110,6 +113,9 @@ class FairQueue:
             self._bytes > WAITING_BYTES - SENDER_BYTES or len(lane.queues.get(sender, ())) >= WAITING_FRAMES
         ):
             return False
+        if has_several_users and self._shares.lacks_room(user_of(source), WAITING_BYTES - SENDER_BYTES):
+            return False
+        self._shares.add(user_of(source), size)
         self._sizes[sender] = waiting + size
         self._bytes += size
         if not lane.queues:
@@ -152,6 +158,7 @@ class FairQueue:
             self._busy.remove(lane)
         size = len(queued.frame) + FRAME_BYTES
         self._bytes -= size
+        self._shares.add(user_of(queued.source), -size)
         self._sizes[sender] -= size
         if not self._sizes[sender]:
             del self._sizes[sender]

@@ -22,9 +22,16 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.sessions import TOO_MANY_SESSIONS, TOO_MANY_WRITES, BatchRecord, Session, admission_status
+from zkv.core.node.storage.sessions import (
+    TOO_MANY_SESSIONS,
+    TOO_MANY_WRITES,
+    USERS_SESSIONS,
+    BatchRecord,
+    Session,
+    admission_status,
+)
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address, ReaderRoute
+from zkv.core.protocol.addresses import Address, ReaderRoute, user_of
 from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
 from zkv.core.transport.token_bucket import TokenBuckets
 
@@ -51,18 +58,29 @@ class Deduplicator:
         executed and be waiting for its commit (SAFETY 25).
         """
         sessions, client, batch, now_ms = self.state.storage.sessions, request.client, request.batch, self.state.now_ms
-        session = None
-        if sessions.find(client) or (sessions.has_room(client) and self._session_limiter.take(reply.route, now_ms)):
+        session, cause = None, TOO_MANY_SESSIONS
+        if sessions.find(client):
             session = sessions.open(client, request.watermark, now_ms)
+        elif self._lacks_share(reply.route):
+            cause = USERS_SESSIONS
+        elif sessions.has_room(client) and self._session_limiter.take(reply.route, now_ms):
+            session = sessions.open(client, request.watermark, now_ms)
+            sessions.charge(session, user_of(reply.route))
         if self.is_duplicate(client, batch, reply.attempt):
             self.state.counters["duplicate requests"] += 1
             return session, wire.MAYBE
         status = wire.BUSY if session is None else admission_status(session, batch)
         if status == wire.BUSY:
             reply.busy_ms = SESSION_RETRY_MS if session is None else reply.busy_ms
-            reply.busy_cause = TOO_MANY_SESSIONS if session is None else TOO_MANY_WRITES
+            reply.busy_cause = cause if session is None else TOO_MANY_WRITES
             status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
         return session, status
+
+    def _lacks_share(self, route: Address) -> bool:
+        state = self.state
+        return state.users.table.has_several and state.storage.sessions.lacks_share(
+            user_of(route), state.settings.replicas
+        )
 
     def release(self, source: Address, client: int, watermark: int) -> bool:
         """Forget a client's results below `watermark`, here and on the replicas of this node's shards (SAFETY 24).

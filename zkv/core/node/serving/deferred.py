@@ -18,6 +18,8 @@ from typing import Final, NamedTuple
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.fair_queue import FairQueue, QueuedFrame
 from zkv.core.node.state import NodeState
+from zkv.core.protocol.addresses import user_of
+from zkv.core.shares import Shares
 
 SCAN_MS: Final = 8.0
 """Interval between scans while other clients are active."""
@@ -53,6 +55,7 @@ class DeferredRequests:
         """The requests other than scans, oldest first. Read-only for other classes."""
         self._scans: deque[DeferredRequest] = deque()
         self._bytes = 0
+        self._shares = Shares()
         self._scan_ms = float("-inf")
         """When the next scan may be executed."""
         self._client = 0
@@ -91,6 +94,7 @@ class DeferredRequests:
 
     def _release(self, request: DeferredRequest) -> None:
         self._bytes -= len(request.arrival.frame)
+        self._shares.add(user_of(request.arrival.source), -len(request.arrival.frame))
         self._execute(request.arrival)
 
     def defer(
@@ -115,10 +119,13 @@ class DeferredRequests:
         return self._enqueue(self._scans, request, "scans throttled")
 
     def _enqueue(self, queue: deque[DeferredRequest], request: DeferredRequest, counter: str) -> bool:
-        if self._bytes + len(request.arrival.frame) > MAX_DEFERRED_BYTES:
+        source, size = request.arrival.source, len(request.arrival.frame)
+        lacks_share = self.state.users.lacks_share(source, self._shares, MAX_DEFERRED_BYTES)
+        if lacks_share or self._bytes + size > MAX_DEFERRED_BYTES:
             return False
         queue.append(request)
-        self._bytes += len(request.arrival.frame)
+        self._bytes += size
+        self._shares.add(user_of(source), size)
         self.state.timer.request()
         self.state.counters[counter] += 1
         return True

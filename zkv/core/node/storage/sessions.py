@@ -27,6 +27,7 @@ from zkv.core.node.sizes import size_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import CODE_POPPED
 from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
+from zkv.core.shares import Shares, share_of
 
 RECORDS_LIMIT: Final = 4096
 """Maximum number of outstanding batches per client."""
@@ -53,6 +54,7 @@ TOO_MANY_POPPED: Final = (
 )
 TOO_MANY_WRITES: Final = "this client has too many unacknowledged writes: make fewer calls at once"
 TOO_MANY_SESSIONS: Final = "too many new clients have written to it recently: reuse clients instead of creating more"
+USERS_SESSIONS: Final = "this user has used up its share of the node's sessions: reuse clients instead of creating more"
 
 
 class SessionPart(NamedTuple):
@@ -174,7 +176,7 @@ class BatchRecord:
 class Session:
     """One client's batches at or above its watermark."""
 
-    __slots__ = ("count", "forwarded", "is_packed", "popped_bytes", "records", "seen_ms", "watermark")
+    __slots__ = ("count", "forwarded", "is_packed", "popped_bytes", "records", "seen_ms", "user", "watermark")
 
     def __init__(self) -> None:
         self.watermark = 0
@@ -187,6 +189,8 @@ class Session:
         self.forwarded = 0
         """The watermark of the last release that this node has passed on to other replicas."""
         self.seen_ms = 0.0
+        self.user: int | None = None
+        """The user to whose share it counts. Only the primary that has created the session knows it."""
         self.is_packed = False
         """Whether the records have been packed since the session was last used."""
 
@@ -220,11 +224,21 @@ class Session:
 class Sessions:
     """The client sessions of one node. They are ordered by last use, so that expiry need not visit active ones."""
 
-    __slots__ = ("_prune_at", "_results_bytes", "_table", "_with_results", "popped_bytes", "refused_attempts", "ttl_ms")
+    __slots__ = (
+        "_prune_at",
+        "_results_bytes",
+        "_shares",
+        "_table",
+        "_with_results",
+        "popped_bytes",
+        "refused_attempts",
+        "ttl_ms",
+    )
 
     def __init__(self, ttl_ms: float) -> None:
         self.ttl_ms = ttl_ms
         self._table: dict[int, Session] = {}
+        self._shares = Shares()
         self.refused_attempts: dict[tuple[int, int], tuple[int, float]] = {}
         """(client, batch) -> (newest attempt, expiry) for writes that were refused without a record. A duplicate of
         such an attempt must be refused as well, even if there is room by then (SAFETY 25).
@@ -257,6 +271,20 @@ class Sessions:
     def has_room(self, client: int) -> bool:
         """Return whether `client` has a session or can get one. Evicting a session could execute a retry twice."""
         return len(self._table) < SESSIONS_LIMIT or client in self._table
+
+    def charge(self, session: Session, user: int | None) -> None:
+        """Count a new session towards the share of its user."""
+        session.user = user
+        self._shares.add(user)
+
+    def lacks_share(self, user: int | None, replicas: int) -> bool:
+        """Return whether a user may have no further session.
+
+        The table also holds the sessions that other primaries have replicated, whose users are unknown here. Once it is
+        half full, each session that was created here therefore counts for all its replicas.
+        """
+        is_half_full = len(self._table) >= share_of(SESSIONS_LIMIT)
+        return is_half_full and self._shares.lacks_room(user, SESSIONS_LIMIT // replicas)
 
     def record_refusal(self, client: int, batch: int, attempt: int, deadline_ms: float) -> int:
         """Record an attempt that is refused for lack of room, and return its status.
@@ -362,6 +390,7 @@ class Sessions:
     def clear(self) -> None:
         """Forget all sessions."""
         self._table.clear()
+        self._shares = Shares()
         self._with_results.clear()
         self._results_bytes = self.popped_bytes = 0
 
@@ -390,6 +419,7 @@ class Sessions:
                 break
             if silent_ms >= self.ttl_ms:
                 self.popped_bytes -= self._table.pop(client).popped_bytes
+                self._shares.add(session.user, -1)
             elif not session.is_packed:
                 session.pack()
 

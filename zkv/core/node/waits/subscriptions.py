@@ -25,10 +25,11 @@ from zkv.core.node.waits.keys import KeyInterest, KeyInterests
 from zkv.core.node.waits.prefixes import PrefixInterest, PrefixInterests
 from zkv.core.node.waits.watch import BYTES_PER_WORK, REPLY_BYTES, WAIT_MS, WAIT_WORK, Watches
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.waits import FULL, ITEM, MAX_CHANGES, PREFIX, Fired, Poll
 from zkv.core.shardmap import shard_of
+from zkv.core.shares import Shares
 
 EXPIRY_MS: Final = 30_000.0
 """A subscription ends when it has had no poll for this long."""
@@ -50,6 +51,7 @@ class Subscriptions:
         self.interests = 0
         """The number of interests of all clients."""
         self._size = 0
+        self._client_shares, self._size_shares = Shares(), Shares()
         self._writes = 0
         """Counts the writes while there are watches."""
         self._sweep_ms = inf
@@ -85,7 +87,9 @@ class Subscriptions:
         elif poll.boot == self.state.boot and poll.number == 1 and (known is None or poll.epoch > known.epoch):
             if known is not None:
                 self._end(client)
-            if len(self._by_client) < WAITING_CLIENTS:
+            lacks_share = self.state.users.lacks_share(reply.route, self._client_shares, WAITING_CLIENTS)
+            if len(self._by_client) < WAITING_CLIENTS and not lacks_share:
+                self._client_shares.add(user_of(reply.route))
                 new = self._by_client[client] = Subscription(reply.route, poll.epoch, self.awake, self.state.timer)
                 new.marked_ms, new.marked_writes = self.state.now_ms, self._writes
                 return new
@@ -102,7 +106,11 @@ class Subscriptions:
         if name in subscription.interests or not self.primary.active.issuperset(shards):
             subscription.refused.append((name, None))
             return
-        if subscription.size >= SUBSCRIPTION_INTEREST_BYTES or self._size >= INTEREST_TOTAL_BYTES:
+        if (
+            subscription.size >= SUBSCRIPTION_INTEREST_BYTES
+            or self._size >= INTEREST_TOTAL_BYTES
+            or self.state.users.lacks_share(subscription.route, self._size_shares, INTEREST_TOTAL_BYTES)
+        ):
             subscription.refused.append((name, FULL))
             return
         interest: Interest
@@ -127,6 +135,7 @@ class Subscriptions:
         self.interests += sign
         self._size += sign * interest.size
         interest.subscription.size += sign * interest.size
+        self._size_shares.add(user_of(interest.subscription.route), sign * interest.size)
         self.primary.before_write = self._before_write if self.interests else None
 
     def end_all(self, is_ended: Callable[[Address], bool]) -> None:
@@ -140,6 +149,7 @@ class Subscriptions:
 
     def _end(self, client: int) -> None:
         subscription = self._by_client.pop(client)
+        self._client_shares.add(user_of(subscription.route), -1)
         self.awake.pop(subscription, None)
         for interest in list(subscription.interests.values()):
             self._remove(interest)

@@ -34,9 +34,10 @@ from zkv.core.node.sizes import size_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.watch_history import Event, Track
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.addresses import Address, user_of
 from zkv.core.protocol.messages import WatchEvents
 from zkv.core.protocol.stand_ins import with_stand_ins
+from zkv.core.shares import Shares
 
 WAIT_MS: Final = 300.0
 """How long a request waits for an event. It is shorter than the client's retry timeout."""
@@ -86,6 +87,7 @@ class Watches:
         self.state = state
         self.primary = primary
         self._polls: dict[Poll, None] = {}
+        self._shares = Shares()
         self._untracked_ms = -inf
         self._round: deque[Poll] = deque()
         """The requests that the current round has yet to check."""
@@ -129,11 +131,13 @@ class Watches:
         if (
             self._collect_events(poll, self._changed_shards(poll))
             or len(self._polls) >= POLLS_LIMIT
+            or state.users.lacks_share(reply.route, self._shares, POLLS_LIMIT)
             or until_ms <= state.now_ms
         ):
             self._send_reply(poll)
         else:
             self._polls[poll] = None
+            self._shares.add(user_of(reply.route))
             self._timeout_ms = min(self._timeout_ms, until_ms)
         self.found.clear()
 
@@ -160,8 +164,12 @@ class Watches:
         """Remove the requests whose routes `is_ended` selects, and return their unsent replies."""
         ended = [poll for poll in self._polls if is_ended(poll.reply.route)]
         for poll in ended:
-            del self._polls[poll]
+            self._remove(poll)
         return [poll.reply for poll in ended]
+
+    def _remove(self, poll: Poll) -> None:
+        del self._polls[poll]
+        self._shares.add(user_of(poll.reply.route), -1)
 
     def on_map_changed(self) -> None:
         """Shorten the waits of idle long polls, which may be at the wrong node after a map change."""
@@ -209,7 +217,7 @@ class Watches:
             self.work += 1 + SHARD_WORK * len(shards)
             has_events = self._collect_events(poll, shards)
             if has_events or self.state.now_ms >= poll.until_ms or not poll.places.keys().isdisjoint(self._left):
-                del self._polls[poll]
+                self._remove(poll)
                 self._send_reply(poll)
             else:
                 self._timeout_ms = min(self._timeout_ms, poll.until_ms)
