@@ -47,7 +47,7 @@ from zkv.runtime.client.discovery import find_location, find_secret
 from zkv.runtime.clock import now_s
 from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport import address_selection, sockets
-from zkv.runtime.transport.diagnose import FULL, diagnose
+from zkv.runtime.transport.diagnose import Full, diagnose
 from zkv.runtime.transport.links import Links
 from zkv.runtime.transport.secret import MEMBER, Keyring, Secret, SecretSource
 
@@ -410,7 +410,7 @@ class AdminLink:
         Reconnects if the manager accepts different CURVE keys than the ones in use. Raises AccessDenied.
         """
         why, keys = diagnose(self._links.managers, self._keyring)
-        if isinstance(why, Denial) or why == FULL or keys not in (None, self._keys):
+        if isinstance(why, Denial | Full) or keys not in (None, self._keys):
             self.close()  # ZeroMQ never retries after a rejected handshake
             self.connect()
         if isinstance(why, Denial):

@@ -32,7 +32,7 @@ from zkv.errors import Unavailable, UsageError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import EXHAUSTED_ERRNOS
 from zkv.runtime.transport import sockets
-from zkv.runtime.transport.diagnose import Diagnosis, start_probe
+from zkv.runtime.transport.diagnose import Diagnosis, Full, start_probe
 from zkv.runtime.transport.links import Links
 from zkv.runtime.transport.secret import CLIENT, Keyring, SecretSource
 from zkv.runtime.workers import is_uwsgi_master
@@ -219,6 +219,8 @@ class BaseConnection:
         time_ms = now_ms()
         while self._probe_results:
             peer, diagnosis, when_ms = self._probe_results.popleft()
+            if isinstance(diagnosis.why, Full) and self.links.is_connected(peer):
+                diagnosis = Diagnosis()  # the peer has refused only the probe
             if time_ms - when_ms <= FRESH_MS:
                 core.on_probe_result(peer, diagnosis.why)
                 diagnoses.append((peer, diagnosis))

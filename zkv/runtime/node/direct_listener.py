@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Final
 from zkv.core.limits import DIRECT_CONNECTIONS, DIRECT_IDLE_MS, STEP_FRAMES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import NOISE, Rejections
-from zkv.core.protocol.addresses import Address, ClientRoute, DirectRoute, direct_route
+from zkv.core.protocol.addresses import Address, ClientRoute, DirectRoute, direct_route, user_of
 from zkv.core.protocol.messages import DirectPort
+from zkv.core.shares import Shares
 from zkv.core.transport.direct import DIRECT_HELLO, DIRECT_TLS_HELLO
 from zkv.runtime.transport.poller import Poller
 from zkv.runtime.transport.zmtp import Channel, Stream
@@ -59,6 +60,9 @@ class DirectListener:
         self.fd = -1
         self.by_fd: dict[int, DirectConnection] = {}
         self._by_route: dict[bytes, DirectConnection] = {}
+        self.has_several_users = False
+        """If so, a user that has its share of the direct connections uses ZeroMQ for further clients."""
+        self._shares = Shares()
         self._numbers = count()
         self._dropped: Counter[str] = Counter()
         self._idle_check_ms = float("-inf")
@@ -90,9 +94,12 @@ class DirectListener:
         port = self._listener.getsockname()[1]
         if handshakes is None:
             return DirectPort(port)
-        if isinstance(route, DirectRoute) or len(self.by_fd) >= DIRECT_CONNECTIONS:
+        if isinstance(route, DirectRoute) or len(self.by_fd) >= DIRECT_CONNECTIONS or self._lacks_share(route):
             return None
         return DirectPort(port, handshakes.certificate, handshakes.tokens.issue(route, now_ms))
+
+    def _lacks_share(self, route: bytes) -> bool:
+        return self.has_several_users and self._shares.lacks_room(user_of(route), DIRECT_CONNECTIONS)
 
     def accept(self, now_ms: float, *, has_room: bool) -> None:
         """Accept the waiting connections. Close them at once if there are too many or `has_room` is false."""
@@ -129,7 +136,7 @@ class DirectListener:
         assert self._handshakes is not None
         if (finished := self._handshakes.advance(fd, now_ms)) is not None:
             handshake, origin = finished
-            if not self._add(handshake.socket, handshake.channel, origin):
+            if self._lacks_share(origin) or not self._add(handshake.socket, handshake.channel, origin):
                 handshake.socket.close()
 
     def _add(self, accepted: socket.socket, channel: Channel, origin: bytes) -> bool:
@@ -143,6 +150,7 @@ class DirectListener:
         if not connection.greet(b"ROUTER"):
             return False
         self.by_fd[connection.fd] = self._by_route[route] = connection
+        self._shares.add(user_of(route))
         self._poller.register(connection.fd)
         return True
 
@@ -190,6 +198,7 @@ class DirectListener:
 
     def _close(self, connection: DirectConnection) -> None:
         del self.by_fd[connection.fd], self._by_route[connection.route]
+        self._shares.add(user_of(connection.route), -1)
         self._poller.unregister(connection.fd)
         connection.socket.close()
 

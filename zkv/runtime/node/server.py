@@ -272,6 +272,7 @@ class NodeServer:
             self._users_file.store(self.core.map.cluster, users.table, time_ms)
         if self._listeners.use_users(users.table, is_complete=users.is_current):
             self._direct.close_those(lambda route: not users.accepts(route))
+            self._direct.has_several_users = users.table.has_several
 
     def _is_resting(self) -> bool:
         """Return whether the node is in idle mode, and its links need no attention before the next beacon."""

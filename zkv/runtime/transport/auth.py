@@ -46,6 +46,7 @@ LOG_INTERVAL_MS: Final = 10_000.0
 HANDSHAKES: Final = 64
 """Maximum number of ZAP requests handled per step."""
 _EVERYBODY: Final = b"everybody"
+_SUBSCRIBERS: Final = b"subscribers"
 _MEMBERS: Final = b"members"
 _EVENTS: Final = zmq.EVENT_LISTENING | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 
@@ -80,8 +81,10 @@ class Listeners:
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
         self.identities = None if self._secret is None else Identities(self._secret)
+        self.connections.evades_shares = self._evades_shares
         self.receiver = Receiver(self.connections, self.identities)
         self._listeners: list[_Listener] = []
+        self._router_port = 0
         self._check_ms = self._reload_ms = self._log_ms = float("-inf")
         self._logged: Counter[str] = Counter()
         self._trouble: str | None = None
@@ -91,7 +94,8 @@ class Listeners:
 
         If there is a secret and `for_clients` is false, only peers with the member role may connect.
         """
-        domain = _EVERYBODY if for_clients else _MEMBERS
+        is_router = socket.get(zmq.TYPE) == zmq.ROUTER
+        domain = _MEMBERS if not for_clients else _EVERYBODY if is_router else _SUBSCRIBERS
         if self._secret is not None:
             sockets.secure(socket, self._secret.listener_keys(), domain)
         self._check_exposure(endpoint)
@@ -104,7 +108,12 @@ class Listeners:
             raise
         self._listeners.append(_Listener(socket, domain, bound, os.dup(sockets.event_of(events)[1]), events))
         self.connections.ports.add(split_endpoint(bound)[1])
+        if is_router:
+            self._router_port = split_endpoint(bound)[1]
         return bound
+
+    def _evades_shares(self, port: int, descriptor: int) -> bool:
+        return port == self._router_port and self.identities is not None and self.identities.evades_shares(descriptor)
 
     def _check_exposure(self, endpoint: str) -> None:
         if self._secret is None and not self._insecure and not is_loopback(endpoint):
@@ -124,9 +133,24 @@ class Listeners:
                 return
             *envelope, domain, _, _, _, key = self.zap_socket.recv_multipart()
             user_id, is_member = identities.admit(key) or ("", False)
-            is_accepted = is_member or (user_id and domain == _EVERYBODY)
-            status = 400 if not is_accepted else FULL_STATUS if self.connections.is_full and not is_member else 200
+            is_accepted = is_member or (user_id and domain != _MEMBERS)
+            status = 200 if is_accepted else 400
+            if is_accepted and not is_member and self._lacks_room(identities, user_id, domain):
+                status = FULL_STATUS
             self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", user_id.encode(), b""])
+
+    def _lacks_room(self, identities: Identities, user_id: str, domain: bytes) -> bool:
+        """Return whether a client is refused. One that was admitted to the ROUTER may also subscribe to the map."""
+        connections = self.connections
+        if connections.is_full or not identities.has_share(user_id):
+            return connections.is_full
+        connections.check_descriptors()  # between two ticks, a burst could use up the reserve
+        identities.capacity = self._capacity()
+        return connections.is_nearly_full or (domain == _EVERYBODY and identities.lacks_share(user_id))
+
+    def _capacity(self) -> int:
+        """Return the number of clients that fit. Each has a connection to every port that is not only for members."""
+        return self.connections.capacity // sum(listener.domain != _MEMBERS for listener in self._listeners)
 
     def use_users(self, table: UserTable, *, is_complete: bool) -> bool:
         """Admit the users of a table, as `Identities.use_table` does. Call this after each step."""

@@ -15,7 +15,7 @@ import os
 import resource
 import socket
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from struct import Struct
 from typing import Final
@@ -44,6 +44,10 @@ WELCOME_BYTES: Final = 170
 """Bytes that a listener sends before a handshake completes: the ZMTP greeting, plus CURVE's WELCOME if it encrypts."""
 SILENT_MS: Final = 250
 """How long a handshake may stall while descriptors are scarce."""
+UNUSED_MS: Final = 1000
+"""How long a connection may then wait with its first frame, if the cluster has several users."""
+OPERATORS_DIVISOR: Final = 4
+"""Users leave a further quarter of `RESERVED_DESCRIPTORS`, because an operator's data commands connect as clients."""
 _INFO: Final = Struct("52xI64xQQ")
 """Three fields of `tcp_info`: milliseconds since data last arrived, bytes sent and acknowledged, and bytes received."""
 
@@ -92,6 +96,14 @@ class ConnectionLimits:
         self.ports: set[int] = set()
         self.is_full = False
         """Whether resources are so low that only members may connect."""
+        self.is_nearly_full = False
+        """Whether the descriptors that are left are kept for operators, if the cluster has several users."""
+        self.capacity = CONNECTIONS
+        """About how many connections users can have before the process `is_nearly_full`."""
+        self._own_descriptors: int | None = None
+        """The descriptors that the process had at its first check."""
+        self.evades_shares: Callable[[int, int], bool] = lambda port, descriptor: False
+        """Says whether an authenticated connection must be closed like an unfinished handshake."""
         self.accounts: dict[int, ReadAccount] = {}
         """The accounts of busy connections, by descriptor."""
         self.has_caught_up = True
@@ -116,9 +128,8 @@ class ConnectionLimits:
         """Return whether the process has had a page fault since `check_resources`. This is the cheaper check."""
         return _page_faults() != self._page_faults
 
-    def check_resources(self) -> None:
-        """Update `is_full`, and schedule a sweep if one is needed. An active process calls this ten times a second."""
-        self._page_faults = _page_faults()
+    def check_descriptors(self) -> bool:
+        """Update `is_nearly_full` and `capacity`, and return whether the descriptors that are left are for members."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         if not 0 < limit < CONNECTIONS + 2 * RESERVED_DESCRIPTORS:
             limit = CONNECTIONS + 2 * RESERVED_DESCRIPTORS
@@ -129,12 +140,21 @@ class ConnectionLimits:
             os.close(lowest)
         except OSError:
             lowest = limit
+        users_limit = self._max_descriptor - spare - spare // OPERATORS_DIVISOR
+        self.is_nearly_full = lowest >= users_limit
+        self._own_descriptors = self._own_descriptors or lowest
+        self.capacity = users_limit - self._own_descriptors
+        return lowest >= self._max_descriptor - spare
+
+    def check_resources(self) -> None:
+        """Update `is_full`, and schedule a sweep if one is needed. An active process calls this ten times a second."""
+        self._page_faults = _page_faults()
         size = rss_bytes()
         if self.has_caught_up:
             self._caught_up_rss = size
-        self.is_full = lowest >= self._max_descriptor - spare or size > self._caught_up_rss + TOTAL_BACKLOG_BYTES
+        self.is_full = self.check_descriptors() or size > self._caught_up_rss + TOTAL_BACKLOG_BYTES
         self._least_rss = min(self._least_rss, size)
-        if self.is_full or size > self._least_rss + GROWN_BYTES:
+        if self.is_full or self.is_nearly_full or size > self._least_rss + GROWN_BYTES:
             self._least_rss, self.due_ms = size, 0.0
 
     def sweep(self, closed: Counter[str], now_ms: float) -> list[bytes]:
@@ -173,6 +193,9 @@ class ConnectionLimits:
         if acked <= self._handshake_bytes and (
             sent > UNAUTHENTICATED_BYTES or (self.is_full and silent_ms > SILENT_MS)
         ):
+            return "handshake"
+        is_unused = self.is_nearly_full and silent_ms > UNUSED_MS
+        if is_unused and self.evades_shares(connection.getsockname()[1], descriptor):
             return "handshake"
         peer, before = self._sent.get(descriptor, (None, 0))
         self._sent[descriptor] = connection.getpeername(), sent

@@ -44,7 +44,6 @@ _MECHANISM: Final = slice(11, 16)
 """Position of the security mechanism in a ZMTP greeting whose first byte has been removed."""
 FULL_STATUS: Final = 500
 """The ZAP status for a peer that has a valid CURVE key but exceeds the connection limit."""
-FULL: Final = "it has too many client connections: try again in a second, or close unused clients"
 RETRY_S: Final = 0.05
 """Pause before the secrets are tried again, because handshakes also fail while a process is exiting."""
 _FINAL_EVENTS: Final = (
@@ -54,6 +53,21 @@ _FINAL_EVENTS: Final = (
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_CONNECT_RETRIED
 )
+
+
+class Full(str):
+    """A probe result which means that the peer refuses new connections. It still serves those that are open."""
+
+    __slots__ = ()
+
+
+FULL: Final = Full("it has too many client connections: try again in a second, or close unused clients")
+
+
+def _refusal_of(user: str) -> Full:
+    """Describe `FULL_STATUS`. ZeroMQ has no second status with which a peer could say which limit was reached."""
+    text = f"the user {user} has used up its share of the connections there, or none are left: close unused clients"
+    return Full(text) if user else FULL
 
 
 class Diagnosis(NamedTuple):
@@ -106,7 +120,7 @@ def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
                 keyring.last_accepted = keys
                 return Diagnosis(keys=keys)
             if status == FULL_STATUS and event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-                return Diagnosis(FULL)
+                return Diagnosis(_refusal_of(keyring.secrets[0].user))
             is_own_cluster |= event == zmq.EVENT_HANDSHAKE_FAILED_AUTH  # only then is the listener's key the right one
             if event in (0, zmq.EVENT_CONNECT_RETRIED):
                 return Diagnosis(_check_port(endpoint, keyring))

@@ -4,7 +4,11 @@ ZAP gives a connection a *user id*, which ZeroMQ attaches to its frames. It name
 up for each frame. A connection therefore loses its identity as soon as its secret is rotated or its user is removed.
 
 A process that does not know the table of users yet, such as a standby manager, admits an unknown key. That connection
-is a `STRANGER`, and gets no data, until the table shows whose it is.
+has the user `STRANGER`, and gets no data, until the table shows whose it is.
+
+If there are several users, each may have only its share of the connections (`zkv.core.shares`). ZAP does not say which
+descriptor a handshake has, so a connection counts from its first frame. ZeroMQ does not report the end of a connection
+either, so a user's descriptors are inspected when the user seems to have reached its share.
 """
 
 from __future__ import annotations
@@ -13,15 +17,21 @@ import os
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Final, NamedTuple
 
+from zkv.core.limits import CONNECTIONS
 from zkv.core.protocol.addresses import STRANGER, ClientRoute, ReaderRoute, UserRoute, user_of
+from zkv.core.shares import Shares
 from zkv.core.users import User, UserTable
+from zkv.runtime.clock import now_ms
 from zkv.runtime.transport.connection_limits import close_connection
 from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, Secret
 
 DERIVED_AT_ONCE: Final = 128
 """The number of users' keys that one step derives, which takes about 10 ms."""
+RECOUNT_MS: Final = 100.0
+"""The least interval between two searches for connections that have ended. A search takes up to 20 ms."""
 
 RouteFactory = Callable[[bytes], bytes]
 _ROLE_ROUTES: Final[dict[str, RouteFactory]] = {MEMBER: bytes, CLIENT: ClientRoute, READER: ReaderRoute}
@@ -37,6 +47,10 @@ class _Connection(NamedTuple):
     descriptor: int
     inode: int
     """Identifies the socket. The number of a descriptor is soon reused."""
+
+    def is_open(self) -> bool:
+        """Return whether the descriptor still belongs to this connection."""
+        return _inode_of(self.descriptor) == self.inode != -1
 
 
 def _inode_of(descriptor: int) -> int:
@@ -56,6 +70,11 @@ class Identities:
         self._by_descriptor: dict[int, _Connection] = {}
         self._by_route: dict[bytes, _Connection] = {}
         self._rotations = 0
+        self.capacity = CONNECTIONS
+        """The number of connections that all clients together can have."""
+        self._shares = Shares()
+        """By user id."""
+        self._recounted_ms = -inf
         self.use_secret(secret)
 
     def use_secret(self, secret: Secret) -> None:
@@ -136,10 +155,34 @@ class Identities:
         for replaced in (known, self._by_route.get(name)):
             if replaced is not None:
                 self._forget(replaced)
+        if (known is None or known.route != name) and self.lacks_share(user_id):
+            close_connection(descriptor)  # its handshake overlapped with others. The next one is refused
+            return None
         route = factory(name)
         connection = _Connection(route, user_id, factory, descriptor, _inode_of(descriptor))
         self._by_descriptor[descriptor] = self._by_route[name] = connection
+        self._shares.add(user_id)
         return route
+
+    def has_share(self, user_id: object) -> bool:
+        """Return whether the connections with this user id are limited to a share."""
+        return self._table.has_several and user_id not in self._role_ids.values()
+
+    def lacks_share(self, user_id: object) -> bool:
+        """Return whether a user may open no further connection."""
+        if not (self._shares.lacks_room(user_id, self.capacity) and self.has_share(user_id)):
+            return False
+        if now_ms() >= self._recounted_ms + RECOUNT_MS:
+            for connection in list(self._by_descriptor.values()):
+                if not connection.is_open():
+                    self._forget(connection)
+            self._recounted_ms = now_ms()
+        return self._shares.lacks_room(user_id, self.capacity)
+
+    def evades_shares(self, descriptor: int) -> bool:
+        """Return whether a connection should count towards a share, but cannot, because it has sent no frame."""
+        connection = self._by_descriptor.get(descriptor)
+        return self._table.has_several and (connection is None or not connection.is_open())
 
     def may_reply(self, route: bytes) -> bool:
         """Return whether a route still leads to the connection that has sent the request.
@@ -157,10 +200,11 @@ class Identities:
         return False
 
     def _close(self, connection: _Connection) -> None:
-        if _inode_of(connection.descriptor) == connection.inode != -1:
+        if connection.is_open():
             close_connection(connection.descriptor)
         self._forget(connection)
 
     def _forget(self, connection: _Connection) -> None:
-        self._by_descriptor.pop(connection.descriptor, None)
+        if self._by_descriptor.pop(connection.descriptor, None) is not None:
+            self._shares.add(connection.user_id, -1)
         self._by_route.pop(connection.route, None)

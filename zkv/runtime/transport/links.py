@@ -304,6 +304,10 @@ class Links:
         self.poller.mark_used(link.socket)
         return bool(zmq.zmq_poll([(link.socket, WRITABLE)], 0))
 
+    def is_connected(self, address: int) -> bool:
+        """Return whether the link to `address` has completed its handshake."""
+        return address in self._links and self._is_connected(self._links[address])
+
     def is_open(self, address: int) -> bool:
         """Return whether there is a link to `address`."""
         return address in self._links
