@@ -6,12 +6,13 @@ The gateway has no rights of its own. A connection acts with the credential that
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Hashable
 from contextlib import suppress
 from typing import Final, cast
 
 from zkv import AsyncClient, SecretText
 from zkv.codecs import Codec
+from zkv.core.shares import share_of
 from zkv.errors import AccessDenied, SettingError, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.database import Database
@@ -20,6 +21,7 @@ from zkv.gateway.holds import HoldingClient, is_silent
 from zkv.gateway.resp.replies import CommandError
 from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
+from zkv.runtime.transport.secret import CLIENT, MEMBER, read_secrets
 from zkv.values.opaque import KEEPING_OPAQUE
 
 WRONG_PASSWORD: Final = "WRONGPASS invalid username-password pair or user is disabled."
@@ -30,15 +32,28 @@ def namespace_of(base: str, number: int) -> str:
     return f"{base}.{number}" if number else base
 
 
+def _client_keys(secret: SecretText) -> set[bytes]:
+    """Return the public keys with which a credential connects, or none if it is the member secret."""
+    return {part.connector_keys(CLIENT).own.public for part in read_secrets(secret) if part.role != MEMBER}
+
+
 class Account:
     """What the connections with one credential share."""
 
-    def __init__(self, manager: str | None, namespace: str, secret: SecretText | None) -> None:
+    def __init__(self, manager: str | None, namespace: str, secret: SecretText | None, user: Hashable = None) -> None:
         self._manager, self._namespace, self.secret = manager, namespace, secret
+        self.user = user
+        """Identifies the share that it uses (`zkv.core.shares`). None for the member secret, and without a secret."""
+        self.keys = _client_keys(secret) if secret else set()
         self._databases: dict[int, Database] = {}
         self.usage = UsageReader([namespace_of(namespace, number) for number in range(limits.DATABASES)])
         self._unreadable: set[int] = set()
         self.used_s = now_s()
+
+    def describe_share(self, pool: str) -> str:
+        """Return a clause which says that this account's user may have no more of a pool."""
+        name = self.secret.user if self.secret else None
+        return f"{f'the user {name}' if name else 'this secret'} has used up its share of the gateway's {pool}"
 
     def database(self, number: int = 0) -> Database:
         """Return a database. Number 0 also holds the gateway's own data, under tuple keys, which Redis cannot name."""
@@ -156,10 +171,23 @@ class Accounts:
         await self._check(secret)
         if len(self._users) >= limits.ACCOUNTS:
             raise CommandError(f"ERR the gateway already serves {limits.ACCOUNTS} different credentials")
-        account = self._users[secret] = Account(self._manager, self._namespace, secret)
+        account = Account(self._manager, self._namespace, secret, self._user_of(secret))
+        of_user = sum(other.user == account.user for other in self._users.values())
+        if account.user and of_user >= share_of(limits.ACCOUNTS):
+            raise CommandError(f"ERR {account.describe_share('credentials')}")
+        self._users[secret] = account
         with suppress(ZkvError):
             await account.database().client.locate("", timeout_s=limits.DEADLINE_S)
         return account
+
+    def _user_of(self, secret: SecretText) -> Hashable:
+        """Return the `user` of a new account. Credentials that have a key in common belong to one user.
+
+        The name in a credential cannot serve for this, because its holder can edit it.
+        """
+        keys = _client_keys(secret)
+        known = (account.user for account in self._users.values() if keys & account.keys)
+        return next(known, min(keys, default=None))
 
     async def withdraw_rejected(self, used: Container[Account | None]) -> None:
         """Withdraw those of the used accounts whose user has been removed, or whose secret has been rotated."""

@@ -1,16 +1,27 @@
-"""What all connections of a gateway may use together: file descriptors and memory."""
+"""What all connections of a gateway may use together: file descriptors and memory.
+
+If the cluster has several users, each may have its share of the connections (`zkv.core.shares`). A connection counts
+for the user as which it has last logged in. The users together leave a reserve, in which a new connection replaces the
+oldest that has not logged in. Connections that never log in therefore cannot keep anyone else out.
+"""
 
 from __future__ import annotations
 
 import logging
 import resource
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
+from math import ceil
 from typing import Final, Generic, Protocol, TypeVar
 
+from zkv.core.shares import Shares, share_of
 from zkv.gateway import limits
+from zkv.gateway.accounts import Account
 from zkv.gateway.refusals import RefusalLog
+from zkv.gateway.resp.replies import CommandError
 
 _LOG: Final = logging.getLogger("zkv.gateway")
+TOO_MANY_CLIENTS: Final = "ERR max number of clients reached"
 
 
 def most_connections() -> int:
@@ -36,10 +47,16 @@ C = TypeVar("C", bound=Holder)
 class Connections(Generic[C]):
     """The connections from their acceptance until both their socket and their last command have ended."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_several_users: Callable[[], bool]) -> None:
+        self._has_several_users = has_several_users
         self._held: dict[C, int] = {}
         """The memory of each when it was last measured. It may since have shrunk, as replies were read."""
         self._total = 0
+        self._anonymous: dict[C, None] = {}
+        """Those that are not logged in, oldest first."""
+        self._users: dict[C, Hashable] = {}
+        """The user of each that counts towards a share."""
+        self._shares = Shares()
         self.refusals = RefusalLog()
 
     def __len__(self) -> int:
@@ -50,15 +67,52 @@ class Connections(Generic[C]):
 
     def admit(self, connection: C) -> bool:
         """Add a connection if there is room, and return whether there was."""
-        if has_room := len(self._held) < most_connections():
-            self._held[connection] = 0
+        if has_room := len(self._held) < most_connections() or self._abort_oldest_anonymous():
+            self._held[connection], self._anonymous[connection] = 0, None
         else:
             self.refusals.add(connection.address, f"the gateway already has {len(self._held):,} connections")
         return has_room
 
+    def _abort_oldest_anonymous(self) -> bool:
+        if not (self._anonymous and self._has_several_users()):
+            return False
+        oldest = next(iter(self._anonymous))
+        self.refusals.add(oldest.address, "it had not logged in when the gateway was full")
+        self.discard(oldest)
+        oldest.abort()
+        return True
+
+    def assign(self, connection: C, account: Account | None) -> None:
+        """Count a connection for the account that it will use. Raises CommandError, and changes nothing then."""
+        if connection not in self._held:
+            return
+        if account is not None and account.user and account.user != self._users.get(connection):
+            self._check_share(connection, account)
+        self._shares.add(self._users.pop(connection, None), -1)
+        if account is None:
+            self._anonymous[connection] = None
+            return
+        self._anonymous.pop(connection, None)
+        if account.user:
+            self._users[connection] = account.user
+            self._shares.add(account.user)
+
+    def _check_share(self, connection: C, account: Account) -> None:
+        if not self._has_several_users():
+            return
+        most = most_connections()
+        if self._shares.lacks_room(account.user, most):
+            self.refusals.add(connection.address, "its user has used up its share of the connections")
+            raise CommandError(f"{TOO_MANY_CLIENTS}: {account.describe_share('connections')} ({share_of(most):,})")
+        if connection not in self._users and len(self._users) >= most - ceil(limits.LOGIN_RESERVE * most):
+            self.refusals.add(connection.address, "the remaining connections are reserved for operators")
+            raise CommandError(TOO_MANY_CLIENTS)
+
     def discard(self, connection: C) -> None:
         """Remove a connection if it is present."""
         self._total -= self._held.pop(connection, 0)
+        self._anonymous.pop(connection, None)
+        self._shares.add(self._users.pop(connection, None), -1)
 
     def measure(self, connection: C) -> None:
         """Note that the memory of a connection may have grown. This may abort any connection."""
@@ -69,10 +123,18 @@ class Connections(Generic[C]):
                 self._make_room()
 
     def _make_room(self) -> None:
-        """Abort the largest connections until an eighth is free, so that measuring all of them stays rare."""
+        """Abort the largest connections until an eighth is free, so that measuring all of them stays rare.
+
+        If a user has more than its share of the memory, its connections are aborted first.
+        """
         self._held = {connection: connection.held_bytes() for connection in self._held}
         self._total = sum(self._held.values())
-        for connection, held in sorted(self._held.items(), key=lambda item: -item[1]):
+        by_user: Counter[Hashable] = Counter()
+        for connection, user in self._users.items() if self._has_several_users() else ():
+            by_user[user] += self._held[connection]
+        greedy = {user for user, held in by_user.items() if held > share_of(limits.CONNECTIONS_BYTES)}
+        ranked = sorted(self._held.items(), key=lambda item: (self._users.get(item[0]) not in greedy, -item[1]))
+        for connection, held in ranked:
             if self._total <= limits.CONNECTIONS_BYTES * 7 // 8:
                 break
             _LOG.warning("connections use too much memory, so %s with %d bytes is closed", connection.address, held)

@@ -10,8 +10,9 @@ from contextlib import suppress
 from typing import Final, cast
 
 from zkv.gateway import limits
+from zkv.gateway.accounts import Account
 from zkv.gateway.budget import RepliesTooLarge
-from zkv.gateway.capacity import Connections
+from zkv.gateway.capacity import TOO_MANY_CLIENTS, Connections
 from zkv.gateway.failures import NO_AUTH
 from zkv.gateway.pacing import allow_extra_time
 from zkv.gateway.resp.replies import CommandError, Reply, encode
@@ -56,7 +57,7 @@ class Connection(asyncio.Protocol):
         self.address = "{}:{}".format(*(transport.get_extra_info("peername") or ("?", 0)))
         if not self._connections.admit(self):
             if self._tls is None:
-                self._transport.write(b"-ERR max number of clients reached\r\n")
+                self._transport.write(f"-{TOO_MANY_CLIENTS}\r\n".encode())
             self._transport.close()
             return
         with suppress(OSError):  # asyncio does not do this for a socket that `socket.create_server` has made
@@ -141,6 +142,10 @@ class Connection(asyncio.Protocol):
         """Accept no further request, and close the connection after the replies to the earlier ones."""
         self._is_closing = True
         self._end()
+
+    def count_for(self, account: Account | None) -> None:
+        """Count the connection towards the share of an account, or of none. Raises CommandError if that is used up."""
+        self._connections.assign(self, account)
 
     def log_out(self) -> None:
         """Take away the account. The connection stays open only if it has never logged in and is idle."""

@@ -29,6 +29,8 @@ PUBLISH_CHECK_S: Final = 0.5
 """What an EXEC may spend before its time on checking the right to publish outside database 0."""
 DATABASES: Final = 16
 CONNECTIONS: Final = 10_000
+LOGIN_RESERVE: Final = 1 / 16
+"""If there are several users, they leave this fraction of the connections for logins and for operators."""
 RESERVED_DESCRIPTORS: Final = 4096
 """File descriptors that connections leave to the gateway's own clients, or half of all if that is less."""
 CONNECTIONS_BYTES: Final = 1024 * MIB
@@ -107,6 +109,8 @@ SCRIPT_LOG_BYTES: Final = 1 * KIB
 """What one run of a script may log, and the length of each line."""
 SCRIPT_PROCESSES: Final = 8
 PROCESSES_FOR_ONE_SCRIPT: Final = 6
+SHARE_WAIT: Final = 0.8
+"""The fraction of a command's time for which a script waits behind those of its own user. Its error then says so."""
 SCRIPTS_IN_EXISTS: Final = 1000
 SCRIPT_TRUST_S: Final = 1.0
 """How long a gateway runs a script without checking that it is still stored."""

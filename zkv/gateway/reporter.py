@@ -1,6 +1,7 @@
 """Tell the manager that a gateway is running, so that `zkv status` lists it. This does not wake an idle cluster.
 
 If the cluster has a secret, the gateway reports with the credential of a client, and so only after the first login.
+The reply says whether the cluster has several users, which must then share the gateway's pools (`zkv.core.shares`).
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class Reporter:
         """The credential of the link, and those of open accounts that the manager has refused."""
         self._is_listed = False
         """Whether the last report has reached the manager."""
+        self.has_several_users = False
+        """What the manager has last said."""
         self._thread = ThreadPoolExecutor(1, "zkv-gateway-reporter")
 
     def start(self, host: str, port: int) -> None:
@@ -84,7 +87,8 @@ class Reporter:
                 self._link = AdminLink(find_location(self._manager).managers, _TIMEOUT_S, secret=self._secret or "")
             # A manager of zkv 0.3 would count the report as a forbidden frame.
             if was_listed or features.GATEWAY_CALLS in self._link.features():
-                self._link.ask(REPORT_GATEWAY, connections=connections, **self._fields)
+                reply = self._link.ask(REPORT_GATEWAY, connections=connections, **self._fields)
+                self.has_several_users = reply.get("has_several_users") is True
                 self._is_listed = True
         except ZkvError as error:
             _LOG.debug("the gateway could not report to the manager: %s", error)

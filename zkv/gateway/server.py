@@ -64,9 +64,10 @@ class Gateway:
         """A socket that is already bound to `host` and `port`."""
         self._needs_secret = not insecure and not self._is_loopback()
         self.accounts = Accounts(manager, namespace, self._log_out, need_password=self._needs_secret)
-        self.connections = Connections[Connection]()
+        self.connections = Connections[Connection](self.has_several_users)
         self.scripts, self.interpreters = ScriptStore(), Pool()
-        self.subscriptions, self.cursors = Subscriptions(self.accounts.open_accounts), Cursors()
+        self.subscriptions = Subscriptions(self.accounts.open_accounts, self.has_several_users)
+        self.cursors = Cursors()
         self._reporter = Reporter(manager, namespace, self.accounts.open_accounts, lambda: len(self.connections))
         self.holds = Holds(hold)
         self.statistics = Statistics()
@@ -98,6 +99,10 @@ class Gateway:
     def sessions(self) -> list[Session]:
         """Return the sessions of all connections."""
         return [connection.session for connection in self.connections]
+
+    def has_several_users(self) -> bool:
+        """Return whether each user is limited to its share of the gateway's pools (`zkv.core.shares`)."""
+        return self._reporter.has_several_users
 
     def _is_loopback(self) -> bool:
         host = self._listener.getsockname()[0] if self._listener else self.host

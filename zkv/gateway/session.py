@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from zkv.client.transactions.watched_keys import WatchedKey
 from zkv.errors import TimedOut, ZkvError
 from zkv.gateway import limits, table
-from zkv.gateway.accounts import Accounts
+from zkv.gateway.accounts import Account, Accounts
 from zkv.gateway.cursors import Cursors
 from zkv.gateway.data import Name
 from zkv.gateway.database import Database, is_final
@@ -49,6 +49,7 @@ class Peer(Protocol):
     def next_request(self) -> Request | None: ...
     def send(self, reply: Reply) -> None: ...
     def keep_reading(self) -> None: ...
+    def count_for(self, account: Account | None) -> None: ...
     def close(self) -> None: ...
 
 
@@ -66,6 +67,7 @@ class Host(Protocol):
     port: int
 
     def sessions(self) -> list[Session]: ...
+    def has_several_users(self) -> bool: ...
 
 
 @dataclass

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import chain, groupby
 from typing import Any, Final, NamedTuple, Protocol
@@ -22,6 +22,7 @@ from zkv import AsyncFollower
 from zkv.core.gateway_keys import MESSAGES
 from zkv.core.limits import MIB, TRANSACTION_KEYS
 from zkv.core.prefix_tree import PrefixTree
+from zkv.core.shares import Shares
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
@@ -176,6 +177,7 @@ class _Subscriber:
 
     def __init__(self, session: Listener, feed: _Feed, on_end: Callable[[object], None]) -> None:
         self.session, self.feed, self.on_end = session, feed, on_end
+        self.user = session.account and session.account.user
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in _KINDS}
         self.held: list[Push] | None = None
         """While a change is being shared, its acknowledgements and the messages that must not overtake them."""
@@ -219,8 +221,9 @@ class _Audience:
 class Subscriptions:
     """All subscriptions of one gateway. A change sends its own acknowledgements, so that no message overtakes them."""
 
-    def __init__(self, accounts: Callable[[], Iterable[Account]]) -> None:
+    def __init__(self, accounts: Callable[[], Iterable[Account]], has_several_users: Callable[[], bool]) -> None:
         """`accounts` returns those that are open."""
+        self._has_several_users = has_several_users
         self.counts = SubscriberCounts(accounts)
         self._feeds: dict[Account, _Feed] = {}
         self._subscribers: dict[Listener, _Subscriber] = {}
@@ -229,6 +232,9 @@ class Subscriptions:
         self._by_prefix: PrefixTree[dict[Pattern, None]] = PrefixTree()
         """The patterns by the text before their first wildcard. A channel is matched only against those that fit."""
         self._count = self._pattern_bytes = 0
+        self._count_shares, self._pattern_shares = Shares(), Shares()
+        self._pattern_users: dict[bytes, Hashable] = {}
+        """A pattern counts towards the share of the user that has subscribed to it first."""
 
     def receivers(self, kind: Kind, channel: bytes) -> int:
         """Return how many times a message on a channel would be delivered."""
@@ -299,6 +305,13 @@ class Subscriptions:
         added_bytes = sum(len(name) for name in new if name not in self._patterns) if kind == PATTERN else 0
         if self._pattern_bytes + added_bytes > limits.SUBSCRIBED_PATTERN_BYTES:
             raise CommandError(f"ERR a gateway's patterns may have {limits.SUBSCRIBED_PATTERN_BYTES:,} bytes in all")
+        if (account := session.account) is not None and self._has_several_users():
+            if new and self._count_shares.lacks_room(account.user, limits.SUBSCRIPTIONS, len(new)):
+                raise CommandError(f"ERR {account.describe_share('subscriptions')}")
+            if added_bytes and self._pattern_shares.lacks_room(
+                account.user, limits.SUBSCRIBED_PATTERN_BYTES, added_bytes
+            ):
+                raise CommandError(f"ERR {account.describe_share('patterns')}")
 
     def _admit(self, session: Listener, feed: _Feed) -> _Subscriber:
         subscriber = self._subscribers[session] = _Subscriber(session, feed, lambda _: self.end(session))
@@ -311,11 +324,14 @@ class Subscriptions:
             self._patterns[name] = pattern
             self._by_prefix.setdefault(pattern.prefix, {})[pattern] = None
             self._pattern_bytes += len(name)
+            self._pattern_users[name] = subscriber.user
+            self._pattern_shares.add(subscriber.user, len(name))
         self._audiences[kind].setdefault(name, _Audience()).add(subscriber)
         self.counts.set(kind.letter, name, len(self._audiences[kind][name]))
         subscriber.names[kind][name] = None
         subscriber.session.subscriptions += 1
         self._count += 1
+        self._count_shares.add(subscriber.user)
 
     def _remove(self, subscriber: _Subscriber, kind: Kind, name: bytes) -> None:
         del subscriber.names[kind][name]
@@ -323,6 +339,7 @@ class Subscriptions:
         self.counts.set(kind.letter, name, len(self._audiences[kind][name]))
         subscriber.session.subscriptions -= 1
         self._count -= 1
+        self._count_shares.add(subscriber.user, -1)
         if not self._audiences[kind][name]:
             del self._audiences[kind][name]
             if kind == PATTERN:
@@ -330,6 +347,7 @@ class Subscriptions:
 
     def _remove_pattern(self, pattern: Pattern) -> None:
         self._pattern_bytes -= len(pattern.text)
+        self._pattern_shares.add(self._pattern_users.pop(pattern.text), -len(pattern.text))
         alike = self._by_prefix.matches(pattern.prefix)[-1]
         del alike[pattern]
         if not alike:

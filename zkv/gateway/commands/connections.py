@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from zkv.gateway import limits
-from zkv.gateway.accounts import WRONG_PASSWORD
+from zkv.gateway.accounts import WRONG_PASSWORD, Account
 from zkv.gateway.data import integer
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.plans import Action, Plan
@@ -82,19 +82,31 @@ async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
         session.account = None  # the login may show that a password is needed, which must not close this connection
     session.has_unchecked_login = True
     try:
-        session.account = await accounts.log_in(user, password)
+        accepted = await accounts.log_in(user, password)
     except CommandError as error:
         session.has_unchecked_login = error.args != (WRONG_PASSWORD,)
         session.failed_logins += 1
         if session.failed_logins >= limits.FAILED_LOGINS:
             session.peer.close()
         raise
+    else:
+        session.has_unchecked_login = False
+        _use_account(session, accepted)
     finally:
         session.account = session.account or accounts.anonymous
         if session.account is not account:
             session.end_subscriptions()  # they were made with the rights of the other account
-    session.has_unchecked_login = False
     return OK
+
+
+def _use_account(session: Session, account: Account) -> None:
+    try:
+        session.peer.count_for(account)
+    except CommandError:
+        if session.account is None:
+            session.peer.close()  # its place is needed for the logins of other users
+        raise
+    session.account = account
 
 
 @command("quit", "noscript", "no_auth", "unqueued", "subscribed", keys=NO_KEYS)
@@ -115,6 +127,7 @@ def reset(session: Session) -> Plan:
         session.has_unchecked_login = False
         if session.account is not None:
             session.account, session.login_from_s = session.host.accounts.anonymous, now_s()
+            session.peer.count_for(None)
         return Status("RESET")
 
     return Action(run)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
-from zkv import AsyncClient, AsyncTransaction
+from zkv import AsyncTransaction
 from zkv.gateway import limits, table
+from zkv.gateway.accounts import Account
 from zkv.gateway.data import all_stored, integer
 from zkv.gateway.database import execute_inside
 from zkv.gateway.failures import quoted
+from zkv.gateway.lua.pool import Interpreter
 from zkv.gateway.lua.store import digest_of
 from zkv.gateway.lua.values import to_lua
 from zkv.gateway.plans import Action, Plan, Steps
@@ -68,7 +71,7 @@ def flush(session: Session, *options: bytes) -> Plan:
         raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
 
     async def run() -> Reply:
-        await session.host.scripts.flush(_home(session))
+        await session.host.scripts.flush(_account(session))
         return OK
 
     return Action(run)
@@ -79,24 +82,28 @@ def _repeatable(run: Callable[[], Awaitable[Reply]]) -> Action:
     return Action(run, Steps((), lambda _: run()))
 
 
-def _home(session: Session) -> AsyncClient:
+def _account(session: Session) -> Account:
     assert session.account is not None
-    return session.account.database(0).client
+    return session.account
+
+
+def _lend(session: Session, digest: bytes, code: bytes) -> AbstractAsyncContextManager[Interpreter]:
+    is_limited = _account(session).user and session.host.has_several_users()
+    return session.host.interpreters.lend(digest, code, session.account if is_limited else None)
 
 
 async def _find(session: Session, digest: bytes, *, trusts_cache: bool) -> bytes | None:
     if not _DIGEST.fullmatch(digest):
         return None
-    return await session.host.scripts.find(_home(session), digest, trusts_cache=trusts_cache)
+    return await session.host.scripts.find(_account(session), digest, trusts_cache=trusts_cache)
 
 
 async def _load(session: Session, source: bytes, *, is_eval: bool = False) -> bytes:
     if len(source) > limits.SCRIPT_BYTES:
         raise CommandError(f"ERR a script may have at most {limits.SCRIPT_BYTES:,} bytes")
-    async with session.host.interpreters.lend(digest := digest_of(source), _parse(source)[0]):
+    async with _lend(session, digest := digest_of(source), _parse(source)[0]):
         pass  # only a script that compiles is stored
-    assert session.account is not None
-    await session.host.scripts.add(_home(session), session.account.usage, digest, source, is_eval=is_eval)
+    await session.host.scripts.add(_account(session), digest, source, is_eval=is_eval)
     return digest
 
 
@@ -131,7 +138,7 @@ def _plan(
         raise CommandError("ERR Number of keys can't be negative")
 
     async def procedure(tx: AsyncTransaction) -> Reply:
-        if given is not None and not session.host.scripts.is_recent(digest):
+        if given is not None and not session.host.scripts.is_recent(_account(session), digest):
             await _load(session, given, is_eval=True)
         if (source := await _find(session, digest, trusts_cache=True) if given is None else given) is None:
             raise CommandError(_NO_SCRIPT)
@@ -139,7 +146,7 @@ def _plan(
         if flags is not None and b"no-writes" not in flags and not may_write:
             raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
         run = _Run(session, tx, may_write and b"no-writes" not in (flags or ()))
-        async with session.host.interpreters.lend(digest, code) as interpreter:
+        async with _lend(session, digest, code) as interpreter:
             return await interpreter.run(digest, rest[:count], rest[count:], run.serve)
 
     return Steps(all_stored(rest[:count]), procedure, uses_other_keys=True)

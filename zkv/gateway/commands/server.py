@@ -64,7 +64,9 @@ def _server(session: Session) -> _Fields:
 
 
 def _clients(session: Session) -> _Fields:
-    sessions = session.host.sessions()
+    sessions, user = session.host.sessions(), session.account and session.account.user
+    if user and session.host.has_several_users():
+        sessions = [other for other in sessions if other.account and other.account.user == user]
     return {"connected_clients": len(sessions), "blocked_clients": sum(other.is_blocked for other in sessions)}
 
 

@@ -8,7 +8,7 @@ import random
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib.util import find_spec
 from pathlib import Path
@@ -18,8 +18,10 @@ from weakref import WeakValueDictionary
 import msgpack
 
 from zkv.core.limits import MIB
+from zkv.core.shares import share_of
 from zkv.errors import TimedOut, ZkvError
 from zkv.gateway import limits
+from zkv.gateway.accounts import Account
 from zkv.gateway.lua import child
 from zkv.gateway.lua.values import from_lua
 from zkv.gateway.resp.replies import CommandError, Reply
@@ -137,12 +139,16 @@ class Pool:
         self._places = asyncio.Semaphore(limits.SCRIPT_PROCESSES)
         self._shares: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()
         """The places that each script may take, so that a slow one leaves some to the others."""
+        self._user_shares: WeakValueDictionary[Hashable, asyncio.Semaphore] = WeakValueDictionary()
+        """The same for each user. Its further scripts wait here, and so are not ahead of those of other users."""
 
     @asynccontextmanager
-    async def lend(self, digest: bytes, code: bytes) -> AsyncIterator[Interpreter]:
-        """Yield a child that has compiled a script."""
+    async def lend(self, digest: bytes, code: bytes, limited: Account | None = None) -> AsyncIterator[Interpreter]:
+        """Yield a child that has compiled a script. `limited` is the caller's account if it has only a share."""
         share = self._shares.setdefault(digest, asyncio.Semaphore(limits.PROCESSES_FOR_ONE_SCRIPT))
         async with AsyncExitStack() as stack:
+            if limited is not None:
+                await self._enter_share(stack, limited)
             try:
                 async with asyncio.timeout(limits.DEADLINE_S):
                     await stack.enter_async_context(share)
@@ -153,6 +159,15 @@ class Pool:
             stack.callback(self._take_back, interpreter)
             await interpreter.compile(digest, code)
             yield interpreter
+
+    async def _enter_share(self, stack: AsyncExitStack, account: Account) -> None:
+        most = share_of(limits.SCRIPT_PROCESSES)
+        share = self._user_shares.setdefault(account.user, asyncio.Semaphore(most))
+        try:
+            async with asyncio.timeout(limits.SHARE_WAIT * limits.DEADLINE_S):
+                await stack.enter_async_context(share)
+        except TimeoutError:
+            raise TimedOut(f"{account.describe_share('Lua processes')} ({most})", outcome_unknown=False) from None
 
     def close(self) -> None:
         """End the children. No script may be running."""

@@ -3,15 +3,18 @@
 A gateway trusts its cache for `limits.SCRIPT_TRUST_S`. For that long, it may still run a script that SCRIPT FLUSH has
 removed through another gateway. It never runs the wrong one, because the hash determines the source.
 
-A script that its user may not store, or for which the cluster has no room, is known only to this gateway. A counter
-beside the stored scripts keeps their total size below that at which a node would evict them. It does not count those
-that zkv 0.3 has stored.
+Each user has a cache of its own, so it knows only the scripts that it has sent or that the nodes let it read. A script
+that its user may not store, or for which the cluster has no room, is known only to that user on this gateway.
+
+A counter beside the stored scripts keeps their total size below that at which a node would evict them. It does not
+count those that zkv 0.3 has stored.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import OrderedDict
+from collections.abc import Hashable
 from contextlib import suppress
 from hashlib import sha1
 from typing import Final, NamedTuple
@@ -21,6 +24,7 @@ from zkv.core.gateway_keys import SCRIPTS as PARTITION
 from zkv.core.gateway_keys import SCRIPTS_SHARE
 from zkv.errors import AccessDenied, OutOfMemory
 from zkv.gateway import limits
+from zkv.gateway.accounts import Account
 from zkv.gateway.usage import UsageReader
 from zkv.runtime.clock import now_s
 
@@ -71,69 +75,96 @@ class _Cached(NamedTuple):
     trusted_until_s: float
 
 
-class ScriptStore:
-    """The scripts of one gateway, which all users share as in Redis. The methods take a client of database 0."""
+class _Cache:
+    """The scripts that one user knows, least recently used first."""
 
     def __init__(self) -> None:
-        self._cache: OrderedDict[bytes, _Cached] = OrderedDict()
-        self._cached_bytes = 0
+        self.by_digest: OrderedDict[bytes, _Cached] = OrderedDict()
+        self.size = 0
+
+    def put(self, digest: bytes, cached: _Cached) -> None:
+        self.forget(digest)
+        self.by_digest[digest] = cached
+        self.size += len(cached.source) + limits.SCRIPT_OVERHEAD_BYTES
+
+    def forget(self, digest: bytes) -> None:
+        if (cached := self.by_digest.pop(digest, None)) is not None:
+            self.size -= len(cached.source) + limits.SCRIPT_OVERHEAD_BYTES
+
+
+class ScriptStore:
+    """The scripts of one gateway. The users of database 0 share those that are stored, as in Redis."""
+
+    def __init__(self) -> None:
+        self._caches: dict[Hashable, _Cache] = {}
+        """By `Account.user`."""
         self._has_warned = False
 
-    def is_recent(self, digest: bytes) -> bool:
+    def is_recent(self, account: Account, digest: bytes) -> bool:
         """Return whether a script was added or found a moment ago."""
-        return digest in self._cache and now_s() < self._cache[digest].trusted_until_s
+        cached = self._cached(account, digest)
+        return cached is not None and now_s() < cached.trusted_until_s
 
-    async def add(self, kv: AsyncClient, usage: UsageReader, digest: bytes, source: bytes, *, is_eval: bool) -> None:
+    async def add(self, account: Account, digest: bytes, source: bytes, *, is_eval: bool) -> None:
         """Cache a script, and store it if possible. EVAL may use half of the limit, so that SCRIPT LOAD finds room."""
-        is_stored = False
+        kv, is_stored = account.database().client, False
         with suppress(AccessDenied, OutOfMemory):
             is_stored = await self._read(kv, digest) is not None
             if not is_stored:
-                limit_bytes = await _find_limit(kv, usage)
+                limit_bytes = await _find_limit(kv, account.usage)
                 is_stored = await _store(kv, digest, source, limit_bytes // 2 if is_eval else limit_bytes)
                 if not (is_stored or is_eval or self._has_warned):
                     self._has_warned = True
                     _LOG.warning(_FULL, limit_bytes)
-        self._remember(digest, source, is_stored)
+        self._remember(account, digest, source, is_stored)
 
-    async def find(self, kv: AsyncClient, digest: bytes, *, trusts_cache: bool) -> bytes | None:
+    async def find(self, account: Account, digest: bytes, *, trusts_cache: bool) -> bytes | None:
         """Return the source of a script, or None."""
-        cached = self._cache.get(digest)
-        if cached is not None and (not cached.is_stored or (trusts_cache and self.is_recent(digest))):
-            self._cache.move_to_end(digest)
+        cached = self._cached(account, digest)
+        if cached is not None and (not cached.is_stored or (trusts_cache and now_s() < cached.trusted_until_s)):
+            self._caches[account.user].by_digest.move_to_end(digest)
             return cached.source
         try:
-            source = await self._read(kv, digest)
+            source = await self._read(account.database().client, digest)
         except AccessDenied:
             return None if cached is None else cached.source
-        if source is None:
-            self._forget(digest)
-        else:
-            self._remember(digest, source, True)
+        if source is not None:
+            self._remember(account, digest, source, True)
+        elif account.user in self._caches:
+            self._caches[account.user].forget(digest)
         return source
 
-    async def flush(self, kv: AsyncClient) -> None:
-        """Remove all scripts. Those that are added meanwhile may remain."""
+    async def flush(self, account: Account) -> None:
+        """Remove the stored scripts, and those that only this account's user knows. Those added meanwhile may remain.
+
+        The member secret also removes those that only other users know.
+        """
+        kv = account.database().client
         while True:
             entries = await kv.range((PARTITION,), limit=_PAGE)
             await kv.mdelete([entry.key for entry in entries])
             if len(entries) < _PAGE:
                 break
-        self._cache.clear()
-        self._cached_bytes, self._has_warned = 0, False
+        self._caches.pop(account.user, None)
+        for cache in self._caches.values():
+            for digest, cached in list(cache.by_digest.items()):
+                if cached.is_stored or not account.user:
+                    cache.forget(digest)
+        self._has_warned = False
 
     async def _read(self, kv: AsyncClient, digest: bytes) -> bytes | None:
         source = await kv.get((PARTITION, digest.decode()))
         # Otherwise, a user that may write this key could have code run with the rights of another user.
         return source if type(source) is bytes and digest_of(source) == digest else None
 
-    def _remember(self, digest: bytes, source: bytes, is_stored: bool) -> None:
-        self._forget(digest)
-        self._cache[digest] = _Cached(source, is_stored, now_s() + limits.SCRIPT_TRUST_S)
-        self._cached_bytes += len(source) + limits.SCRIPT_OVERHEAD_BYTES
-        while self._cached_bytes > limits.CACHED_SCRIPTS_BYTES:
-            self._forget(next(iter(self._cache)))
+    def _cached(self, account: Account, digest: bytes) -> _Cached | None:
+        return self._caches[account.user].by_digest.get(digest) if account.user in self._caches else None
 
-    def _forget(self, digest: bytes) -> None:
-        if (cached := self._cache.pop(digest, None)) is not None:
-            self._cached_bytes -= len(cached.source) + limits.SCRIPT_OVERHEAD_BYTES
+    def _remember(self, account: Account, digest: bytes, source: bytes, is_stored: bool) -> None:
+        """Cache a script. If all caches together are then too large, the largest loses its oldest scripts."""
+        self._caches = {user: cache for user, cache in self._caches.items() if cache.size}
+        cached = _Cached(source, is_stored, now_s() + limits.SCRIPT_TRUST_S)
+        self._caches.setdefault(account.user, _Cache()).put(digest, cached)
+        while sum(cache.size for cache in self._caches.values()) > limits.CACHED_SCRIPTS_BYTES:
+            largest = max(self._caches.values(), key=lambda cache: cache.size)
+            largest.forget(next(iter(largest.by_digest)))

@@ -45,7 +45,8 @@ def execute(state: ClusterState, command: Admin, route: bytes = b"") -> AdminRep
     if command.verb == RECORD:
         return _reply(lambda: record(state, route, command.arguments))
     if command.verb == REPORT_GATEWAY:
-        return _reply(lambda: state.gateways.record(route, command.arguments, state.now_ms))
+        shares = {"has_several_users": state.users.table.has_several}  # a gateway cannot read the users
+        return _reply(lambda: state.gateways.record(route, command.arguments, state.now_ms) | shares)
     verb = VERBS.get(command.verb)
     if verb is None:
         known = ", ".join(sorted(VERBS))
