@@ -28,6 +28,7 @@ NAVIGATION: Final = {
             "docs/guide/transactions",
             "docs/guide/queues",
             "docs/guide/recipes",
+            "docs/guide/namespaces",
             "docs/guide/frameworks",
             "docs/guide/celery",
             "docs/guide/web-servers",

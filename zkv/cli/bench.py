@@ -259,7 +259,7 @@ def _delete_keys(kv: Client, workload: Workload, quiet: bool) -> None:
     except AccessDenied:
         pass  # no key can have been written either
     except ZkvError as error:
-        prefix = shlex.quote(workload.prefix) + (f" --namespace {kv.namespace}" if kv.namespace else "")
+        prefix = shlex.quote(workload.prefix) + (f" --namespace {shlex.quote(kv.namespace)}" if kv.namespace else "")
         echo(f"could not delete the benchmark's keys; remove them with `zkv flush {prefix}`: {error}", err=True)
 
 

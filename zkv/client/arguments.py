@@ -74,7 +74,7 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
     if isinstance(keys, str | bytes):
         raise UsageError(f"keys must be a sequence of keys, not a single key: write [{keys!r}]")
     copied = list(keys)  # the caller may modify the sequence during the call
-    if types_in(copied) <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, MARKER_BYTES):
+    if types_in(copied) <= {str, bytes} and are_plain(copied, MAX_KEY_BYTES, (MARKER_BYTES,)):
         return cast("list[StoredKey]", copied)
     try:
         checked: Sequence[StoredKey] | None = check_keys(copied)

@@ -27,10 +27,10 @@ from zkv.core.keys import (
     with_partition_prefix,
     without_partition_prefix,
 )
-from zkv.core.namespaces import hidden_from, prefix_of, split
+from zkv.core.namespaces import hidden_from, owner_of, prefix_of, split
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
-from zkv.core.shardmap import ShardMap, shard_of
+from zkv.core.shardmap import ShardMap, shard_of, shard_of_namespace
 from zkv.errors import TooLarge
 from zkv.values.codes import short
 
@@ -46,8 +46,14 @@ def user_key(stored: StoredKey) -> Key:
     return unpack_tuple(key) if isinstance(key, bytes) and is_tuple(key) else key
 
 
-def partition_shard(namespace: str | None, prefix: StoredKey, shards: int) -> int | None:
-    """Return the shard of all keys with a checked prefix if it names a partition, and otherwise None."""
+def only_shard(namespace: str | None, prefix: StoredKey, shards: int) -> int | None:
+    """Return the shard of all keys with a checked prefix, or None if they can be in any shard.
+
+    They have one shard if the prefix names a partition, or is in a one-shard namespace. Without a `namespace`, the
+    prefix may be in stored form.
+    """
+    if (shard := shard_of_namespace(namespace or owner_of(prefix), shards)) is not None:
+        return shard
     if isinstance(prefix, str) or not is_tuple(prefix) or not has_whole_partition(prefix):
         return None
     return shard_of(stored_key(namespace, prefix), shards)

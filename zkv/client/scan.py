@@ -2,7 +2,7 @@
 
 A scan starts with multi-shard requests, one per node, which suffice if few keys match. It reads the remaining shards
 page by page, a few shards at a time, so that neither side needs much memory. A tuple prefix names a partition, so only
-the shard of that partition is read.
+the shard of that partition is read. Likewise, a scan in a one-shard namespace reads only the namespace's shard.
 
 A key that exists throughout the scan is returned exactly once, even if nodes fail or shards move. A shard is either
 returned whole, as of one moment, or in pages whose cursor is a key hash and is therefore valid on every replica. Keys
@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.collections.elements import checked_count
-from zkv.client.namespaces import partition_shard, stored_key, strip_namespace, user_key
+from zkv.client.namespaces import only_shard, stored_key, strip_namespace, user_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.translate import call_error, listed_values
@@ -282,7 +282,7 @@ class Scan:
             self.prefix, self.position, self.unscanned = self._later.pop(), None, None
             self.scan_id = random.getrandbits(SCAN_ID_BITS)
         if self.position is None:
-            shard = partition_shard(None if self.stored else namespace, self.prefix, len(shard_map.shards))
+            shard = only_shard(None if self.stored else namespace, self.prefix, len(shard_map.shards))
             if shard is not None:
                 self.unscanned = (shard,)
             return (yield from self._multi_shard_steps(manager, shard_map))
@@ -323,11 +323,13 @@ def _keys_page_steps(
     shard_map: ShardMap = yield FetchMap(timeout_s)
     shards = len(shard_map.shards)
     width = 2**CURSOR_BITS // shards
-    first, offset = divmod(cursor, width)
+    only = only_shard(client.namespace, prefix, shards)
+    lowest, stop = (0, shards) if only is None else (only, only + 1)
+    first, offset = divmod(max(cursor, lowest * width), width)
     found: list[StoredKey] = []
     shard, run = first, 1 + limit // 8
-    while not offset and shard < shards and len(found) < limit:
-        groups = _by_primary(shard_map, range(shard, end := min(shard + run, shards)))
+    while not offset and shard < stop and len(found) < limit:
+        groups = _by_primary(shard_map, range(shard, end := min(shard + run, stop)))
         pages, left = yield multi_shard_plan(client.manager, wire.SCAN_KEYS, prefix, groups, timeout_s)
         listed = set(chain.from_iterable(groups)).difference(left)
         shard = next((number for number in range(shard, end) if number not in listed), end)
@@ -336,7 +338,7 @@ def _keys_page_steps(
         if shard < end:
             break
         run *= 4
-    if shard == first < shards:
+    if shard == first < stop:
         hashes = -(-(2**64) // width)  # for each cursor
         place, scan_id = offset * hashes, random.getrandbits(SCAN_ID_BITS)
         while place is not None and place < 2**64:
@@ -346,7 +348,7 @@ def _keys_page_steps(
             found += page.keys
             place = page.next
         shard += 1
-    return found, shard * width if shard < shards else 0
+    return found, shard * width if shard < stop else 0
 
 
 def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Sequence[int]]:

@@ -165,8 +165,8 @@ def any_special(keys: Sequence[Any]) -> bool:
     return any(type(key) is bytes and key.startswith(PREFIX) for key in keys)
 
 
-def are_plain(keys: Sequence[Any], limit_bytes: int, marker: bytes = PREFIX) -> bool:
-    """Return True if the keys, all str or all bytes, certainly have at most `limit_bytes` and lack `marker`.
+def are_plain(keys: Sequence[Any], limit_bytes: int, markers: Sequence[bytes] = (PREFIX,)) -> bool:
+    """Return True if the keys, all str or all bytes, certainly have at most `limit_bytes` and lack the `markers`.
 
     False means that each key must be examined. Joining the keys is three times as fast as two passes over them.
     """
@@ -176,8 +176,9 @@ def are_plain(keys: Sequence[Any], limit_bytes: int, marker: bytes = PREFIX) -> 
             joined = "".join(some).encode() if type(some[0]) is str else b"".join(some)
             if len(joined) > limit_bytes and 4 * max(map(len, some)) > limit_bytes:  # UTF-8 has up to 4 bytes for each
                 return False
-            if marker[0] in joined and marker in joined:  # the search for one byte is much faster
-                return False
+            for marker in markers:
+                if marker[0] in joined and marker[-1] in joined and marker in joined:  # one byte is found much faster
+                    return False
     except (TypeError, UnicodeEncodeError):
         return False
     return True

@@ -18,6 +18,7 @@ A name that begins with text in braces, its *tag*, names a *one-shard namespace*
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from zkv.core import keys
@@ -30,6 +31,7 @@ TAGGED: Final = MARKER + "{"
 """The beginning of every key in a one-shard namespace, and of the partition of every tuple key in one."""
 TAGGED_BYTES: Final = TAGGED.encode()
 _NAMESPACED_TUPLES: Final = tuple(keys.with_partition_prefix(start, MARKER_BYTES) for start in keys.PARTITION_TYPES)
+_TAGGED_STARTS: Final = (TAGGED_BYTES, *(start + b"{" for start in _NAMESPACED_TUPLES))
 
 Key = str | bytes
 
@@ -42,6 +44,19 @@ def prefix_of(namespace: str) -> str:
 def is_one_shard(namespace: str | None) -> bool:
     """Return whether all keys of a namespace are in one shard, because its name begins with a tag."""
     return namespace is not None and namespace.startswith("{")
+
+
+def is_tagged(stored: Key) -> bool:
+    """Return whether a stored key or prefix is in a one-shard namespace."""
+    return stored.startswith(TAGGED) if isinstance(stored, str) else stored.startswith(_TAGGED_STARTS)
+
+
+def any_tagged(stored: Sequence[Any]) -> bool:
+    """Return whether a column has a key of a one-shard namespace. For most columns this is one pass in C."""
+    with suppress(TypeError):  # str and bytes keys are mixed
+        if stored and ("{" not in "".join(stored) if type(stored[0]) is str else ord("{") not in b"".join(stored)):
+            return False
+    return any(map(is_tagged, stored))
 
 
 def is_reserved(key: Key) -> bool:

@@ -21,11 +21,14 @@ from typing import Any, Final, NamedTuple
 
 import xxhash
 
-from zkv.core.locations import NAME
+from zkv.core.locations import NAME, NAMESPACE
+from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, STRANGER
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+FORMAT_WITHOUT_TAGS: Final = 1
+"""The format of a table that grants no one-shard namespace. zkv 0.3 reads only this one."""
 UNNAMED: Final = ""
 """In grants, the namespace of the keys that have none."""
 MAX_USERS: Final = 4096
@@ -96,7 +99,9 @@ class UserTable:
     def packed(self) -> bytes:
         """The stored form. Equal tables have the same."""
         setting = self.shared_secrets, self.shared_version
-        return wire.pack((FORMAT, self._rows, sorted(self.removed.values()), setting))
+        has_tags = any(is_one_shard(namespace) for user in self.users.values() for namespace in user.grants)
+        number = FORMAT if has_tags else FORMAT_WITHOUT_TAGS
+        return wire.pack((number, self._rows, sorted(self.removed.values()), setting))
 
     @cached_property
     def _rows(self) -> list[tuple[Any, ...]]:
@@ -138,7 +143,7 @@ class UserTable:
     def unpacked(cls, packed: bytes) -> UserTable:
         """Return the table that has this stored form. Raises `NewerFormat`, or another of `wire.UNPARSABLE`."""
         number, *parts = wire.unpack_foreign(packed)
-        if number != FORMAT:
+        if number not in (FORMAT_WITHOUT_TAGS, FORMAT):
             error = NewerFormat if wire.number(number) > FORMAT else wire.Malformed
             raise error(f"the table of users has format {number}, but this version of zkv reads format {FORMAT}")
         rows, removed, (shared_secrets, shared_version) = parts
@@ -152,14 +157,15 @@ class UserTable:
 
 
 def is_name(name: Any) -> bool:
-    """Return whether a user may have this name. The rules are those for namespaces."""
+    """Return whether a user may have this name."""
     return type(name) is str and NAME.fullmatch(name) is not None
 
 
 def are_grants(grants: Any) -> bool:
     """Return whether `grants` is valid as `User.grants`."""
     return type(grants) is dict and all(
-        (namespace == UNNAMED or is_name(namespace)) and type(writes) is bool for namespace, writes in grants.items()
+        type(namespace) is str and (namespace == UNNAMED or NAMESPACE.fullmatch(namespace)) and type(writes) is bool
+        for namespace, writes in grants.items()
     )
 
 

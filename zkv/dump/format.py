@@ -16,6 +16,9 @@ collection is one entry, whose value is its header, and members in separate bloc
 
 Format 3 adds sets and streams. An upgrade block precedes the first of them, so that zkv 0.2 asks for a newer release
 instead of reporting damage. The reader also accepts them in format 2, which is how zkv 0.2 dumps a newer cluster.
+
+Format 4 adds the keys of one-shard namespaces, whose shards zkv 0.3 cannot compute. An upgrade block precedes the first
+of them, and the reader also accepts them in the earlier formats, for the same reasons.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ import xxhash
 from msgpack import ExtType, Timestamp
 
 from zkv.core.keys import PREFIX, any_special, is_member, is_tuple, pack_tuple, split_member, unpack_tuple
+from zkv.core.namespaces import any_tagged
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import KIND_NAMES, SET, STREAM, header_of, is_header
 from zkv.core.settings import MAX_VALUE_BYTES
@@ -52,7 +56,8 @@ COMPRESSED_SIGNATURES: Final = b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\
 """The first bytes of the files of gzip, bzip2, xz, zstd and zip."""
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
 """Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
-FORMAT: Final = 3
+FORMAT: Final = 4
+FORMAT_WITHOUT_TAGS: Final = 3
 FORMAT_WITHOUT_SETS: Final = 2
 FORMAT_WITHOUT_TUPLES: Final = 1
 START: Final = struct.Struct("<8sI")
@@ -208,7 +213,7 @@ class DumpWriter:
     def entries(self, entries: Entries) -> None:
         """Write entries of a shard, which may include members of collections. This voids its earlier attempts."""
         is_special = any_special(entries.keys)
-        if self._format < (needed := _format_for(entries.values, is_special)):
+        if self._format < (needed := _format_for(entries, is_special)):
             self._format = needed
             self._write_block(UPGRADE, [needed])
         if is_special and any(map(is_member, entries.keys)):
@@ -274,12 +279,14 @@ class DumpWriter:
         self.bytes += len(data)
 
 
-def _format_for(values: Sequence[Any], has_special_keys: bool) -> int:
+def _format_for(page: Entries, has_special_keys: bool) -> int:
     """Return the lowest format that can hold a page."""
-    if not has_headers(values):
+    if any_tagged(page.keys):
+        return FORMAT
+    if not has_headers(page.values):
         return FORMAT_WITHOUT_SETS if has_special_keys else FORMAT_WITHOUT_TUPLES
-    has_new_kinds = any(header.kind in (SET, STREAM) for header in filter(None, map(header_of, values)))
-    return FORMAT if has_new_kinds else FORMAT_WITHOUT_SETS
+    has_new_kinds = any(header.kind in (SET, STREAM) for header in filter(None, map(header_of, page.values)))
+    return FORMAT_WITHOUT_TAGS if has_new_kinds else FORMAT_WITHOUT_SETS
 
 
 def _split_members(page: Entries) -> tuple[Entries, Members]:

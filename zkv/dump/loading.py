@@ -23,6 +23,7 @@ from zkv.core.durations import Duration
 from zkv.core.gateway_keys import ENVELOPE_BYTES, is_messages
 from zkv.core.key_names import name_of
 from zkv.core.keys import pack_tuple
+from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.ephemeral import list_ephemeral
@@ -183,9 +184,10 @@ def load(
     Raises ZkvError. `tally` then tells how many keys were written, and repeating the load writes the rest.
     """
     namespace = next(iter(contents.namespaces), "") or None  # a user may have no access to any other
-    if contents.has_tuples and not selection.is_partial:  # a cluster without tuple keys refuses this, and gets no write
-        probe = stored_key(namespace, pack_tuple(("",)))
-        raise_errors(kv._run(raw_plan(kv, operations.EXISTS, [probe], timeout_s=timeout_s, stored=True)))
+    probes = [stored_key(name, "") for name in contents.namespaces if is_one_shard(name)][:1]
+    probes += [stored_key(namespace, pack_tuple(("",)))] * contents.has_tuples
+    if probes and not selection.is_partial:  # a cluster that cannot store such keys refuses this, and gets no write
+        raise_errors(kv._run(raw_plan(kv, operations.EXISTS, probes, timeout_s=timeout_s, stored=True)))
     if contents.has_collections and not selection.is_partial:
         require_collections(kv, namespace)
     max_bytes = CONCURRENT_BYTES // (CONCURRENT_CALLS + 1)  # a batch ends with the block that exceeds this

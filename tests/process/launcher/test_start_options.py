@@ -170,6 +170,11 @@ ROWS = {
     "--gateway": serves_redis_clients,
     "--gateway-port 0": serves_redis_clients,
     "--no-gateway --gateway-port 0": REFUSED,
+    "--gateway-namespace {{redis}}": lambda cluster: (
+        serves_redis_clients(cluster) and "--namespace={redis}" in cluster.command_line(cluster.processes()["gateway"])
+    ),
+    "--gateway-namespace {{redis": REFUSED,
+    "--no-gateway --gateway-namespace shop": REFUSED,
     "--backup-dir {tmp}/backups": makes_backup(1),
     "--backup-every 100ms --backup-dir {tmp}/backups": makes_backup(3),
     "--backup-every 1h": REFUSED,

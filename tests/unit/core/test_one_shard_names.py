@@ -10,7 +10,9 @@ from zkv.core.keys import internal_key, pack_tuple
 from zkv.core.locations import checked_gateway_namespace, checked_namespace, parse_location
 from zkv.core.namespaces import MARKER, TAGGED
 from zkv.core.node.memory.key_filter import EXACT_KEYS, KeyFilter
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of, shard_of_namespace, shards_of
+from zkv.core.users import User, UserTable
 from zkv.errors import SettingError
 from zkv.gateway.accounts import namespace_of
 from zkv.gateway.limits import DATABASES
@@ -68,6 +70,12 @@ def test_shards_of_agrees_with_shard_of_for_any_mixture():
         for _ in range(1500):
             keys = rng.choices(candidates, k=rng.randrange(4))
             assert shards_of(keys, 1024) == [shard_of(key, 1024) for key in keys], keys
+
+
+@pytest.mark.parametrize(("namespace", "number"), [("shop", 1), ("{shop}", 2)])
+def test_a_table_of_users_has_a_new_format_only_if_it_grants_braces(namespace, number):
+    table = UserTable().with_user(User("shop", 5, 1, {namespace: True}, 1))
+    assert (wire.unpack(table.packed)[0], UserTable.unpacked(table.packed)) == (number, table)
 
 
 def test_the_filter_of_used_keys_tells_the_keys_of_one_shard_apart():

@@ -128,7 +128,7 @@ def test_invalid_table_is_not_taken_for_a_newer_one(body):
 
 def test_newer_format_is_rejected_by_name():
     with pytest.raises(NewerFormat, match="format 2"):
-        UserTable.unpacked(wire.pack([2, "another layout"]))
+        UserTable.unpacked(wire.pack([3, "another layout"]))
 
 
 @given(tables(), st.data())

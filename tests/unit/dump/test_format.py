@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from msgpack import ExtType
 
 from tests.support.wording import check_wording, raises
+from zkv.client.namespaces import stored_key
 from zkv.core.keys import PREFIX, TUPLE_PREFIX, internal_key, pack_tuple
 from zkv.core.namespaces import MARKER
 from zkv.core.protocol import wire
@@ -290,6 +291,16 @@ def dump_of(keys: list[Any], *, has_tuples: bool = False) -> bytes:
     writer.end(0, 1, 9)
     writer.foot()
     return sink.getvalue()
+
+
+@pytest.mark.parametrize("key", ["key", b"key", pack_tuple(("p", 1)), pack_tuple((b"p", 1))])
+def test_only_a_key_in_a_one_shard_namespace_needs_format_4(key: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    spread, tagged = (dump_of(["{plain}", stored_key(name, key)]) for name in ("shop", "{shop}"))
+    assert contents_of(tagged)[2].keys == [stored_key("{shop}", key)]
+    monkeypatch.setattr("zkv.dump.format.FORMAT", 3)
+    assert contents_of(spread)
+    with pytest.raises(BadDump, match="format 4"):
+        contents_of(tagged)
 
 
 def test_late_tuple_key_is_preceded_by_an_upgrade_block() -> None:

@@ -20,7 +20,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
 from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
 from zkv.core.durations import exact_duration
-from zkv.core.locations import parse_location
+from zkv.core.locations import GATEWAY_NAMESPACE, parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.backup_schedule import BackupOptions
@@ -229,6 +229,12 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     metavar="PORT",
     help="Like --gateway, on this port; 0 picks a free one.  [default: 6379 if it is free and --port is not 0]",
 )
+@click.option(
+    "--gateway-namespace",
+    metavar="NAME",
+    help="Like --gateway, with database 0 in this namespace. '{redis}' keeps all keys in one shard, which makes "
+    f"transactions faster.  [default: {GATEWAY_NAMESPACE}]",
+)
 @backup_options(default_every=exact_duration(DEFAULT_EVERY_S), default_keep=str(DEFAULT_KEEP))
 @click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start.")
 @remote_options
@@ -264,6 +270,7 @@ def start(
     allow_faults: bool,
     gateway: bool | None,
     gateway_port: int | None,
+    gateway_namespace: str | None,
     backup_dir: str | None,
     backup_every: float | None,
     backup_keep: int | None,
@@ -281,7 +288,7 @@ def start(
         ("shard-map", shard_map, no_shard_map),
         ("autoscale", autoscale, no_autoscale),
         ("web", allow_changes or allow_faults, web is False),
-        ("gateway", gateway_port is not None, gateway is False),
+        ("gateway", gateway_port is not None or gateway_namespace is not None, gateway is False),
         ("backup", backup_dir or backup_every or backup_keep, no_backup),
     ):
         if is_on and is_off:
@@ -320,6 +327,7 @@ def start(
         web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
         gateway=gateway,
         gateway_port=gateway_port,
+        gateway_namespace=gateway_namespace,
         backup=BackupOptions(False if no_backup else backup_dir, backup_every, backup_keep),
         zones=zones.split(",") if zones else (),
         weights=_parse_weights(weights),
@@ -478,7 +486,8 @@ def _print_ready(
         )
         lines.append(as_typed("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE"))
         if "gateway" in status:
-            lines.append(as_typed("For Redis clients, grant `redis`; the password is: zkv admin secret text FILE"))
+            granted = shlex.quote(spec.gateway_namespace or GATEWAY_NAMESPACE)
+            lines.append(as_typed(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE"))
     if (backup := spec.backup) is not None:
         every = exact_duration(backup.every_s or 0)
         kept = "one is" if backup.keep == 1 else f"{backup.keep} are"

@@ -15,13 +15,13 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_prefix, warn_if_pattern
 from zkv.client.events import events_of, tokens_plan, watch_plan
-from zkv.client.namespaces import partition_shard, stored_key, user_key
+from zkv.client.namespaces import only_shard, stored_key, user_key
 from zkv.client.plans import Begin, Cancel, FetchMap, FullClient, Pause, Step, WaitAny
 from zkv.client.polling.interests import LONGEST_WAIT_S, give_up, waiting_watch
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error, error_of
 from zkv.core.client.calls import DENIED, REFUSED, Call, Failure
-from zkv.core.keys import is_tuple
+from zkv.core.keys import TUPLE_PREFIX, is_tuple
 from zkv.core.namespaces import split
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -135,7 +135,7 @@ class WatchPolls:
             return
         shard_map: ShardMap = yield FetchMap(None)
         count = len(shard_map.shards)
-        self._only_shard = only = partition_shard(self._client.namespace, self._prefix, count)
+        self._only_shard = only = only_shard(self._client.namespace, self._prefix, count)
         if self._since is None:
             shards = self._watched_shards(count)
             tokens = [0] * count
@@ -413,7 +413,7 @@ class WatchPolls:
         events = events_of(value, stored_key(namespace, self._prefix))
         if not is_tuple(self._prefix):
             return events
-        if self._only_shard is None:  # the nodes send the events of the tuple keys of all namespaces
+        if self._prefix == TUPLE_PREFIX:  # the nodes send the events of the tuple keys of all namespaces
             events = [event for event in events if split(event[2])[0] == namespace]
         return [(version, kind, user_key(key), what) for version, kind, key, what in events]
 

@@ -26,7 +26,6 @@ from zkv.core.client.state import ClientState
 from zkv.core.client.turns import Turns
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.client.waits.waits import Waits
-from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address, DirectPeer
 from zkv.core.shardmap import ShardMap, shard_of
@@ -124,7 +123,7 @@ class ClientCore:
             and call.count == 1
             and primaries
             and call.shards is None
-            and not (gate.holds_tuples and is_tuple(call.keys[0]))
+            and not (gate.holds_keys and gate.missing_for_keys(call.keys))
         ):
             # The common case: queue the operation for the next request to its node, without further routing.
             self.router.queue_small_op(call, 0, shard_of(call.keys[0], len(primaries)))

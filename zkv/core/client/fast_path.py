@@ -24,7 +24,6 @@ from zkv.core.client.links import DirectRequest, Link
 from zkv.core.client.routing import LARGE_RESULTS_BYTES, Router
 from zkv.core.client.sending import ATTEMPT_MS, Sender
 from zkv.core.client.state import ClientState
-from zkv.core.keys import is_tuple
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import HEADER, MAGIC, ONE_U16, ONE_U64, PROTOCOL, new_tuple
 from zkv.core.shardmap import shard_of
@@ -126,7 +125,7 @@ class FastPath:
             or not primaries
             or op in operations.REPLICA_READS
             or op in state.gate.closed_ops
-            or (state.gate.holds_tuples and is_tuple(single.key))
+            or (state.gate.holds_keys and state.gate.missing_for_keys((single.key,)))
             or (value is not None and _is_long(value))
         ):
             return None

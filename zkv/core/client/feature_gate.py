@@ -9,13 +9,19 @@ unpacks these values only while the cluster lacks a feature that one of them cou
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import repeat
+from typing import Final
 
 from zkv.core import features, operations
 from zkv.core.client.calls import UNSUPPORTED, Call, Failure
 from zkv.core.keys import any_special
+from zkv.core.namespaces import Key, any_tagged
 from zkv.core.protocol.collections import VERBS
 from zkv.core.protocol.steps import features_within
+
+_OF_KEYS: Final = frozenset((features.TRANSACTIONS, features.ONE_SHARD))
+"""The features that tuple keys and the keys of one-shard namespaces need. Older nodes compute other shards for them."""
 
 
 class FeatureGate:
@@ -25,8 +31,8 @@ class FeatureGate:
         self.enabled: frozenset[str] = frozenset()
         self.closed_ops = frozenset(operations.FEATURE_OF)
         """The operations that need, or can carry, a feature that is not known to be enabled."""
-        self.holds_tuples = True
-        """Whether tuple keys may not be sent yet. Older nodes would compute other shards for them."""
+        self.holds_keys = True
+        """Whether some keys need a feature that is not known to be enabled; see `missing_for_keys`."""
         self._learned_ms = float("-inf")
         """When a WELCOME last said for certain which features are missing."""
 
@@ -38,7 +44,7 @@ class FeatureGate:
         if not enabled <= self.enabled:
             self.enabled |= enabled
             self.closed_ops = frozenset(op for op in self.closed_ops if not _may_need(op) <= self.enabled)
-        self.holds_tuples &= features.TRANSACTIONS not in enabled
+        self.holds_keys = not self.enabled >= _OF_KEYS
         if not undecided:
             self._learned_ms = now_ms
 
@@ -54,15 +60,23 @@ class FeatureGate:
             for packed, ttl_ms in zip(call.values or (), call.ttls or repeat(0), strict=False):
                 if lacking := features_within(op, packed, ttl_ms) - self.enabled:
                     return min(lacking)
+        feature = self.missing_for_keys(call.keys) if self.holds_keys else None
         # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.
-        return features.TRANSACTIONS if self.holds_tuples and call.shards is None and any_special(call.keys) else None
+        return None if feature == features.TRANSACTIONS and call.shards is not None else feature
+
+    def missing_for_keys(self, keys: Sequence[Key]) -> str | None:
+        """Return a feature that one of the keys needs and that is not known to be enabled, or None."""
+        if features.ONE_SHARD not in self.enabled and any_tagged(keys):
+            return features.ONE_SHARD
+        return features.TRANSACTIONS if features.TRANSACTIONS not in self.enabled and any_special(keys) else None
 
     def refusal(self, call: Call, feature: str) -> Failure | None:
         """Return the failure of a call that needs a missing feature, or None while the manager has to be asked."""
         if self._learned_ms < call.started_ms:
             return None
+        what = "a namespace in braces" if feature == features.ONE_SHARD else "this operation"
         text = (
-            f"this operation needs the feature {feature!r}, which the cluster has not enabled: upgrade all of its "
+            f"{what} needs the feature {feature!r}, which the cluster has not enabled: upgrade all of its "
             "processes (`zkv status` shows their versions)"
         )
         return Failure(UNSUPPORTED, text, unknown=False)
@@ -74,4 +88,6 @@ def _may_need(op: int) -> set[str]:
     if op in operations.PACKED and op in operations.TAKES_VALUE:
         needed.update(operations.FEATURE_OF.get(inner, "") for inner in operations.EVALUATIONS)
         needed.update(verb.feature for verb in VERBS.values())
+    if op in operations.STEPS and op in operations.TAKES_VALUE:
+        needed.add(features.ONE_SHARD)
     return needed - {""}

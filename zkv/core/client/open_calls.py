@@ -46,7 +46,7 @@ class OpenCalls:
         for call in unrouted:
             failure = None
             if (
-                (gate.closed_ops or gate.holds_tuples)
+                (gate.closed_ops or gate.holds_keys)
                 and (feature := gate.missing(call))
                 and (failure := gate.refusal(call, feature)) is None
             ):

@@ -23,7 +23,6 @@ from zkv.core.client.calls import Batch, Call, OpResult
 from zkv.core.client.fast_path import SingleOp, single_call
 from zkv.core.client.routing import BATCH_OPS, Router
 from zkv.core.client.state import ClientState
-from zkv.core.keys import any_special
 from zkv.core.shardmap import shards_of
 
 MIN_TURN_OPS: Final = 4
@@ -145,7 +144,7 @@ class Turns:
         ):
             return False
         turn.fill_columns()
-        return not (gate.holds_tuples and any_special(turn.keys))
+        return not (gate.holds_keys and gate.missing_for_keys(turn.keys))
 
     def _submit_each(self, turn: Turn, positions: Sequence[int]) -> None:
         for position in positions:

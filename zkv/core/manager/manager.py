@@ -228,6 +228,7 @@ class Manager:
         knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
         enabled = self._features.advance(state.roster.members) if knows_members else None
         state.users.is_enabled = features.USERS in self._features.enabled
+        state.users.allows_one_shard = features.ONE_SHARD in self._features.enabled
         state.policies.is_enabled = features.QUOTAS in self._features.enabled
         if state.map.version and state.recovery.is_done and not state.awaits_users():
             state.users.decide(state.roster.members)

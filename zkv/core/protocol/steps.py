@@ -14,6 +14,7 @@ import xxhash
 from zkv.core import features, operations
 from zkv.core.keys import TRANSACTION_ID_BYTES, is_internal, is_tuple, partition_prefix
 from zkv.core.limits import GRACE_MS, MIB, SHARE_BYTES, SHARE_ENTRIES, SHARE_KEYS, TRANSACTION_RANGES, TTL_LIMIT_MS
+from zkv.core.namespaces import any_tagged
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import (
     FieldCodec,
@@ -202,12 +203,14 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
 
 
 def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:
-    """Return the features of the operations and verbs in the value that this client has packed for `op`."""
+    """Return the features of the operations, verbs and keys in the value that this client has packed for `op`."""
     ops: Sequence[Op]
+    keys: list[Any] = []
     if op == operations.COLLECTION:
         ops = [Op(op, "", packed, 0, ttl_ms)]
     elif op in operations.STEPS:
-        ops = CODECS[TransactionStep].decode(wire.unpack(packed)).ops
+        reads, ranges, ops = CODECS[TransactionStep].decode(wire.unpack(packed))[:3]
+        keys = [read.key for read in reads] + [inner.key for inner in ops] + [span.low for span in ranges]
     elif op in operations.ALL_SERIES:
         ops = [Op(inner, "", *arguments) for inner, *arguments in wire.unpack(packed)]
     else:
@@ -217,6 +220,8 @@ def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:
     needed = {operations.FEATURE_OF.get(inner.op, "") for inner in ops}
     needed.update(VERBS[verb_of(call.value)].feature for call in calls)
     needed.update(features.FULL_COLLECTIONS for call in calls if call.operand or call.ttl_ms)
+    if any_tagged(keys):
+        needed.add(features.ONE_SHARD)
     return needed - {""}
 
 

@@ -193,7 +193,7 @@ def _gateway_namespace(given: Options, last: Mapping[str, Any], result: Resumed)
     if served not in (None, given.gateway_namespace):
         result.notes.append(
             f"the gateway now serves the namespace {given.gateway_namespace!r}; the keys that it stored earlier stay "
-            f"in {served!r}, unless you move them with `zkv dump` and `zkv load --into`"
+            f"in {served!r}, unless you move them with `zkv admin dump` and `zkv admin load --into`"
         )
     return given.gateway_namespace
 

@@ -31,7 +31,7 @@ CASES = {
         "primaries": {"path.router": SimpleNamespace(primaries=[])},
         "REPLICA_READS": {"op": ops.GET_ANY},
         "closed_ops": {"state.gate.closed_ops": {ops.PUT}},
-        "holds_tuples": {"keys": [pack_tuple((S, 1))]},
+        "holds_keys": {"keys": [pack_tuple((S, 1))]},
         "_is_long": {"value": "x" * (MAX_FAST_VALUE_BYTES + 1)},
         "link is None": {"state.links": {}},
         "offset_ms": {"link.offset_ms": None},

@@ -155,6 +155,20 @@ def test_resume_keeps_the_gateway_until_it_is_turned_off_but_not_its_port_in_a_c
     assert resumed(previous_cluster(data) | {"is_copy": True}) == (True, 0)
 
 
+def test_resume_keeps_the_namespace_of_the_gateway_even_while_that_is_off(tmp_path):
+    data = str(store(tmp_path, gateway=False, gateway_namespace="{redis}"))
+    off, on = (resume(Options(gateway=gateway), previous_cluster(data), data, 0) for gateway in (None, True))
+    assert (off.fields.get("gateway"), off.fields["gateway_namespace"], off.kept) == (None, "{redis}", [])
+    assert (on.fields["gateway_namespace"], on.kept, on.notes) == ("{redis}", ["--gateway-namespace '{redis}'"], [])
+
+
+@pytest.mark.parametrize(("had_gateway", "name", "notes"), [(True, "{a}", 1), (True, "redis", 0), (False, "{a}", 0)])
+def test_resume_notes_that_keys_stay_in_the_gateways_earlier_namespace(tmp_path, had_gateway, name, notes):
+    data = str(store(tmp_path, gateway=had_gateway))
+    resumed = resume(Options(gateway_namespace=name), previous_cluster(data), data, 0)
+    assert (resumed.fields["gateway"], resumed.fields["gateway_namespace"], len(resumed.notes)) == (True, name, notes)
+
+
 def test_resume_refuses_missing_shard_map_only_without_manager_state(tmp_path):
     data = store(tmp_path, shard_map=str(tmp_path / "gone.json"))
     with pytest.raises(SettingError, match="--no-shard-map"):

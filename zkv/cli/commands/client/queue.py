@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -165,7 +166,7 @@ def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
         for namespace, other in found.queues if (found := list_queues(kv)) else ():
             spellings = {other.lower(), other.lower().rpartition("kombu.")[2]}
             if (ratio := max(SequenceMatcher(None, wanted, spelling).ratio() for spelling in spellings)) >= 0.7:
-                where = f" --namespace {namespace}" if namespace else " without a namespace"
+                where = f" --namespace {shlex.quote(namespace)}" if namespace else " without a namespace"
                 similar.append((-ratio, key_text(other) + where * (namespace != (context.location.namespace or ""))))
     hint = " or ".join(text for _, text in sorted(similar)[:SUGGESTIONS])
     advice = f"did you mean {hint}?" if hint else as_typed("`zkv queue` lists the queues that have some")

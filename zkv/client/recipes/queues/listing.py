@@ -22,6 +22,7 @@ from zkv.client.scan import Scan
 from zkv.core import operations
 from zkv.core.namespaces import MARKER, prefix_of, split
 from zkv.core.protocol import wire
+from zkv.core.shardmap import shard_of_namespace
 from zkv.errors import Unsupported, UsageError, WrongType, ZkvError
 
 if TYPE_CHECKING:
@@ -98,7 +99,9 @@ def list_queues(kv: Client, namespace: str | None = None) -> Listing | None:
     `namespace` lets the nodes skip the queues of other namespaces, but the list may still have some of those.
     """
     listing, sizes, scope = Listing(), dict[int, int](), "" if namespace is None else prefix_of(namespace)
-    cursors = dict.fromkeys(range(len(kv._run(FetchMap(None)).shards)), 0)
+    count = len(kv._run(FetchMap(None)).shards)
+    only = shard_of_namespace(namespace, count)
+    cursors = dict.fromkeys(range(count) if only is None else (only,), 0)
     while cursors:
         shards = list(islice(cursors, SHARDS_AT_ONCE))
         operands = [cursors.pop(shard) for shard in shards]

@@ -14,6 +14,7 @@ from zkv.core.locations import NAME_RULE
 from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
+from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, STRANGER
 from zkv.core.users import ID_LIMIT, MAX_GRANTS, MAX_TABLE_BYTES, MAX_USERS, User, UserTable, are_grants, is_name
@@ -33,7 +34,7 @@ def _list(state: ClusterState, args: Arguments) -> dict[str, Any]:
 
 def _add(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Add the user `name` with `id` and `grants`."""
-    table, name, grants = _changeable_table(state), args.get("name"), _grants_argument(args)
+    table, name, grants = _changeable_table(state), args.get("name"), _grants_argument(state, args)
     salt = wire.number(args.get("id"), ID_LIMIT)
     if not is_name(name):
         raise CommandRefused(f"invalid name of a user: {NAME_RULE}")
@@ -54,13 +55,13 @@ def _add(state: ClusterState, args: Arguments) -> dict[str, Any]:
 def _grant(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Add `grants` to those of a user. No right is reduced."""
     user = _find_user(state, args)
-    added = {name: writes or user.grants.get(name, False) for name, writes in _grants_argument(args).items()}
+    added = {name: writes or user.grants.get(name, False) for name, writes in _grants_argument(state, args).items()}
     return _set_grants(state, user, {**user.grants, **added})
 
 
 def _revoke(state: ClusterState, args: Arguments) -> dict[str, Any]:
     """Take `grants` from a user. Revoking a write leaves the right to read, and revoking a read leaves none."""
-    user, revoked = _find_user(state, args), _grants_argument(args)
+    user, revoked = _find_user(state, args), _grants_argument(state, args)
     kept = {name: writes and name not in revoked for name, writes in user.grants.items() if revoked.get(name, True)}
     return _set_grants(state, user, kept)
 
@@ -112,10 +113,12 @@ def _find_user(state: ClusterState, args: Arguments) -> User:
     return user
 
 
-def _grants_argument(args: Arguments) -> dict[str, bool]:
+def _grants_argument(state: ClusterState, args: Arguments) -> dict[str, bool]:
     grants: dict[str, bool] = args.get("grants", {})
     if not are_grants(grants):
         raise CommandRefused(f"invalid namespace: {NAME_RULE}")
+    if not state.users.allows_one_shard and any(map(is_one_shard, grants)):
+        raise CommandRefused("a namespace in braces needs zkv 0.4 on all nodes: `zkv status` shows which to upgrade")
     return grants
 
 

@@ -14,7 +14,8 @@ from msgpack import ExtType
 
 from zkv.core import operations
 from zkv.core.columns import types_in
-from zkv.core.keys import any_special, are_plain, is_internal
+from zkv.core.keys import PREFIX, any_special, are_plain, is_internal
+from zkv.core.namespaces import TAGGED_BYTES, any_tagged
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import Key
@@ -51,7 +52,17 @@ def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
     # The first key shows whether the client hashes as nodes do. Checking all keys would cost more than the execution.
     count = settings.shards
     if max(request.distinct_shards) >= count or shard_of(request.keys[0], count) != request.shards[0]:
+        check_tagged_keys(settings, request)  # for its more helpful error
         raise Malformed(_INVALID_SHARD)
+
+
+def check_tagged_keys(settings: ClusterSettings, request: ClientRequest) -> None:
+    """Check the shards of all keys if any is in a one-shard namespace (SAFETY 59).
+
+    A client of zkv 0.3 can take such keys from a dump or a scan. It hashes them wrongly, but all other keys correctly.
+    """
+    if any_tagged(request.keys) and shards_of(request.keys, settings.shards) != list(request.shards):
+        raise Malformed("invalid shard: the keys of a namespace in braces need a client of zkv 0.4 or later")
 
 
 def check_all_shards(settings: ClusterSettings, request: ClientRequest) -> None:
@@ -113,13 +124,14 @@ def check_ack(request: ClientRequest) -> None:
 
 
 def check_keys_and_sizes(settings: ClusterSettings, request: ClientRequest) -> frozenset[int]:
-    """Call `check_user_keys` and `check_key_lengths`, and return the positions of the writes that exceed a limit.
+    """Check the keys, and return the positions of the writes that exceed a limit.
 
     Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
     larger than the value limit. A read or delete of an oversized key simply finds nothing.
     """
-    if not (keys_fit := are_plain(request.keys, settings.key_limit_bytes)):
+    if not (keys_fit := are_plain(request.keys, settings.key_limit_bytes, (PREFIX, TAGGED_BYTES))):
         check_user_keys(request)
+        check_tagged_keys(settings, request)
         keys_fit = check_key_lengths(settings, request)
     if keys_fit and len(request.arrival.frame) <= settings.value_limit_bytes:
         return frozenset()

@@ -34,6 +34,8 @@ class CollectionHandler(PrimaryHandler):
         """Check the keys, and unpack the calls."""
         validation.check_routing(self.state.settings, request)
         validation.check_user_keys(request)
+        if len(request.keys) > 1:
+            validation.check_tagged_keys(self.state.settings, request)
         validation.check_values(request)
         cluster_ms = self.state.cluster_ms
         ttls = repeat(0) if request.expiries is None else [ms and ms - cluster_ms for ms in request.expiries]
