@@ -86,9 +86,14 @@ def owner_of(stored: Key) -> str | None:
 
     If the result is not None for the `keys.partition_prefix` of a tuple key, all keys with that prefix have the same.
     """
+    if isinstance(stored, str):  # without `split`, because a node may need this for each write
+        if not stored.startswith(MARKER):
+            return ""
+        end = stored.find(":", len(MARKER))
+        return stored[len(MARKER) : end] if end > len(MARKER) else None
     if not is_reserved(stored):
         return ""
-    if isinstance(stored, bytes) and stored.startswith(keys.TUPLE_PREFIX):
+    if stored.startswith(keys.TUPLE_PREFIX):
         if not stored.startswith(_NAMESPACED_TUPLES):
             return None if any(start.startswith(stored) for start in _NAMESPACED_TUPLES) else ""
         if b":" not in stored[len(_NAMESPACED_TUPLES[0]) :]:

@@ -57,6 +57,9 @@ class LedgerSource(Protocol):
     def sizes_of(self, shard: int, key: Key) -> tuple[int, int]:
         """Return the size of a key in memory and on disk together, and the part on disk."""
 
+    def whole_size_of(self, shard: int, key: Key) -> int:
+        """Return the first of `sizes_of`."""
+
     def count(self) -> int:
         """Return the number of entries."""
 
@@ -266,7 +269,7 @@ class Ledger:
 
     def _measure(self, namespace: str, shard: int, key: Key) -> None:
         keys: KeyList = self._lists.get(shard, _NO_KEYS).get(namespace, _NO_KEYS)
-        if (former := keys.get(key)) is None or (size := self._store.sizes_of(shard, key)[0]) == former:
+        if (former := keys.get(key)) is None or (size := self._store.whole_size_of(shard, key)) == former:
             return  # a key that is not listed yet is measured when it is
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
         account = self.accounts[namespace]

@@ -405,6 +405,13 @@ class Store:
         disk_bytes = spilled_length(entry) + self.collections.spilled_size_of(shard, key)
         return self.size_of_key(shard, key) + disk_bytes, disk_bytes
 
+    def whole_size_of(self, shard: int, key: str | bytes) -> int:
+        """Return the first of `sizes_of`. This is faster for a key that is no collection."""
+        if self.spilled_bytes or key in self.collections.anchors.get(shard, ()):
+            return self.sizes_of(shard, key)[0]
+        entry = self.tables[shard].get(key, ABSENT)
+        return 0 if is_tombstone(entry) else self.size_of_entry(key, entry)
+
     def _size_of_value(self, shard: int, key: str | bytes) -> int:
         """Return the size by which `large_values` ranks an entry."""
         entry = self.tables[shard].get(key, ABSENT)
