@@ -25,7 +25,7 @@ from zkv.core.namespaces import MARKER, MARKER_BYTES, common_owner, owner_of, pr
 from zkv.core.node.sizes import add_to
 from zkv.core.node.storage.chores import CHANGE_COST, STEP_COST, Chore, Chores, fits_into_step, pop_portion, portions
 from zkv.core.node.storage.copies import Copier
-from zkv.core.node.storage.tables import Key, Table, move_to_back
+from zkv.core.node.storage.tables import Key, move_to_back
 
 LISTED_KEY_BYTES: Final = 48
 """Memory of a key in a list: its slot in a dict, given that half of the slots are free on average."""
@@ -52,7 +52,10 @@ class LedgerSource(Protocol):
     bytes: int
     chores: Chores
     copier: Copier
-    tables: list[Table]
+    positions: dict[int, int]
+
+    def view(self, shard: int) -> Mapping[Key, Any]:
+        """Return all entries of a shard."""
 
     def sizes_of(self, shard: int, key: Key) -> tuple[int, int]:
         """Return the size of a key in memory and on disk together, and the part on disk."""
@@ -316,7 +319,7 @@ class Ledger:
     def _request_pass(self, namespace: str) -> None:
         """Have the keys that a namespace already has listed and measured."""
         if not self._in_pass and not self._waiting:
-            if not any(self._store.tables):
+            if not self._store.count():
                 return
             self._store.chores.add(self._take_turn(self._run_passes()))
         self._waiting.add(namespace)
@@ -336,8 +339,8 @@ class Ledger:
         store = self._store
         while self._waiting:
             self._in_pass, self._waiting = self._waiting, set()
-            for shard in range(len(store.tables)):
-                if not store.tables[shard]:
+            for shard in range(len(store.positions)):
+                if not store.view(shard):
                     continue
                 copy = store.copier.copy_keys(shard)
                 yield copy.count if copy.is_complete else None
@@ -349,7 +352,7 @@ class Ledger:
         """List and measure those of `keys` that the present pass is for. Return how many had to be examined."""
         if (namespace := common_owner(keys)) is not None and namespace not in self._in_pass:
             return 0
-        table = self._store.tables[shard]
+        table = self._store.view(shard)
         for key in keys:
             if (namespace := self._listed_owner(key)) in self._in_pass and key in table:
                 self._add(namespace, shard, key)
@@ -376,7 +379,7 @@ def _empty_all(lists: list[KeyList]) -> Chore:
 def recount(store: LedgerSource, shard: int) -> dict[str, KeyList]:
     """Return, for each namespace, its keys in a shard with their sizes. This reads the whole table."""
     found: dict[str, KeyList] = {}
-    for key in store.tables[shard]:
+    for key in store.view(shard):
         if (namespace := owner_of(key)) is not None:
             found.setdefault(namespace, {})[key] = store.sizes_of(shard, key)[0]
     return found
