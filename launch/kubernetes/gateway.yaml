@@ -30,6 +30,8 @@ spec:
           command: [zkv, gateway, "--bind=0.0.0.0:6379", --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
           env:
             - {name: ZKV_MANAGER, valueFrom: {configMapKeyRef: {name: zkv, key: ZKV_MANAGER}}}
+            # For a program from one Redis server (docs/guide/namespaces.md). YAML needs the quotes.
+            # - {name: ZKV_GATEWAY_NAMESPACE, value: "{redis}"}
           ports: [{name: redis, containerPort: 6379}]
           resources:
             requests: {cpu: 500m, memory: 256Mi}

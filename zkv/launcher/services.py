@@ -168,6 +168,17 @@ class ListeningService(Service):
         self._listener.close()
 
 
+class GatewayService(ListeningService):
+    """The process `zkv-gateway` of a cluster. Its status has the namespace, if one was chosen."""
+
+    def __init__(self, namespace: str | None, *arguments: Any, **context: Any) -> None:
+        self._namespace = namespace
+        super().__init__("gateway", *arguments, **context)
+
+    def status(self) -> dict[str, object]:
+        return super().status() | ({"namespace": self._namespace} if self._namespace else {})
+
+
 class BackupService(Service):
     """The process `zkv-admin backup` of a cluster, which finds the managers through the run directory."""
 

@@ -38,6 +38,7 @@ from zkv.launcher.processes import Child, Process
 from zkv.launcher.services import (
     WEB_PORT,
     BackupService,
+    GatewayService,
     ListeningService,
     Service,
     describe_gateway,
@@ -372,8 +373,8 @@ class Supervisor(ABC):
                 **context,
             )
         if self._gateway_listener is not None:
-            self._services["gateway"] = ListeningService(
-                "gateway",
+            self._services["gateway"] = GatewayService(
+                self.spec.gateway_namespace,
                 self._gateway_listener,
                 lambda host, port: describe_gateway(self.spec, self._manager_endpoint, host, port),
                 **context,

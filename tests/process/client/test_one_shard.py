@@ -2,6 +2,7 @@
 
 import pytest
 import redis
+from celery import Celery
 from kombu import Connection
 
 from tests.process.support import STEADY, WAIT_S, cluster_of_module, succeed
@@ -10,6 +11,7 @@ from zkv.client.recipes.queues.listing import list_queues
 from zkv.core import operations
 from zkv.core.client.routing import Router
 from zkv.core.shardmap import shard_of_namespace
+from zkv.integrations.clients import close_all
 
 pytestmark = pytest.mark.process
 SHARDS = 16
@@ -19,6 +21,7 @@ SHARDS = 16
 def cluster(tmp_path_factory):
     with cluster_of_module(tmp_path_factory, nodes=2, shards=SHARDS, gateway_namespace="{redis}") as running:
         yield running
+        close_all()
 
 
 @pytest.fixture
@@ -91,6 +94,13 @@ def test_url_of_a_broker_may_have_braces(cluster, shop, path):
     with Connection(url, transport=transport) as connection, connection.SimpleQueue("tasks") as queue:
         queue.put("resize")
     assert list(list_queues(shop).queues) == [("{shop}", "kombu.tasks")]
+
+
+@pytest.mark.parametrize("path", ["{shop}", "%7Bshop%7D"])
+def test_url_of_a_result_backend_may_have_braces(cluster, shop, path):
+    with Celery(backend=f"{cluster.manager.replace('tcp', 'zkv')}/{path}", set_as_current=False) as app:
+        app.backend.store_result("task", 7, "SUCCESS")
+    assert shop.count() + shop.count(b"") == 1
 
 
 def fill(kv):

@@ -171,7 +171,7 @@ ROWS = {
     "--gateway-port 0": serves_redis_clients,
     "--no-gateway --gateway-port 0": REFUSED,
     "--gateway-namespace {{redis}}": lambda cluster: (
-        serves_redis_clients(cluster) and "--namespace={redis}" in cluster.command_line(cluster.processes()["gateway"])
+        serves_redis_clients(cluster) and cluster.processes()["gateway"]["namespace"] == "{redis}"
     ),
     "--gateway-namespace {{redis": REFUSED,
     "--no-gateway --gateway-namespace shop": REFUSED,

@@ -73,6 +73,8 @@ def process_table(status: dict[str, Any], *, with_state: bool) -> str:
     head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
     labels = {"web": "Web page", "gateway": "Redis clients"}
     urls = "".join(f"\n{label}: {status[name]['address']}" for name, label in labels.items() if name in status)
+    if namespace := status.get("gateway", {}).get("namespace"):
+        urls += f" (namespace {namespace})"
     if backups := status.get(BACKUP):
         process = f"pid {backups['pid']}" if backups["pid"] else "the process is being restarted"
         urls += f"\nBackups: {backups['directory']} ({process})"
