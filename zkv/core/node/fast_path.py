@@ -49,8 +49,8 @@ _HEADER_BYTES: Final = HEADER.size
 _ID_LIMIT: Final = 2**63
 _EXECUTED: Final = STEPS | {COLLECTION}
 """The writes that are only admitted here, and passed to the executors of the general path."""
-_PLAIN: Final = None, None, False, False, False, *ClientRequest._field_defaults.values()
-"""The fields of a `ClientRequest` from `operands` on, for a request that has no options and may not wait."""
+_PLAIN: Final = None, False, False, False, *ClientRequest._field_defaults.values()
+"""The fields of a `ClientRequest` after `operands`, for a request that has no options and may not wait."""
 
 
 class FastPath:
@@ -300,7 +300,7 @@ class FastPath:
     def try_call(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
         """Execute a COLLECTION that `try_write` has admitted, and reply when its shard has committed."""
         state = self.state
-        number, _, batch, watermark, deadline_ms, _, _, _, keys, (packed,), ack, _, ttls = body
+        number, _, batch, watermark, deadline_ms, _, _, _, keys, (packed,), ack, operands, ttls = body
         try:
             calls = [
                 [new_tuple(Op, (COLLECTION, keys[0], read_call(packed), 0, ONE_U64.unpack(ttls)[0] if ttls else 0))]
@@ -311,7 +311,8 @@ class FastPath:
             return False
         # The request may not wait, so it needs no frame.
         identity = None, client, state.map.version, 1, batch, watermark
-        request = new_tuple(ClientRequest, (*identity, COLLECTION, ack, None, shards, shards, keys, calls, *_PLAIN))
+        columns = None, shards, shards, keys, calls, operands and ONE_U64.unpack(operands)
+        request = new_tuple(ClientRequest, (*identity, COLLECTION, ack, *columns, *_PLAIN))
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = COLLECTION, keys[0], state.now_ms, b""
         session = state.storage.sessions.open(client, watermark, state.now_ms)
@@ -327,7 +328,7 @@ class FastPath:
         identity = None, client, state.map.version, 1, batch, watermark  # it may not wait, so it needs no frame
         columns = None, shards, shards, keys, values, operands and ONE_U64.unpack(operands)
         try:
-            request = self._validate_step(new_tuple(ClientRequest, (*identity, op, ack, *columns, *_PLAIN[1:])))
+            request = self._validate_step(new_tuple(ClientRequest, (*identity, op, ack, *columns, *_PLAIN)))
             request = self.guard.confine(source, request)
         except wire.UNPARSABLE:
             return False

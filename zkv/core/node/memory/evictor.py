@@ -147,12 +147,12 @@ class Evictor:
         return len(victims)
 
     def _is_evictable(self, shard: int, key: Key) -> bool:
-        if is_internal(key) or not self._is_responsible_for(key):
+        if is_internal(key):
             return False
         entry = self.state.storage.store.entry(shard, key)
         if is_tombstone(entry) or (not expires_ms_of(entry) and self.policy == "ttl"):
             return False
-        return not self.protected.includes(shard, key)
+        return self._is_responsible_for(key) and not self.protected.includes(shard, key)
 
     def _is_responsible_for(self, key: Key) -> bool:
         if not (policies := self.state.quotas.policies):

@@ -123,7 +123,8 @@ class Quota:
         if growth <= self.quota_bytes:
             self._want(growth)
             is_unused = self.total_bytes + unapplied + growth <= self.quota_bytes
-            if is_unused or self.evictor.has_victims or self._others_may_evict():
+            will_have_victims = unapplied > 0 and self.evictor.policy != "none"
+            if is_unused or will_have_victims or self.evictor.has_victims or self._others_may_evict():
                 return wire.BUSY
         return self.refuse()
 
