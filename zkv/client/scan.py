@@ -26,10 +26,10 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
 from zkv.core.keys import PARTITION_TYPES, TUPLE_PREFIX, is_tuple
-from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from
+from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from, is_one_shard
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.stand_ins import with_headers
-from zkv.core.shardmap import ShardMap, shard_of
+from zkv.core.shardmap import ShardMap, scan_hash_of, shard_of
 from zkv.errors import ProtocolError, Unavailable, UsageError
 from zkv.values import Encoding
 
@@ -42,7 +42,9 @@ SCAN_ID_BITS: Final = 40
 CURSOR_BITS: Final = 52
 """`keys_page` divides its cursors evenly among the shards, and those of a shard evenly among the hashes of keys."""
 LARGE_SHARD_KEYS: Final = 4096
-"""`keys_page` reads at least so many keys of a large shard, because the node sorts that shard again for each call."""
+"""`keys_page` reads at least so many keys of a large shard, because the node may sort that shard for each call."""
+LISTING_IDS: Final = 2**24
+"""The number of scan ids that a cursor of `keys_page` can hold."""
 ALL_PREFIXES: Final[tuple[StoredKey, ...]] = ("", b"", MARKER, MARKER_BYTES, TUPLE_PREFIX)
 """The stored prefixes that together select every key exactly once."""
 
@@ -339,16 +341,43 @@ def _keys_page_steps(
             break
         run *= 4
     if shard == first < stop:
-        hashes = -(-(2**64) // width)  # for each cursor
-        place, scan_id = offset * hashes, random.getrandbits(SCAN_ID_BITS)
-        while place is not None and place < 2**64:
-            if len(found) >= max(limit, LARGE_SHARD_KEYS) and place // hashes > offset:
-                return found, shard * width + place // hashes
-            page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, timeout_s))[shard]
-            found += page.keys
-            place = page.next
+        found, offset = yield from _large_shard_steps(client, prefix, shard, width, offset, limit, timeout_s)
+        if offset:
+            return found, shard * width + offset
         shard += 1
     return found, shard * width if shard < stop else 0
+
+
+def _large_shard_steps(
+    client: ClientIdentity,
+    prefix: StoredKey,
+    shard: int,
+    width: int,
+    offset: int,
+    limit: int,
+    timeout_s: Duration | None,
+) -> Generator[Step, Any, tuple[list[StoredKey], int]]:
+    """Read a part of a shard that has `width` cursors, from the one at `offset`. Return keys and the next offset or 0.
+
+    A namespace in braces can have millions of keys in its shard, which the node must not sort again for each call. All
+    offsets of such a listing therefore have the same random lowest bits, which serve as the id of its scan.
+    """
+    ids, scan_id = 1, random.getrandbits(SCAN_ID_BITS)
+    if client.namespace is not None and is_one_shard(client.namespace):
+        ids, scan_id = LISTING_IDS, (offset or scan_id) % LISTING_IDS
+    hashes = -(-(2**64) // width)  # for each cursor
+    found: list[StoredKey] = []
+    place = offset * hashes
+    while place is not None and place < 2**64:
+        following = place // hashes - (place // hashes - scan_id) % ids
+        if len(found) >= max(limit, LARGE_SHARD_KEYS) and following > offset:
+            while found and scan_hash_of(stored_key(client.namespace, found[-1])) >= following * hashes:
+                found.pop()  # the next call returns it
+            return found, following
+        page = (yield page_plan(client.manager, wire.SCAN_KEYS, prefix, {shard: place}, scan_id, timeout_s))[shard]
+        found += page.keys
+        place = page.next
+    return found, 0
 
 
 def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Sequence[int]]:

@@ -181,6 +181,11 @@ def _share_tag(keys: Sequence[AnyStr], start: AnyStr, brace: AnyStr) -> bool:
     return tagged.startswith(start) and bool(closing) and max(keys).startswith(tagged + closing)
 
 
+def scan_hash_of(key: str | bytes) -> int:
+    """Return the xxh3-64 hash of a whole key. Scans return the keys of a shard in this order."""
+    return xxhash.xxh3_64_intdigest(key.encode() if isinstance(key, str) else key)
+
+
 def hashes_modulo(keys: Iterable[bytes], count: int) -> list[int]:
     """Return the xxh3-64 hash of each whole key, modulo `count`."""
     if count.bit_count() > 1 or not 2**8 <= count <= 2**16:

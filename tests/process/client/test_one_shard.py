@@ -7,6 +7,7 @@ from kombu import Connection
 
 from tests.process.support import STEADY, WAIT_S, cluster_of_module, succeed
 from zkv import AccessDenied, Client, LocalCluster, TimedOut
+from zkv.client import scan
 from zkv.client.recipes.queues.listing import list_queues
 from zkv.core import operations
 from zkv.core.client.routing import Router
@@ -43,6 +44,21 @@ def asked(shop, monkeypatch):
 
     monkeypatch.setattr(Router, "register", record)
     return shards
+
+
+def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
+    monkeypatch.setattr(scan, "LARGE_SHARD_KEYS", 1)
+    monkeypatch.setattr(scan, "LISTING_IDS", 2**scan.CURSOR_BITS // SHARDS // 100)  # so that cursors go far back
+    ids, page_plan = set(), scan.page_plan
+    monkeypatch.setattr(scan, "page_plan", lambda *arguments: ids.add(arguments[4]) or page_plan(*arguments))
+    shop.mput(items := {f"key{number}": number for number in range(5000)})
+    listed, cursor = shop.keys_page(limit=10)
+    while cursor:
+        page, cursor = shop.keys_page(cursor=cursor, limit=10)
+        listed += page
+    assert sorted(listed) == sorted(items)
+    assert len(ids) == 1
+    shop.flush()
 
 
 def test_listings_ask_only_the_shard_of_the_namespace(shop, asked):

@@ -947,7 +947,7 @@ def rule_49_one_round(patch: Patch) -> None:
 @dump_mutation
 def frozen_scan_returns_current_values(patch: Patch) -> None:
     """A frozen scan returns the current values instead of those from its start."""
-    patch.edit(ShardScan, "sort", "(_hash_of(key), key, entry)", "(_hash_of(key), key, None)")
+    patch.edit(ShardScan, "sort", "(scan_hash_of(key), key, entry)", "(scan_hash_of(key), key, None)")
 
 
 @dump_mutation

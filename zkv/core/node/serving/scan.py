@@ -25,8 +25,6 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
-import xxhash
-
 from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
@@ -42,6 +40,7 @@ from zkv.core.node.storage.store import TableView
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.stand_ins import with_stand_ins
+from zkv.core.shardmap import scan_hash_of
 
 PAGE_KEYS: Final = 512
 PAGE_BYTES: Final = 256 * 1024
@@ -147,6 +146,10 @@ class ShardScan:
         """Make a new frozen scan read items that are computed as it sorts them, in place of those of its snapshot."""
         self._unlearned, self._unsorted = None, items
 
+    def can_continue(self, prefix: Key, cursor: int) -> bool:
+        """Return whether this scan has the keys for a request. It lacks those before the cursor at which it began."""
+        return is_same_prefix(self.prefix, prefix) and cursor >= self._cursor
+
     def sort(self, table: TableView, cluster_ms: int, max_keys: int) -> int:
         """Distribute up to `max_keys` more keys into their parts. Return the number examined."""
         if self._unsorted is None or not self._copy.is_complete:
@@ -163,7 +166,7 @@ class ShardScan:
         if self.mode == wire.SCAN_FROZEN:
             selects = self._selects
             rows = [
-                (_hash_of(key), key, entry)
+                (scan_hash_of(key), key, entry)
                 for key, entry in chunk
                 if is_live(entry, cluster_ms)
                 and (key in self._members if is_internal(key) else selects is None or selects(key))
@@ -174,7 +177,7 @@ class ShardScan:
             if self.mode == wire.SCAN_COUNT:
                 self._counted += sum(is_live(table.get(key), cluster_ms) for key in keys)
                 keys = []
-            rows = [(_hash_of(key), key, None) for key in keys]
+            rows = [(scan_hash_of(key), key, None) for key in keys]
         parts, cursor = self._parts, self._cursor
         if cursor:
             rows = [row for row in rows if row[0] >= cursor]
@@ -237,7 +240,7 @@ class ShardScan:
             if number != self._rows_part:
                 if not (part := self._parts.get(number)):
                     continue
-                rows = zip(map(_hash_of, part[::2]), part[::2], part[1::2], strict=True)
+                rows = zip(map(scan_hash_of, part[::2]), part[::2], part[1::2], strict=True)
                 self._rows, self._rows_part = sorted(rows, key=_row_hash), number
             yield self._rows, bisect_left(self._rows, cursor, key=_row_hash)
 
@@ -274,10 +277,6 @@ def _part_bits(keys: int) -> int:
 def _key_budget(*, exclusive: bool) -> int:
     """Return the number of keys that one step may examine. It is at least 1, so that every scan finishes."""
     return SORTED_AT_ONCE if exclusive else -(-SORTED_AT_ONCE // BUSY_DIVISOR)
-
-
-def _hash_of(key: Key) -> int:
-    return xxhash.xxh3_64_intdigest(key.encode() if isinstance(key, str) else key)
 
 
 def _skip_ties(rows: list[Ranked], end: int) -> int:
@@ -321,9 +320,7 @@ class Scans:
         retry_page = Page([], next=cursor)
         name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
         scan = self._scans.pop(name, None)
-        if scan is not None and not (
-            scan.epoch == state.map.shards[shard].epoch and is_same_prefix(scan.prefix, prefix)
-        ):
+        if scan is not None and not (scan.epoch == state.map.shards[shard].epoch and scan.can_continue(prefix, cursor)):
             scan = None
         if budget.bytes <= 0 or left <= 0:
             if scan is None:

@@ -95,3 +95,11 @@ def test_scan_reads_the_whole_table_while_its_namespace_is_being_listed() -> Non
     ledger: Ledger = node.state.storage.store.ledger
     assert not ledger.is_listed("")
     assert sorted(node.scan_all("")) == keys
+
+
+def test_scan_that_goes_back_before_its_first_cursor_misses_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan_module, "PAGE_KEYS", 2)
+    node = Node()
+    put_all(node, keys := [f"k{number}" for number in range(40)])
+    node.scan("", cursor=2**63)
+    assert sorted(node.scan_all("")) == sorted(keys)
