@@ -271,9 +271,11 @@ class Ledger:
                 self._measure(namespace, shard, key)
 
     def _measure(self, namespace: str, shard: int, key: Key) -> None:
-        keys: KeyList = self._lists.get(shard, _NO_KEYS).get(namespace, _NO_KEYS)
-        if (former := keys.get(key)) is None or (size := self._store.whole_size_of(shard, key)) == former:
+        keys = self._lists.get(shard, _NO_KEYS).get(namespace)
+        if keys is None or (former := keys.get(key)) is None:
             return  # a key that is not listed yet is measured when it is
+        if (size := self._store.whole_size_of(shard, key)) == former:
+            return
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
         account = self.accounts[namespace]
         add_to(account.bytes, shard, size - former)
