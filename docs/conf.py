@@ -43,6 +43,7 @@ NAVIGATION: Final = {
             "docs/operating/kubernetes",
             "docs/operating/managers",
             "docs/operating/security",
+            "docs/operating/quotas",
             "docs/operating/running",
             "launch/shardmaps/README",
             "docs/operating/monitoring",

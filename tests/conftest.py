@@ -54,6 +54,7 @@ EXTENDED = (
     "tests/experiments/test_overload.py",
     "tests/process/bench/",
     "tests/process/cli/",
+    "tests/process/cli/test_namespace_commands.py",
     "tests/process/client/connections/",
     "tests/process/client/interruptions/",
     "tests/process/client/recipes/",

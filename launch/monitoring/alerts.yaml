@@ -62,6 +62,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} is nearly full. That is normal with --overflow disk."}
+      - alert: ZkvQuotaReached
+        expr: zkv_namespace_refusing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "The namespace {{ $labels.namespace }} refuses writes at its quota."}
       - alert: ZkvFlapping
         expr: increase(zkv_takeovers_total[15m]) > 5
         for: 0s

@@ -155,6 +155,9 @@ zkv queue revive mail absent --json
 zkv queue put mail hello --id named --json
 zkv queue show mail named --json
 zkv queue cancel mail named --json
+zkv admin namespace set shop --quota 1MiB --eviction lru --json
+zkv admin namespace set shop --quota 1 --json
+zkv admin namespace list --json
 zkv launch upgrade --json
 zkv status
 """

@@ -7,6 +7,7 @@ import click
 from zkv import __version__
 from zkv.cli.commands import datadir, dump, load, nodes, shards, status
 from zkv.cli.commands.backup import backup
+from zkv.cli.commands.namespaces import namespace
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
 from zkv.cli.commands.top import top
@@ -30,6 +31,7 @@ Examples:
   zkv-admin backup --backup-dir DIR    write a verified dump; --backup-every 1h repeats that
   zkv-admin secret new cluster.secret  create a secret for authentication and encryption
   zkv-admin user list                  show the users and their namespaces
+  zkv-admin namespace list             show the size and the quota of each namespace
   zkv-admin status --json              print the full status as JSON
   zkv-admin status --manager tcp://10.0.0.1:5550
 
@@ -56,6 +58,7 @@ for _command in (
     backup,
     secret,
     user,
+    namespace,
     set_settings,
     *datadir.COMMANDS,
 ):

@@ -21,6 +21,8 @@ import xxhash
 
 from zkv.core.locations import checked_namespace
 from zkv.core.protocol import wire
+from zkv.core.units import exact_size
+from zkv.core.users import NewerFormat
 from zkv.errors import SettingError
 
 FORMAT: Final = 1
@@ -121,18 +123,19 @@ class PolicyTable:
 
     @classmethod
     def unpacked(cls, packed: bytes) -> PolicyTable:
-        """Return the table that has this stored form. Raises one of `wire.UNPARSABLE`."""
+        """Return the table that has this stored form. Raises `NewerFormat`, or another of `wire.UNPARSABLE`."""
         number, *parts = wire.unpack_foreign(packed)
         if number != FORMAT:
-            raise wire.Malformed(f"the table of policies has format {number}, but this version of zkv reads {FORMAT}")
+            error = NewerFormat if wire.number(number) > FORMAT else wire.Malformed
+            raise error(f"the table of policies has format {number}, but this version of zkv reads {FORMAT}")
         (rows,) = parts
         changes = [Change(name, wire.number(version, _MAX_VERSION), Policy(*policy)) for name, version, *policy in rows]
         try:
             for change in changes:
                 checked_namespace(change.name)
                 check_policy(change.policy)
-        except SettingError as error:
-            raise wire.Malformed("the table of policies has an invalid field") from error
+        except SettingError as invalid:
+            raise wire.Malformed("the table of policies has an invalid field") from invalid
         return _resolved(changes)
 
 
@@ -145,9 +148,14 @@ def check_policy(policy: Policy) -> None:
         raise SettingError(f"the eviction policy is {eviction!r}, but must be one of {', '.join(EVICTIONS)}")
 
 
+def describe_quota(quota_bytes: int) -> str:
+    """Return a quota as the operator may have written it."""
+    return f"{text} bytes" if (text := exact_size(quota_bytes)).isdigit() else text
+
+
 def describe_policy(policy: Policy) -> str:
     """Return a policy for use in a sentence."""
-    quota = "no quota" if policy.quota_bytes is None else f"a quota of {policy.quota_bytes} bytes"
+    quota = "no quota" if policy.quota_bytes is None else f"a quota of {describe_quota(policy.quota_bytes)}"
     eviction = "the cluster's eviction policy" if policy.eviction is None else f"the eviction policy {policy.eviction}"
     return f"{quota} and {eviction}"
 

@@ -254,6 +254,29 @@ class LocalCluster:
         with self._users() as users:
             users.remove(name)
 
+    def set_namespace(self, name: str, *, quota: int | str | None = None, eviction: str | None = None) -> None:
+        """Set the quota or the eviction policy of a namespace, and return when the nodes that are up apply it.
+
+        `quota` is a number of bytes, a size such as "2GiB", or "none". `eviction` is "none", "lru", "ttl", or "cluster"
+        for the cluster's setting. An argument that is omitted keeps its value. If the namespace holds more than the
+        quota and evicts, it loses keys at once. Raises UsageError for an invalid name or value.
+        """
+        from zkv.runtime.client.admin_namespaces import NamespaceAdmin, policy_changes
+
+        with self._admin() as link:
+            NamespaceAdmin(link).change(name, policy_changes(quota, eviction))
+
+    def namespaces(self) -> dict[str, dict[str, Any]]:
+        """Return the namespaces that have keys or a policy, by name. The name "" stands for the keys without one.
+
+        Each has the fields "keys", "bytes", "quota_bytes", "eviction" and "refusing", as in
+        `zkv admin namespace list --json`.
+        """
+        from zkv.runtime.client.admin_namespaces import NamespaceAdmin
+
+        with self._admin() as link:
+            return {row.pop("name") or "": row for row in NamespaceAdmin(link).listing()["namespaces"]}
+
     def status(self) -> dict[str, Any]:
         """Return the state of the processes.
 

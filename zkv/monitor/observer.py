@@ -178,6 +178,5 @@ def _with_usage(view: View, replies: Mapping[str, Mapping[str, Any]]) -> View:
         return view
     is_first_census = not view.top and any(report and not report["census"] for report in usage.values())
     has_top = any(usage.values()) and not is_first_census  # partial sums would look like a loss of data
-    return replace(
-        view, usage=usage, top=combine_usage(view.status, usage, TOP_KEYS, TOP_NAMESPACES) if has_top else {}
-    )
+    top = combine_usage(view.status, usage, TOP_KEYS, TOP_NAMESPACES, lists_policies=True) if has_top else {}
+    return replace(view, usage=usage, top=top)

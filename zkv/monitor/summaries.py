@@ -7,7 +7,13 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.admin.health import health_apart_from_memory, shown_health, stalls_in, starting_shards
+from zkv.core.manager.admin.health import (
+    health_apart_from_memory,
+    namespaces_refusing,
+    shown_health,
+    stalls_in,
+    starting_shards,
+)
 from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
 from zkv.text.start_progress import describe_start
@@ -146,6 +152,8 @@ class Summarizer:
                 if node["bytes"] - node["loose_bytes"] >= 0.95 * node["limit_bytes"] > 0
             ]
             parts += [f"out of memory: {', '.join(full[:3])}"] * bool(full and status["eviction"] == "none")
+            at_quota = [row["name"] for row in namespaces_refusing(status)]
+            parts += [f"at the quota, writes are refused: {', '.join(at_quota[:3])}"] * bool(at_quota)
             return "; ".join(parts + ["rebalancing"] * bool(status["moving"]["shards"] and len(parts) == 1))
         refusing = [node["name"] for node in status["memory"].get("refusing", ())]
         refusals = [f"out of memory, writes are refused: {', '.join(refusing[:3])}"] * bool(refusing)

@@ -30,8 +30,22 @@ def usage_reports(replies: Mapping[str, Report]) -> dict[str, Report | None]:
     }
 
 
-def combine_usage(status: Report, reports: Mapping[str, Report | None], limit: int, namespace_limit: int) -> Row:
-    """Return the object that `zkv admin top --json` prints, from the manager's status and `usage_reports`."""
+def combine_usage(
+    status: Report,
+    reports: Mapping[str, Report | None],
+    limit: int,
+    namespace_limit: int,
+    *,
+    lists_policies: bool = False,
+) -> Row:
+    """Return the object that `zkv admin top --json` prints, from the manager's status and `usage_reports`.
+
+    With `lists_policies`, the namespaces that have a policy are listed even beyond `namespace_limit`.
+    """
+    policies = {
+        row["name"]: {"quota_bytes": row["quota_bytes"], "eviction": row["eviction"]}
+        for row in status.get("namespaces", ())
+    }
     names = {node["boot"]: node["name"] for node in status["nodes"] if node["state"] == "up"}
     known = [(name, report) for boot, name in names.items() if (report := reports.get(boot))]
     counted = [report for _, report in known if report["census"]]
@@ -44,7 +58,7 @@ def combine_usage(status: Report, reports: Mapping[str, Report | None], limit: i
         "hot_keys": _hot_keys(known)[:limit],
         "largest_keys": _largest(known, "values")[:limit],
         "largest_collections": _largest(known, "collections")[:limit],
-        **_namespaces((report for _, report in known), namespace_limit),
+        **_namespaces((report for _, report in known), namespace_limit, policies, lists_policies=lists_policies),
         "users": _users(report for _, report in known)[:namespace_limit],
         "is_exact": all(report["census"]["is_exact"] for report in counted),
         "age_s": round(max((report["census_age_ms"] for report in counted), default=0) / 1000, 1),
@@ -83,7 +97,7 @@ def _largest(known: list[tuple[str, Report]], field: str) -> list[Row]:
     return sorted(rows.values(), key=lambda row: -row["bytes"])
 
 
-def _namespaces(reports: Iterable[Report], limit: int) -> Row:
+def _namespaces(reports: Iterable[Report], limit: int, policies: Mapping[str, Row], *, lists_policies: bool) -> Row:
     """Return the namespaces with the largest share of any figure, the sum of the others, and the total."""
     found: defaultdict[str, list[float]] = defaultdict(lambda: [0.0] * len(_FIGURES))
     total = [0.0] * len(_FIGURES)
@@ -101,10 +115,12 @@ def _namespaces(reports: Iterable[Report], limit: int) -> Row:
         return max(part / (whole or 1) for part, whole in zip(found[name], total, strict=True))
 
     shown = sorted(sorted(found), key=largest_share, reverse=True)[:limit]
+    if lists_policies:
+        shown += sorted(policies.keys() - shown)
     others = [max(0.0, whole - sum(found[name][at] for name in shown)) for at, whole in enumerate(total)]
     return {
         "namespaces": [
-            {"namespace": name or None, **_figures(found[name])}
+            {"namespace": name or None, **_figures(found[name]), **policies.get(name, {})}
             for name in sorted(shown, key=lambda name: -found[name][1])
         ],
         "other_namespaces": _figures(others if len(found) > len(shown) else [0.0] * len(_FIGURES)),

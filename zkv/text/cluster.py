@@ -11,6 +11,7 @@ from zkv.core.manager.admin.health import (
     health_apart_from_memory,
     is_recovering,
     may_have_stale_users,
+    namespaces_refusing,
     shown_health,
     starting_shards,
 )
@@ -101,8 +102,8 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{counted(status['resets'], 'shard')} reset to empty since the cluster formed")
     if not (lost or is_recovering(status)):  # otherwise the map does not show which nodes have the keys
         lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
-    lines += _transactions(status) + _memory(status) + _disk(status) + _access(status) + _versions(status)
-    lines += backup_lines(status) + _gateways(status)
+    lines += _transactions(status) + _memory(status) + _quotas(status) + _disk(status) + _access(status)
+    lines += _versions(status) + backup_lines(status) + _gateways(status)
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
@@ -218,6 +219,16 @@ def _memory(status: Mapping[str, Any]) -> list[str]:
         else:
             lines.append(f"{used}; the replicas would NOT fit after the loss of the largest node, {memory['largest']}")
     return lines
+
+
+def _quotas(status: Mapping[str, Any]) -> list[str]:
+    """List the namespaces that refuse writes at their quota, and the remedy."""
+    lines = []
+    for row in namespaces_refusing(status)[:REASONS_SHOWN]:
+        used = "" if row["bytes"] is None else f"{byte_count(row['bytes'])} of "
+        lines.append(f"the namespace {row['name']} REFUSES writes at its quota: {used}{byte_count(row['quota_bytes'])}")
+    remedy = "delete keys there, or raise the quota with `zkv admin namespace set NAME --quota SIZE`"
+    return [*lines, remedy] if lines else []
 
 
 def _refusal(full: Mapping[str, Any], node: Mapping[str, Any]) -> str:

@@ -28,7 +28,7 @@ class TopTable(NamedTuple):
 
 
 def top_tables(top: Row) -> list[TopTable]:
-    """Return the lists. That of users, and the column for values on disk, appear only if there are any."""
+    """Return the lists. That of users, and the columns for values on disk and for policies, appear only if needed."""
     lists = (top["total"], *top["largest_keys"], *top["largest_collections"])
     size_head = ("size", "on disk") if any(row["disk_bytes"] for row in lists) else ("size",)
 
@@ -44,8 +44,13 @@ def top_tables(top: Row) -> list[TopTable]:
         (*sizes(row), f"{row['items']:,}", row["kind"], row["node"], *_names(row)) for row in top["largest_collections"]
     ]
     others = [{"namespace": OTHER_NAMESPACES, **top["other_namespaces"]}] * any(top["other_namespaces"].values())
+    policy_head = ("quota", "eviction") if any("eviction" in row for row in top["namespaces"]) else ()
+
+    def described(row: Row) -> tuple[str, ...]:
+        return _namespace(row), *policy_cells(row)[: len(policy_head)]
+
     namespaces = [
-        (f"{row['keys']:,}", *sizes(row), _rate(row["operations_per_s"]), _namespace(row))
+        (f"{row['keys']:,}", *sizes(row), _rate(row["operations_per_s"]), *described(row))
         for row in (*top["namespaces"], *others)
     ]
     users = [(_rate(row["operations_per_s"]), row["user"]) for row in top["users"]]
@@ -54,9 +59,15 @@ def top_tables(top: Row) -> list[TopTable]:
         TopTable("Hottest keys", ("ops/s", "reads/s", "writes/s", *names), 3, hot),
         TopTable("Largest keys", (*size_head, "node", *names), count, values),
         TopTable("Largest collections", (*size_head, "items", "kind", "node", *names), count + 1, collections),
-        TopTable("Namespaces", ("keys", *size_head, "ops/s", "namespace"), count + 2, namespaces),
+        TopTable("Namespaces", ("keys", *size_head, "ops/s", "namespace", *policy_head), count + 2, namespaces),
         *[TopTable("Users", ("ops/s", "user"), 1, users)] * bool(users),
     ]
+
+
+def policy_cells(row: Row) -> tuple[str, str]:
+    """Return the quota and the eviction policy of a namespace, or a dash for what it lacks."""
+    quota_bytes = row.get("quota_bytes")
+    return "-" if quota_bytes is None else byte_count(quota_bytes), row.get("eviction") or "-"
 
 
 def _rate(per_s: float) -> str:
@@ -77,11 +88,16 @@ def top_warnings(top: Row) -> list[str]:
     lines = [f"{node['node']} {node['reason']}, so its keys are missing" for node in nodes[:NODES_NAMED]]
     if len(nodes) > NODES_NAMED:
         lines.append(f"the keys of {len(nodes) - NODES_NAMED} more nodes are missing")
-    if top["counted_shards"] < top["shards"]:
-        lines.append(f"the sizes of namespaces cover only {top['counted_shards']} of {top['shards']} shards")
-    elif top["counted_shards"] > top["shards"]:
-        lines.append("shards have moved since they were counted, so the sizes of namespaces include some twice")
-    return lines
+    return lines + coverage_warnings(top)
+
+
+def coverage_warnings(sizes: Row) -> list[str]:
+    """Return a sentence if the sizes of namespaces do not count each shard exactly once."""
+    if sizes["counted_shards"] < sizes["shards"]:
+        return [f"the sizes of namespaces cover only {sizes['counted_shards']} of {sizes['shards']} shards"]
+    if sizes["counted_shards"] > sizes["shards"]:
+        return ["shards have moved since they were counted, so the sizes of namespaces include some twice"]
+    return []
 
 
 def top_footnote(top: Row) -> str:

@@ -10,6 +10,6 @@ keys      the key browser and editor
 top       the hottest and largest keys, and the namespaces; top_metrics exports them
 queues    the work queues and their jobs; queue_metrics exports them
 faults    the fault injection controls
-metrics   the Prometheus collector; backup_metrics has its part on automatic backups
+metrics   the Prometheus collector; backup_metrics and quota_metrics have its parts on backups and quotas
 widgets   UI elements that the sections share
 """

@@ -15,6 +15,7 @@ from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
 from zkv.web.backup_metrics import backup_metrics
+from zkv.web.quota_metrics import quota_metrics
 from zkv.web.top_metrics import top_metrics
 
 HEALTHS: Final = ("healthy", "healing", "degraded", "unavailable", "forming")
@@ -95,6 +96,7 @@ class Metrics(Collector):
         if view.is_fresh:
             yield from self._cluster_metrics()
             yield from backup_metrics(view.status)
+            yield from quota_metrics(view.status)
             rows = [(name, node["host"], node["zone"], node["state"] == "up") for name, node in nodes.items()]
             yield _family("node_up", "Whether the manager considers the node up.", ["node", "host", "zone"], rows)
             troubles = [

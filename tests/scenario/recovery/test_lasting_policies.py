@@ -1,13 +1,16 @@
 """Policies and allowances follow writes, failovers, restarts and the loss of the manager's state (SAFETY 60)."""
 
+import random
 from collections import Counter
 
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from zkv.core import operations
+from zkv.core.client.calls import Call
 from zkv.core.namespaces import prefix_of
 from zkv.core.protocol import wire
-from zkv.core.quotas import Allowance, Policy
+from zkv.core.quotas import MAX_POLICIES, Allowance, Policy
 from zkv.sim.variants.disk_run import DiskCluster
 from zkv.sim.variants.standby_run import StandbyCluster
 
@@ -166,4 +169,60 @@ def test_a_standby_manager_continues_with_the_policies():
     cluster.crash_manager()
     assert cluster.until(lambda: cluster.manager is not leader and cluster.manager.alive)
     cluster.check_policies({"shop": Policy(QUOTA, "none")})
+    cluster.check_divided()
+
+
+def flood(cluster, namespace, rounds, each=lambda number: None):
+    """Write to all nodes as fast as they reply, and return the largest size that the namespace has had."""
+    largest = 0
+    for number in range(rounds):
+        keys = [f"{prefix_of(namespace)}flood{number}-{place}" for place in range(12)]
+        now_ms = cluster.writer.now_ms()
+        call = Call(operations.PUT, keys, [b"x" * 1000] * len(keys), now_ms, now_ms + 10_000)
+        cluster.writer.core.submit(call)
+        cluster.writer.wake_in(0.0)
+        each(number)
+        while not call.done:
+            cluster.advance(1)
+            largest = max(largest, sum(cluster.used(namespace)))
+    return largest
+
+
+@pytest.mark.parametrize("eviction", ["none", "lru"])
+def test_lost_and_late_messages_do_not_let_a_fast_writer_exceed_the_quota(cluster, eviction):
+    cluster.change("fast", quota_bytes=QUOTA, eviction=eviction)
+    rng = random.Random(1)
+    cluster.interceptor = lambda kind, *_: kind in (wire.QUOTA_REPORT, wire.ALLOWANCES) and rng.random() < 0.3
+    cluster.network.slow["manager", cluster.nodes["server1"].pid] = 60.0
+    assert 0.9 * QUOTA <= flood(cluster, "fast", 40) <= (1.03 if eviction == "lru" else 1) * QUOTA
+
+
+def test_a_failover_during_a_flood_keeps_the_namespace_near_its_quota(cluster):
+    largest = flood(cluster, "shop", 25, lambda number: number == 3 and cluster.crash_node("server1"))
+    assert 0.9 * QUOTA <= largest <= 1.1 * QUOTA
+
+
+def test_one_value_can_use_all_that_is_left_of_a_quota(cluster):
+    cluster.check_divided()
+    cluster.write("shop", [1000], size=QUOTA - sum(cluster.used()) - 1000)
+    assert sum(cluster.used()) > 0.99 * QUOTA
+
+
+def test_a_policy_is_not_changed_before_the_nodes_have_been_asked_for_theirs(cluster):
+    cluster.interceptor = lambda kind, *_: kind == wire.POLICIES
+    cluster.restore_manager(None)
+    assert cluster.until(lambda: cluster.manager.core.recovery.is_done and cluster.manager.core.map.version)
+    cluster.advance(2000)
+    cluster.send_admin("namespace-set", name="shop", quota_bytes=2 * QUOTA)
+    cluster.advance(500)
+    cluster.interceptor = None
+    cluster.check_policies({"shop": Policy(QUOTA, "none")})
+
+
+def test_the_largest_table_is_distributed_and_takes_no_further_policy(cluster):
+    for number in range(MAX_POLICIES):
+        cluster.send_admin("namespace-set", name=f"{number:064}", quota_bytes=QUOTA)
+    cluster.advance(500)
+    assert cluster.until(lambda: all(row["keys"] is not None for row in cluster.listed().values()))
+    assert len(cluster.listed()) == MAX_POLICIES
     cluster.check_divided()

@@ -12,6 +12,7 @@ zkv-admin:
     backup           backup
     secret           secret new, client, text, add, switch, retire
     users            user add, list, show, grant, revoke, export, remove; secret shared
+    namespaces       namespace list, set
     datadir          verify, recover
 
 zkv-client:

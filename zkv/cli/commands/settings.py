@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.common.admin_context import open_admin_link, reporting_change, slow_admin_options
-from zkv.cli.common.options import Command, Size, confirm_or_exit, yes_option
+from zkv.cli.common.options import Command, Size, confirm_or_refuse, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
@@ -61,6 +60,8 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
         if changes:
             _require_support(nodes)
             _confirm_lower_limit(old, new, nodes, yes=yes, json_=json_)
+            if new.eviction not in (old.eviction, "none"):
+                _confirm_eviction(link.status(), yes=yes, json_=json_)
             with reporting_change(len(changes), "setting", "changed", json_):
                 new = new.amended(link.change_settings(changes))
             nodes = _wait_for_nodes(link, timeout)
@@ -102,9 +103,15 @@ def _confirm_lower_limit(
     name = max(used, key=used.__getitem__)
     result = "refuse writes" if new.eviction == "none" else "evict keys"
     warning = f"{name} holds {byte_count(used[name])}, and would {result} under a limit of {_shown(limit)}"
-    if not yes and (json_ or not sys.stdin.isatty()):
-        raise UsageError(f"{warning}: pass --yes to set it anyway")
-    confirm_or_exit(f"{warning}. Set it anyway?", yes=yes)
+    confirm_or_refuse(warning, yes=yes, json_=json_)
+
+
+def _confirm_eviction(status: Mapping[str, Any], *, yes: bool, json_: bool) -> None:
+    """Ask before the cluster's eviction policy makes a namespace that is over its quota lose keys."""
+    for row in status.get("namespaces", ()):
+        if row["eviction"] is None and (row["bytes"] or 0) > row["quota_bytes"]:
+            warning = f"the namespace {row['name']} is over its quota, and would evict keys"
+            confirm_or_refuse(warning, yes=yes, json_=json_)
 
 
 def _wait_for_nodes(link: AdminLink, timeout_s: float) -> Sequence[NodeStatus]:

@@ -273,7 +273,7 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
     epilog="""\
 The event log survives restarts of the manager. Events are numbered, so a script can resume where it stopped.
 Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory,
-reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned, shunned, users.
+reset, lost, starting, regained, layout, layout_refused, manager, doubt, isolated, pardoned, shunned, users, quota.
 
 Examples:
 

@@ -17,10 +17,6 @@ if TYPE_CHECKING:
     from zkv.runtime.client.admin_link import AdminLink
 
 MAX_LIMIT: Final = 1000
-CENSUS_WAIT_MS: Final = 2000
-"""If a node's next census begins later than this, its last one is shown."""
-POLL_S: Final = 0.1
-_ANY_AGE_MS: Final = 2**40
 
 
 @click.command(
@@ -84,23 +80,14 @@ def read_top(link: AdminLink, limit: int, timeout_s: float) -> dict[str, Any]:
     """Ask all nodes for a new census, and wait up to `timeout_s` for it. Raises Unavailable if no node reports."""
     from zkv.core.protocol.messages import REPORTED_KEYS
     from zkv.monitor.top import combine_usage, usage_reports
+    from zkv.runtime.client.admin_waits import wait_for_census
 
     status = link.status()
-    reports = usage_reports(link.timings(status, census_age_ms=0))
-    deadline_s = time.monotonic() + timeout_s
-    while (left_s := deadline_s - time.monotonic()) > 0 and (
-        counting := [node for node in status["nodes"] if _is_counting(reports.get(node["boot"]))]
-    ):
-        time.sleep(POLL_S)
-        reports |= usage_reports(link.timings({"nodes": counting}, min(left_s, 1.0), census_age_ms=_ANY_AGE_MS))
+    reports = usage_reports(wait_for_census(link, status, timeout_s))
     if not any(reports.values()):
         why = "the nodes run an earlier release and need an upgrade" if reports else "no node replied"
         raise Unavailable(f"cannot list the keys, because {why}")
     return combine_usage(status, reports, min(limit, REPORTED_KEYS), limit)
-
-
-def _is_counting(report: Any) -> bool:
-    return bool(report) and report["next_census_ms"] is not None and report["next_census_ms"] <= CENSUS_WAIT_MS
 
 
 def _show(found: dict[str, Any], json_: bool) -> None:

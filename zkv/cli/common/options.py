@@ -381,6 +381,13 @@ def confirm_or_exit(question: str, *, yes: bool) -> None:
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
 
 
+def confirm_or_refuse(warning: str, *, yes: bool, json_: bool) -> None:
+    """Ask before a setting has the effect in `warning`. Raises UsageError if nobody can be asked."""
+    if not yes and (json_ or not sys.stdin.isatty()):
+        raise UsageError(f"{warning}: pass --yes to set it anyway")
+    confirm_or_exit(f"{warning}. Set it anyway?", yes=yes)
+
+
 def describe_key_count(manager: str, secret: str | None = None) -> str:
     """Return the number of keys in a cluster for a confirmation prompt, such as "12 keys"; "" if it is empty."""
     from zkv.client import Client

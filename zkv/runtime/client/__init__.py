@@ -8,6 +8,8 @@ Modules:
     deferred_stops      delays Ctrl-C and SIGTERM during a blocking call whose result must not be lost
     cleanups            lets asynchronous cleanups finish although their callers are cancelled
     admin_link          blocking requests to the manager, for launchers and admin commands
-    admin_waits         polls the manager until a drain or a rebalance has finished
+    admin_waits         polls the manager until a drain or a rebalance has finished, or the nodes for a census
+    admin_tables        changes a table that all nodes keep, and waits for their confirmations
+    admin_namespaces    lists the namespaces of a cluster, and changes their policies
     admin_users         reads and changes the users of a cluster
 """

@@ -1,26 +1,17 @@
-"""Read and change the users of a cluster, for commands and launchers.
-
-Each change returns once every node that is up has confirmed it. Its result lists the nodes that have not, and that may
-still be running: they get the change when they reach the manager again.
-"""
+"""Read and change the users of a cluster, for commands and launchers."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Mapping
 
 from zkv.core.locations import NAME_RULE, checked_namespace
 from zkv.core.manager.admin.health import may_have_stale_users
 from zkv.core.users import UNNAMED, User, UserTable, is_name
-from zkv.errors import AccessDenied, Unavailable, UsageError, ZkvError
-from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
-from zkv.runtime.clock import now_s
+from zkv.errors import UsageError
+from zkv.runtime.client.admin_link import AdminRefused, with_retries
+from zkv.runtime.client.admin_tables import UNDECIDED, TableAdmin
 from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport.secret import Secret
-
-POLL_S: Final = 0.02
-CONFIRM_S: Final = 10.0
 
 
 def grants_of(read: Iterable[str], write: Iterable[str]) -> dict[str, bool]:
@@ -32,19 +23,10 @@ def grants_of(read: Iterable[str], write: Iterable[str]) -> dict[str, bool]:
     }
 
 
-def _unconfirmed(progress: Mapping[str, Any]) -> list[str]:
-    return sorted(progress["behind"] + progress["silent"])
+class UserAdmin(TableAdmin):
+    """The users of the cluster that `link` leads to. All methods raise the errors of `AdminLink.ask`."""
 
-
-class UserAdmin:
-    """The users of the cluster that `link` leads to. All methods raise the errors of `AdminLink.ask`.
-
-    `timeout_s` limits the wait for a manager that has just started, and that for the confirmations of the nodes.
-    """
-
-    def __init__(self, link: AdminLink, timeout_s: float = CONFIRM_S) -> None:
-        self._link = link
-        self._timeout_s = timeout_s
+    progress_verb = "users-progress"
 
     def table(self) -> UserTable:
         """Return the table of users. Raises UsageError if the cluster has no secret, or is too old to have users."""
@@ -56,7 +38,7 @@ class UserAdmin:
         except AdminRefused as refused:
             raise AdminRefused("users need zkv 0.3 or later: upgrade the manager and the nodes") from refused
         if not progress["is_decided"]:
-            raise AdminRefused("the manager is still waiting for nodes: repeat this when `zkv status` shows them up")
+            raise AdminRefused(UNDECIDED)
         return UserTable.unpacked(with_retries(lambda: self._link.ask("users"))["table"])
 
     def find(self, name: str) -> User:
@@ -64,10 +46,6 @@ class UserAdmin:
         if (user := self.table().users.get(name)) is None:
             raise AdminRefused(f"there is no user {name!r}: `zkv admin user list` shows the users")
         return user
-
-    def unconfirmed(self) -> list[str]:
-        """Return the nodes that have not confirmed the last change."""
-        return _unconfirmed(self._link.ask("users-progress"))
 
     def may_be_stale(self) -> bool:
         """Return whether nodes that have not joined yet may know a newer table."""
@@ -110,26 +88,3 @@ class UserAdmin:
         """Accept or refuse the client secrets that belong to no user."""
         self.table()
         return self._change("shared-secrets", on=on)
-
-    def _change(self, verb: str, **arguments: Any) -> list[str]:
-        try:
-            try:
-                made = with_retries(lambda: self._link.ask(verb, **arguments))
-            except AdminRefused as refused:  # a manager that has restarted refuses even a change that it has stored
-                if not self._wait_until(lambda progress: progress["is_decided"])["is_decided"]:
-                    raise Unavailable("the manager has restarted, and is still waiting for nodes") from refused
-                made = with_retries(lambda: self._link.ask(verb, **arguments))
-            progress = self._wait_until(lambda progress: progress["is_decided"] and not progress["behind"])
-            if progress["version"] < made["version"]:
-                raise Unavailable("the manager has restarted without this change: repeat the command")
-        except ZkvError as error:
-            error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
-            raise
-        return _unconfirmed(progress)
-
-    def _wait_until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """Return the manager's report on the table, once it meets `condition` or the time is up."""
-        until_s = now_s() + self._timeout_s
-        while not condition(progress := with_retries(lambda: self._link.ask("users-progress"))) and now_s() < until_s:
-            time.sleep(POLL_S)
-        return progress

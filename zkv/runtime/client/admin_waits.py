@@ -1,4 +1,4 @@
-"""Wait until a drain has finished, a node can be stopped, or a cluster has settled.
+"""Wait until a drain has finished, a node can be stopped, a cluster has settled, or a census is complete.
 
 Each generator polls the manager and yields what it saw, so the caller can show progress and decide how long to wait. A
 poll that gets no reply is retried, because the work continues while the manager is overloaded or restarting.
@@ -20,6 +20,9 @@ POLL_S: Final = 0.1
 """Interval between status polls."""
 MAP_POLL_S: Final = 0.25
 """Interval between polls that fetch the whole shard map."""
+CENSUS_WAIT_MS: Final = 2000
+"""If a node's next census begins later than this, its last one is shown."""
+_ANY_AGE_MS: Final = 2**40
 
 
 Processes = Callable[[], Iterable[Mapping[str, Any]]]
@@ -166,3 +169,20 @@ def poll_until_stoppable(link: AdminLink, name: str) -> Iterator[int]:
 
 def _is_draining(shard_map: ShardMap, name: str) -> bool:
     return any(member.name == name and member.state == UP and member.draining for member in shard_map.members.values())
+
+
+def wait_for_census(link: AdminLink, status: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+    """Ask the nodes for a new census, wait up to `timeout_s` for it, and return their replies by boot id."""
+    replies = dict(link.timings(status, census_age_ms=0))
+    deadline_s = time.monotonic() + timeout_s
+    while (left_s := deadline_s - time.monotonic()) > 0 and (
+        counting := [node for node in status["nodes"] if _is_counting(replies.get(node["boot"], {}).get("top"))]
+    ):
+        time.sleep(POLL_S)
+        newer = link.timings({"nodes": counting}, min(left_s, 1.0), census_age_ms=_ANY_AGE_MS)
+        replies |= {boot: reply for boot, reply in newer.items() if reply.get("top")}
+    return replies
+
+
+def _is_counting(report: Any) -> bool:
+    return bool(report) and report["next_census_ms"] is not None and report["next_census_ms"] <= CENSUS_WAIT_MS

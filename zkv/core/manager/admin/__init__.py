@@ -2,7 +2,7 @@
 
 - `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
 - `user_commands`: those that read and change the table of users.
-- `namespace_commands`: those that read and change the policies of namespaces.
+- `namespace_commands`: those that change the policies of namespaces.
 - `bulk_changes`: the events that a flush and a load leave.
 - `backup_commands`: those with which backup processes report.
 - `backup_reports`: the state of automatic backups.

@@ -105,6 +105,11 @@ def stalls_in(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     return stalls
 
 
+def namespaces_refusing(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+    """Return the namespaces in a STATUS that refuse writes at their quota. They do not affect the cluster's health."""
+    return [row for row in status.get("namespaces", ()) if row["refusing"]]
+
+
 def has_only_disk_problems(status: Mapping[str, Any]) -> bool:
     """Return whether a cluster serves with all its replicas, and is degraded only by disks or by a lack of memory."""
     are_disks = all(stall["cause"] == SYNC for stall in stalls_in(status))

@@ -1,4 +1,4 @@
-"""Execute the operator commands that read and change the policies of namespaces.
+"""Execute the operator commands that change the policies of namespaces. STATUS lists the policies.
 
 A command can be repeated after a lost reply. The replies list the members that lack the resulting table.
 """
@@ -15,10 +15,9 @@ from zkv.core.quotas import MAX_POLICIES, NO_POLICY, Policy, check_policy, descr
 from zkv.errors import SettingError
 
 
-def _list(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the namespaces that have a policy, and the progress of the last change."""
-    progress = state.policies.progress(state.map.version, state.roster.members)
-    return {"namespaces": state.allocator.status(state.now_ms), **progress}
+def _progress(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Return whether the table is decided, and the members that lack it."""
+    return state.policies.progress(state.map.version, state.roster.members)
 
 
 def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -42,10 +41,10 @@ def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         sync.table = sync.table.with_policy(name, new, max(sync.table.version + 1, state.log.wall_ms))
         text = f"an operator gave the namespace {name} {describe_policy(new)}"
         state.log.add("quota", text, namespace=name, **new._asdict())
-    return {"name": name, **new._asdict(), **sync.progress(state.map.version, state.roster.members)}
+    return _progress(state, args)
 
 
 NAMESPACE_VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, Any]]]] = {
-    "namespaces": _list,
+    "namespaces-progress": _progress,
     "namespace-set": _set,
 }

@@ -24,7 +24,7 @@ from zkv.core.manager.quotas.division import Claim, divide
 from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol.messages import Allowances, QuotaReport
 from zkv.core.protocol.wire import Malformed
-from zkv.core.quotas import PolicyTable, Usage
+from zkv.core.quotas import PolicyTable, Usage, describe_quota
 from zkv.core.shardmap import UP, Delta, Member, ShardMap
 
 SILENT_MS: Final = 3000.0
@@ -163,7 +163,7 @@ class Allocator:
                 self._refused_ms[name] = now_ms
                 if is_new and now_ms - self._logged_ms.get(name, -inf) >= LOG_INTERVAL_MS:
                     self._logged_ms[name] = now_ms
-                    text = f"the namespace {name} refuses writes: it has reached its quota of {quota_bytes} bytes"
+                    text = f"the namespace {name} refuses writes at its quota of {describe_quota(quota_bytes)}"
                     self._log.add("quota", text, namespace=name, quota_bytes=quota_bytes)
 
     def _is_refusing(self, name: str, now_ms: float) -> bool:

@@ -1,6 +1,6 @@
 """Count the keys and bytes of each namespace in the shards of which a node is the primary.
 
-The store keeps no totals for namespaces, because that would slow down every write. A census reads the tables instead,
+The store keeps totals only for the namespaces that have a policy (`storage.ledger`). A census reads the tables instead,
 a few in each tick. With up to `SAMPLED_KEYS` keys it is exact. Otherwise it measures every nth entry from a random
 start, and each stands for n. The keys that `large_keys` remembers are always measured and stand only for themselves, so
 that a few large ones do not distort the estimate.

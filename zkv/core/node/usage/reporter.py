@@ -112,10 +112,23 @@ class UsageReporter:
             self._keys, rows = self._hot_and_large_keys()
             self._keys_until_ms = now_ms + REST_FACTOR * ROW_US * rows / 1000
         return self._keys | {
-            "census": self._sizes,
+            "census": self._sizes and self._with_tracked(self._sizes),
             "census_age_ms": None if census is None else now_ms - census.began_ms,
             "next_census_ms": max(0.0, self._due_ms - now_ms) if self._is_wanted else None,
         }
+
+    def _with_tracked(self, sizes: dict[str, Any]) -> dict[str, Any]:
+        """Return a census in which the namespaces with a policy have their exact, present keys and bytes."""
+        ledger = self._state.storage.store.ledger
+        if not ledger.accounts:
+            return sizes
+        rows, total = {row[0]: row[1:] for row in sizes["namespaces"]}, sizes["total"]
+        for name, account in ledger.accounts.items():
+            if ledger.is_counted(name):
+                sampled = rows.get(name, (0, 0, 0))
+                rows[name] = exact = account.own_keys, account.own_bytes, min(sampled[2], account.own_bytes)
+                total = [max(0, whole + new - old) for whole, new, old in zip(total, exact, sampled, strict=True)]
+        return sizes | {"total": total, "namespaces": [[name, *row] for name, row in rows.items()]}
 
     def _hot_and_large_keys(self) -> tuple[dict[str, Any], int]:
         """Return the part of a report that needs no census, and the number of rows that were examined for it."""

@@ -173,8 +173,8 @@ def test_table_is_exchanged_only_with_members(harness):
 def test_stored_table_of_a_newer_format_is_refused_and_not_taken_for_damage(harness):
     pages = StatePages({}).write([Persist(None, replace(harness.disk, events=()))])
     assert StatePages(pages).stored.users == table_of(harness)
-    with pytest.raises(UsageError, match="format 2") as caught:
-        StatePages(pages | {"users": zlib.compress(wire.pack(wire.pack([2])))})
+    with pytest.raises(UsageError, match="format 3") as caught:
+        StatePages(pages | {"users": zlib.compress(wire.pack(wire.pack([3])))})
     assert caught.type is not DamagedState
     del pages["users"]
     with pytest.raises(DamagedState):
