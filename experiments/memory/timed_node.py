@@ -1,7 +1,7 @@
 """Run a storage node as `zkv-node` does, and record the processor time of its long steps.
 
 \b
-    python experiments/memory/timed_node.py --steps FILE [options of zkv-node]
+    python experiments/memory/timed_node.py --steps FILE [--shard NUMBER] [options of zkv-node]
 
 The steps of the core are timed, and so is the work between them: WAL maintenance, memory reclamation and garbage
 collection. Each that takes at least a millisecond appends a `TimedStep` to FILE, as a line of JSON. SIGUSR1 makes the
@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, TextIO
 from zkv.cli.node import main as node_command
 from zkv.core.node.node import Node
 from zkv.core.node.storage import copies
-from zkv.core.node.storage.tables import new_table
+from zkv.core.node.storage.tables import LayeredTable, new_table
 from zkv.runtime.node import gc_tuning, server
 from zkv.runtime.node.resident_memory import Reclaimer
 from zkv.runtime.wal.maintenance import Maintenance
@@ -43,14 +43,15 @@ class TimedStep(NamedTuple):
     cpu_ms: float
     part: str
     has_resized: bool
-    """Whether Python has changed the size of a dict of the first shard in this step."""
+    """Whether Python has changed the size of the dict of the shard given by `--shard` (by default 0) in this step.
+    The many small dicts of a split table are not watched."""
 
 
 class Recorder:
     """Times the steps of the node in this process."""
 
-    def __init__(self, file: TextIO) -> None:
-        self._file = file
+    def __init__(self, file: TextIO, shard: int = 0) -> None:
+        self._file, self._shard = file, shard
         self._copy: dict[Any, Any] = {}
         self.host: server.NodeServer | None = None
         self.is_rewrite_wanted = False
@@ -76,17 +77,24 @@ class Recorder:
         return self._copy
 
     def _tables(self) -> list[object]:
-        table = self.host.core.state.storage.store.tables[0] if self.host is not None else {}
-        if (base := table if isinstance(table, dict) else table.base) is self._copy:
+        table = self.host.core.state.storage.store.tables[self._shard] if self.host is not None else {}
+        if (base := table.base if isinstance(table, LayeredTable) else table) is self._copy:
             self._copy = {}
         return [base, self._copy]
 
 
+def _take_option(arguments: list[str], name: str) -> str:
+    """Remove an option from `arguments`, and return its value."""
+    value = arguments.pop(arguments.index(name) + 1)
+    arguments.remove(name)
+    return value
+
+
 def main(arguments: list[str]) -> None:
-    path = Path(arguments.pop(arguments.index("--steps") + 1))
-    arguments.remove("--steps")
+    path = Path(_take_option(arguments, "--steps"))
+    shard = int(_take_option(arguments, "--shard")) if "--shard" in arguments else 0
     with path.open("a") as file:
-        recorder = Recorder(file)
+        recorder = Recorder(file, shard)
 
         class Host(server.NodeServer):
             def step(self, timeout_ms: float) -> bool:

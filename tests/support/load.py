@@ -81,13 +81,13 @@ class Load:
 
 
 @contextmanager
-def loaded(manager: str, processes: int = 4, *, pace_s: float = 0.0) -> Iterator[Load]:
+def loaded(manager: str, processes: int = 4, *, pace_s: float = 0.0, namespace: str | None = None) -> Iterator[Load]:
     """Run processes that read and write during the block. `pace_s`: how long each pauses after a put and a get."""
-    with working(_work, *((manager, f"load{number}-", pace_s) for number in range(processes))) as reports:
+    with working(_work, *((manager, f"load{number}-", pace_s, namespace) for number in range(processes))) as reports:
         yield Load(reports)
 
 
-def _work(end: Connection, manager: str, prefix: str, pace_s: float) -> None:
+def _work(end: Connection, manager: str, prefix: str, pace_s: float, namespace: str | None) -> None:
     report, written, number = Report(), Written(), 0
     keys = [f"{prefix}{number}" for number in range(500)]
 
@@ -97,7 +97,7 @@ def _work(end: Connection, manager: str, prefix: str, pace_s: float) -> None:
         except ZkvError as error:
             report.errors.append(f"get: {error}")
 
-    with Client(manager, timeout_s=20) as kv:
+    with Client(manager, timeout_s=20, namespace=namespace) as kv:
         kv.mget(keys)  # connect to all nodes before the measurement
         end.send("ready")
         end.recv()
