@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, TextIO
 from zkv.cli.node import main as node_command
 from zkv.core.node.node import Node
 from zkv.core.node.storage import copies
-from zkv.core.node.storage.tables import LayeredTable, new_table
+from zkv.core.node.storage.tables import base_of, new_table
 from zkv.runtime.node import gc_tuning, server
 from zkv.runtime.node.resident_memory import Reclaimer
 from zkv.runtime.wal.maintenance import Maintenance
@@ -78,7 +78,7 @@ class Recorder:
 
     def _tables(self) -> list[object]:
         table = self.host.core.state.storage.store.tables[self._shard] if self.host is not None else {}
-        if (base := table.base if isinstance(table, LayeredTable) else table) is self._copy:
+        if (base := base_of(table)) is self._copy:
             self._copy = {}
         return [base, self._copy]
 

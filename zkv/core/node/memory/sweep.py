@@ -18,7 +18,7 @@ from typing import Final
 
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
-from zkv.core.node.storage.tables import move_to_back
+from zkv.core.node.storage.split_dict import move_to_back
 
 SLICES: Final = 64
 """A sweep divides a shard into this many slices, unless they would exceed `MAX_SLICE_KEYS`."""

@@ -6,6 +6,7 @@ The tables:
 
 - `store`: one table per shard, with the shard's position and commit position.
 - `tables`: the form that a table takes while it is being copied.
+- `split_dict`: the form of a table with very many keys, which grows without long pauses.
 - `copies`: copies of a table for scans, dumps, backfills and WAL rewrites.
 - `chores`: spreads copying and freeing over many steps.
 - `suffixes`: the short form of an append in the stream and the WAL.

@@ -3,6 +3,7 @@
 A small table is copied at once. A large one is copied by a chore, in a *round* that serves all copies that are waiting
 for it. The round freezes the table, reads it in portions, and then applies the writes that have arrived meanwhile (see
 `tables`). Clients read and write the shard all the time. The copies share the keys and entries with the table.
+A table is rebuilt in the same way, to shrink it or to split it.
 
 Invariant: a complete copy lists no key twice. A copy of the keys has every key that was in the table from the request
 until the completion. A copy of the entries is exactly the table at the time of the request: an undo log records the
@@ -13,12 +14,14 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, compress
 from weakref import WeakSet
 
 from zkv.core.node.entries import StoredEntry
+from zkv.core.node.storage import split_dict
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, fits_into_step, pop_portion, portions
-from zkv.core.node.storage.tables import Changes, Key, LayeredTable, Table, new_table
+from zkv.core.node.storage.split_dict import SplitDict
+from zkv.core.node.storage.tables import BaseTable, Changes, Key, LayeredTable, Table, base_of, new_table
 
 
 class TableCopy:
@@ -93,6 +96,10 @@ class Copier:
         self._in_use: defaultdict[int, WeakSet[TableCopy]] = defaultdict(WeakSet)
         self.layered = 0
         """The number of chores for which a `LayeredTable` may stand in `tables`. Read-only for other classes."""
+        self.split: set[int] = set()
+        """The shards whose tables may be a `SplitDict`. Read-only for other classes."""
+        self._splitting: set[int] = set()
+        """The shards for which `split_large` has queued a chore that has not finished."""
 
     def copy_keys(self, shard: int) -> TableCopy:
         """Begin a copy of the keys of a shard."""
@@ -150,26 +157,43 @@ class Copier:
 
     def shrink(self, shard: int) -> None:
         """Replace a table by a copy, which is as small as its keys allow. A dict never shrinks by itself."""
-        table, copy = self._tables[shard], new_table()
+        table = self._tables[shard]
         if isinstance(table, dict) and fits_into_step(len(table)):
+            copy = new_table()
             copy.update(table.items())
             self._tables[shard] = copy
         else:
-            self._chores.add(self._rebuild(shard, self._acquire(shard), copy))
+            self._chores.add(self._rebuild(shard, self._acquire(shard)))
 
-    def _rebuild(self, shard: int, table: LayeredTable, copy: dict[Key, StoredEntry]) -> Chore:
+    def split_large(self) -> None:
+        """Begin to split the tables that have become too large for one dict. Call this several times a second."""
+        tables, limit = self._tables, split_dict.SPLIT_KEYS
+        self.split = {shard for shard in self.split if isinstance(base_of(tables[shard]), SplitDict)}
+        for shard in compress(range(len(tables)), map(limit.__lt__, map(len, tables))):
+            if shard not in self.split and shard not in self._splitting:
+                self._splitting.add(shard)
+                self._chores.add(self._split(shard, self._acquire(shard)))
+
+    def _split(self, shard: int, table: LayeredTable) -> Chore:
+        yield from self._rebuild(shard, table)
+        self._splitting.discard(shard)
+
+    def _rebuild(self, shard: int, table: LayeredTable) -> Chore:
+        copy: BaseTable = SplitDict() if len(table) > split_dict.SPLIT_KEYS else new_table()
         table.freeze()
         for rows in portions(table.base.items()):
             copy.update(rows)
             yield CHANGE_COST * len(rows)
         self._chores.free(table.base, table.base.popitem)
         table.base = copy
+        if isinstance(copy, SplitDict):
+            self.split.add(shard)
         yield from self._release(shard, table)
 
     def _acquire(self, shard: int) -> LayeredTable:
         """Make a `LayeredTable` stand in for the table of a shard, until `_release`."""
         table = self._tables[shard]
-        if isinstance(table, dict):
+        if not isinstance(table, LayeredTable):
             table = self._tables[shard] = LayeredTable(table)
         table.users += 1
         self.layered += 1

@@ -11,7 +11,7 @@ from collections.abc import Set as AbstractSet
 from itertools import compress, repeat
 from math import inf
 from operator import is_
-from typing import Any
+from typing import Any, Final
 
 from zkv.core.columns import has_none
 from zkv.core.keys import INTERNAL_PREFIXES
@@ -40,6 +40,9 @@ from zkv.core.protocol.messages import (
     SuffixesPart,
     WritesPart,
 )
+
+SPLIT_CHECK_MS: Final = 200.0
+"""Interval at which the node looks for tables that must be split."""
 
 
 def _pick(positions: Sequence[int], *columns: Sequence[Any]) -> list[Sequence[Any]]:
@@ -74,6 +77,7 @@ class Storage:
         """Memory limit for entries, or 0 for none. It restricts this node only as a primary; a backup accepts
         everything that it is sent.
         """
+        self._split_ms = -inf
         self.update_limit()
 
     def update_limit(self) -> None:
@@ -227,6 +231,9 @@ class Storage:
 
     def do_chores(self) -> float:
         """Advance the work that is spread over many steps. Return the time of the next tick."""
+        if self._context.now_ms >= self._split_ms:
+            self._split_ms = self._context.now_ms + SPLIT_CHECK_MS
+            self.store.copier.split_large()
         self.store.chores.advance()
         if self.overflow.is_behind:
             self.overflow.spill()

@@ -51,7 +51,7 @@ from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.old_jobs import is_old_job, may_have_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES, OrderedIndex
 from zkv.core.node.storage.registry import Registry
-from zkv.core.node.storage.tables import Table, move_to_back, new_table
+from zkv.core.node.storage.tables import Table, base_of, new_table, rotate
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol.messages import Row
 
@@ -60,9 +60,6 @@ MEMORY_OVERHEAD_BYTES: Final = {str: 151, bytes: 134}
 MOVED_BYTES: Final = 64 * 1024
 """Approximate size of the entries that one step of `defragment` moves."""
 MOVED_KEYS: Final = 256
-MAX_MOVED_ORDERED_KEYS: Final = 2**15
-"""`defragment` skips a shard with more tuple keys and members than this. They can all be in one table, and moving them
-would make Python resize it, which stops the node for long if it has millions of keys."""
 FREED_BYTES_PER_COST: Final = 2048
 """Freeing this many bytes of entries counts as much as copying one entry (see `chores`)."""
 _KEY_OVERHEAD_BYTES: Final = ENTRY_BYTES + BYTES_HEAD
@@ -133,7 +130,7 @@ class Store:
     def entries(self, shards: Sequence[int], keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for columns of shards and keys."""
         tables: Sequence[Any] = picker(shards)(self.tables)
-        if self.copier.layered:
+        if self.copier.layered or self.copier.split:
             return [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=False)]
         return list(map(dict.get, tables, keys, repeat(ABSENT)))
 
@@ -485,8 +482,7 @@ class Store:
 
     def rotate(self, shard: int, count: int) -> list[str | bytes]:
         """Return the next keys of a shard, so that repeated calls visit all. A large table gives more than `count`."""
-        table = self.tables[shard]
-        return move_to_back(table, count) if isinstance(table, dict) else table.rotate(count)
+        return rotate(self.tables[shard], count)
 
     def clear(self, shard: int, on_freed: Callable[[int, Sequence[Any]], None] | None = None) -> None:
         """Clear a shard that this node no longer holds or that is about to be backfilled.
@@ -509,8 +505,7 @@ class Store:
 
     def _free_cleared(self, shard: int, on_freed: Callable[[int, Sequence[Any]], None] | None) -> Chore:
         """Free the oldest cleared table, which was that of `shard`."""
-        table = self.cleared[0]
-        table = self.cleared[0] = table if isinstance(table, dict) else table.base  # its other chores have finished
+        table = self.cleared[0] = base_of(self.cleared[0])  # its other chores have finished
         while table:
             keys, entries = zip(*pop_portion(table, table.popitem), strict=True)
             size = ENTRY_BYTES * len(keys) + size_of_all(keys) + size_of_all_stored(entries)
@@ -549,8 +544,7 @@ class Store:
         A shard is skipped while a scan or the like has a copy of it, which would keep the originals in memory as well.
         """
         for shard in range(len(self.tables)):
-            ordered = self.index.count_in(shard) + self.collections.members.count_in(shard)
-            if ordered > MAX_MOVED_ORDERED_KEYS or self.copier.count_in_use(shard):
+            if self.copier.count_in_use(shard):
                 continue
             copy = self.copier.copy_keys(shard)
             yield from (0 for _ in self.chores.catch_up())

@@ -1,60 +1,50 @@
 """The table of a shard, and the form that it takes while it is being copied.
 
-A table is normally a plain dict, which is the fastest mapping. But a dict cannot be iterated in portions while keys are
-added or removed. While a large table is being copied (see `copies`), a `LayeredTable` therefore stands in for it.
+A table is normally a plain dict, which is the fastest mapping. A table with very many keys is a `SplitDict`. Neither
+can be iterated in portions while keys are added or removed. While a large table is being copied (see `copies`), a
+`LayeredTable` therefore stands in for it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
 from itertools import chain, filterfalse, islice
-from sys import getsizeof
-from typing import Any, Final
+from typing import Any
 
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
+from zkv.core.node.storage.split_dict import SplitDict, move_to_back, new_dict
 
 Key = str | bytes
 Changes = dict[Key, StoredEntry | None]
 """Key -> its entry, or None if the table has no such key."""
-
-BYTES_PER_MOVED_KEY: Final = 8192
-MAX_MOVED_KEYS: Final = 4096
-"""`move_to_back` moves at least one key for each `BYTES_PER_MOVED_KEY` of a dict, up to this number."""
+BaseTable = dict[Key, StoredEntry] | SplitDict[StoredEntry]
 
 
 def new_table() -> dict[Key, StoredEntry]:
-    """Return an empty table that the garbage collector already tracks.
-
-    CPython starts to track a dict when it first holds a container, such as the tuple of a large value, and the next
-    collection then traverses the dict once. That must happen while the table is small.
-    """
-    table: dict[Key, Any] = {"": []}
-    table.clear()
-    return table
+    """Return an empty table."""
+    return new_dict()
 
 
-def move_to_back(table: dict[Key, Any], count: int) -> list[Key]:
-    """Move at least the first `count` keys of a dict to its end, or all if it has fewer, and return them.
+def base_of(table: Table) -> BaseTable:
+    """Return the base of a `LayeredTable`, or any other table itself."""
+    return table.base if isinstance(table, LayeredTable) else table
 
-    A dict finds its first key by skipping the slots of all removed ones, which takes milliseconds in a dict that has or
-    had a million keys. More keys are moved in a large dict, so that one step needs only a few such searches.
-    """
-    keys = list(islice(table, max(count, min(getsizeof(table) // BYTES_PER_MOVED_KEY, MAX_MOVED_KEYS))))
-    for key in keys:
-        table[key] = table.pop(key)
-    return keys
+
+def rotate(table: Table, count: int) -> list[Key]:
+    """Return the next keys of a table, so that repeated calls visit all. A large table may give more than `count`."""
+    return move_to_back(table, count) if isinstance(table, dict) else table.rotate(count)
 
 
 class LayeredTable(MutableMapping[Key, StoredEntry]):
-    """A table that consists of a dict, its *base*, and the changes that have not reached the base yet.
+    """A table that consists of another, its *base*, and the changes that have not reached the base yet.
 
     Invariant: the base does not change between `freeze` and `thaw`, so an iterator over it stays valid across steps.
     """
 
     __slots__ = ("_changes", "_count", "_hand", "_is_frozen", "base", "undo_logs", "users")
 
-    def __init__(self, base: dict[Key, StoredEntry]) -> None:
+    def __init__(self, base: BaseTable) -> None:
         self.base = base
         self.users = 0
         """The number of unfinished chores that need this form of the table."""
@@ -116,7 +106,7 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
     def rotate(self, count: int) -> list[Key]:
         """Return some keys, so that repeated calls visit all. A frozen base keeps its order, and is visited in turn."""
         if not self._is_frozen:
-            return move_to_back(self.base, count)
+            return rotate(self.base, count)
         if not (keys := list(islice(self._hand, count))):
             self._hand = iter(self.base)
             keys = list(islice(self._hand, count))
@@ -136,4 +126,4 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
             yield CHANGE_COST * len(rows)
 
 
-Table = dict[Key, StoredEntry] | LayeredTable
+Table = BaseTable | LayeredTable

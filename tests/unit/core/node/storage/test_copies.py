@@ -7,9 +7,10 @@ from itertools import count, pairwise
 import pytest
 
 from zkv.core.node.entries import expires_ms_of
-from zkv.core.node.storage import chores
+from zkv.core.node.storage import chores, split_dict
+from zkv.core.node.storage.split_dict import MAX_MOVED_KEYS, SplitDict, move_to_back
 from zkv.core.node.storage.store import Store
-from zkv.core.node.storage.tables import MAX_MOVED_KEYS, move_to_back, new_table
+from zkv.core.node.storage.tables import new_table
 
 VALUES = (None, None, 7, "small", b"x" * 999)
 
@@ -87,7 +88,9 @@ class Twins:
 
 @pytest.mark.usefixtures("tiny_portions")
 @pytest.mark.parametrize("seed", range(10))
-def test_copies_and_clears_between_random_writes_are_exact(seed):
+def test_copies_and_clears_between_random_writes_are_exact(seed, monkeypatch):
+    if is_split := seed % 2:
+        monkeypatch.setattr(split_dict, "SPLIT_KEYS", 20)
     twins = Twins(seed)
     store, twin = twins.store, twins.twin
     weights = {
@@ -98,6 +101,7 @@ def test_copies_and_clears_between_random_writes_are_exact(seed):
         twins.clear: 0.5,
         lambda: store.copier.shrink(0): 0.5,
         lambda: store.rotate(0, 4): 5,
+        store.copier.split_large: 5,
     }
     for action in twins.rng.choices(list(weights), list(weights.values()), k=1500):
         action()
@@ -105,7 +109,7 @@ def test_copies_and_clears_between_random_writes_are_exact(seed):
     store.chores.finish()
     twins.check()
     assert twins.checked
-    assert type(store.tables[0]) is dict
+    assert type(store.tables[0]) in ((dict, SplitDict) if is_split else (dict,))
     assert (store.copier.layered, store.bytes, store.expiry.count) == (0, twin.bytes, twin.expiry.count)
     expiring = [(0, key) for key, entry in twin.tables[0].items() if expires_ms_of(entry)]
     assert sorted(store.expiry.soonest()) == sorted(expiring)

@@ -11,7 +11,7 @@ from msgpack import ExtType
 
 from zkv.core.keys import pack_tuple
 from zkv.core.node.memory.key_filter import BYTES_PER_ENTRY, EXACT_KEYS, KeyFilter
-from zkv.core.node.storage.store import MAX_MOVED_ORDERED_KEYS, MOVED_KEYS, Store
+from zkv.core.node.storage.store import MOVED_KEYS, Store
 from zkv.core.node.storage.tombstones import Tombstones
 from zkv.runtime.node import resident_memory
 from zkv.runtime.node.resident_memory import MIB, Reclaimer
@@ -71,15 +71,13 @@ def test_defragment_after_deletes_shrinks_table_in_bounded_steps():
     assert list(store.tables[0]) == keys[:1000]
 
 
-def test_defragment_copies_no_table_that_holds_a_large_partition():
-    store, keys = Store(1), [pack_tuple(("events", number)) for number in range(MAX_MOVED_ORDERED_KEYS + 1)]
+def test_defragment_moves_the_entries_of_a_large_partition():
+    store, keys = Store(1), [pack_tuple(("events", number)) for number in range(40_000)]
     store.apply([0] * len(keys), keys, [1] * len(keys), [b"value"] * len(keys))
-    table = store.tables[0]
+    entry = store.entry(0, keys[0])
     list(store.defragment())
-    assert store.tables[0] is table
-    store.apply([0], keys[:1], [2], [None])
-    list(store.defragment())
-    assert store.tables[0] is not table
+    assert store.entry(0, keys[0]) == entry
+    assert store.entry(0, keys[0]) is not entry
 
 
 def test_defragment_after_expiring_keys_are_removed_shrinks_timing_wheel():
