@@ -316,6 +316,7 @@ class Scans:
         client to repeat the request.
         """
         state = self.state
+        exclusive = exclusive or shard in state.storage.store.copier.split  # small pages would take minutes
         left = self.remaining_keys(exclusive=exclusive)
         retry_page = Page([], next=cursor)
         name, is_dump = (client, scan_id, shard), scan_id & wire.FOR_DUMP
