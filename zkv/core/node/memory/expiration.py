@@ -58,9 +58,18 @@ class Expiration:
         """Reclaim expired entries if a run is due. Called at the start of each step."""
         if not (self.state.storage.store.expiry.count or self._has_leftovers or self._lags or self.state.stats.lag_us):
             return  # no entry has a TTL, and none has expired recently
-        if self._has_leftovers or self.state.now_ms >= self._due_ms:
+        if self._continues or self.state.now_ms >= self._due_ms:
             self._report_lag()
             self.reclaim()
+
+    @property
+    def _continues(self) -> bool:
+        """Whether the next run follows at once. It does not while the backups lag, unless writers are waiting for it.
+
+        A primary deletes faster than its backups apply the deletes, and all other writes would wait behind those.
+        """
+        state = self.state
+        return self._has_leftovers and (state.storage.debts.expiry.is_overdue or not state.peers.is_backlogged)
 
     def reclaim(self, *, exactly: bool = False) -> None:
         """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
@@ -159,7 +168,7 @@ class Expiration:
         if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
             return inf
         if self._has_leftovers:
-            return state.now_ms
+            return state.now_ms if self._continues else self._due_ms  # an acknowledgement also causes a step
         return max(self._due_ms, state.now_ms + self._next_slot_ms(int(next_ms)) - state.cluster_ms)
 
     def _next_slot_ms(self, cluster_ms: int) -> int:

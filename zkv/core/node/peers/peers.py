@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from zkv.core.node.context import NodeContext
 from zkv.core.node.outbox import Outbox
@@ -11,6 +12,9 @@ from zkv.core.node.peers.streams import InStream, OutStream
 from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Shard
+
+BACKLOG_BATCHES: Final = 16
+"""The unacknowledged batches above which a stream is backlogged. A client's write waits behind all of them."""
 
 
 class Peers:
@@ -60,6 +64,11 @@ class Peers:
     def has_exchanged_batches(self) -> bool:
         """Whether any stream has carried a batch, so that its two ends must agree on its position (SAFETY 2)."""
         return bool(self.incoming) or any(stream.last_seq for stream in self.outgoing.values())
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether a peer has so many batches to apply that work which can wait should not send it more."""
+        return any(len(self.outgoing[peer].unacked) > BACKLOG_BATCHES for peer in self.backups if peer in self.outgoing)
 
     def stream_to(self, peer: int) -> OutStream:
         """Return the outgoing stream to `peer`, creating it if necessary."""

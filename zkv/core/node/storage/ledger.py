@@ -25,7 +25,8 @@ from zkv.core.namespaces import MARKER, MARKER_BYTES, common_owner, owner_of, pr
 from zkv.core.node.sizes import add_to
 from zkv.core.node.storage.chores import CHANGE_COST, STEP_COST, Chore, Chores, fits_into_step, pop_portion, portions
 from zkv.core.node.storage.copies import Copier
-from zkv.core.node.storage.tables import Key, move_to_back
+from zkv.core.node.storage.split_dict import SPLIT_AT_ONCE_KEYS, LargeDict, SplitDict
+from zkv.core.node.storage.tables import Key, rotate
 
 LISTED_KEY_BYTES: Final = 48
 """Memory of a key in a list: its slot in a dict, given that half of the slots are free on average."""
@@ -42,7 +43,7 @@ _SHARED_SIZES: Final = tuple(range(4096))
 """The lists share these objects, so that the size of a small entry takes no memory of its own."""
 _NO_KEYS: Final[Mapping[Any, Any]] = MappingProxyType({})
 
-KeyList = dict[Key, int]
+KeyList = LargeDict[int]
 """Key -> the size with which it is counted. That is 0 for a tombstone, and in a namespace that is not tracked."""
 
 
@@ -148,7 +149,7 @@ class Ledger:
     def rotate(self, namespace: str, shard: int, count: int) -> list[Key]:
         """Do what `Store.rotate` does among the keys of a tracked namespace, which include its tombstones."""
         keys = self._lists.get(shard, _NO_KEYS).get(namespace)
-        return move_to_back(keys, count) if keys else []
+        return rotate(keys, count) if keys else []
 
     # --- lists --------------------------------------------------------------------------------------------------------
 
@@ -244,6 +245,8 @@ class Ledger:
         keys[key] = 0
         count = self._counts[namespace] = self._counts.get(namespace, 0) + 1
         if count % REVIEW_KEYS == 0:
+            if isinstance(keys, dict) and len(keys) >= SPLIT_AT_ONCE_KEYS:
+                lists[namespace] = SplitDict(keys.items())
             self.review(namespace)
 
     def remove(self, shard: int, key: Key) -> None:

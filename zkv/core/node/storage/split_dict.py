@@ -4,13 +4,13 @@ Python resizes a dict in one piece, which takes time in proportion to its keys. 
 many dicts, its *parts*, by a hash. The parts receive different shares of the keys, from one share to two. Dicts double
 when they grow, so the parts become full one after another. Each resize concerns about a hundredth of the keys.
 
-Each access costs a call and a hash more than in a dict, so only a mapping with more than `SPLIT_KEYS` keys is split.
+Each access costs a call and a hash more than in a dict, so only large mappings are split.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterable, Iterator, MutableMapping
 from itertools import chain, islice
 from sys import getsizeof
 from typing import Any, Final, TypeVar
@@ -18,7 +18,9 @@ from typing import Any, Final, TypeVar
 from xxhash import xxh32_intdigest
 
 SPLIT_KEYS: Final = 100_000
-"""A dict with more keys than this should be split. Its next resize, at about 175,000 keys, would take 10 ms."""
+"""A chore splits a table with more keys than this. Its next resize, at about 175,000 keys, would take 10 ms."""
+SPLIT_AT_ONCE_KEYS: Final = 32_768
+"""The size at which an index splits one of its dicts. It does so in a single step, which takes about 10 ms."""
 PARTS: Final = 128
 BYTES_PER_MOVED_KEY: Final = 8192
 MAX_MOVED_KEYS: Final = 4096
@@ -57,7 +59,7 @@ class SplitDict(MutableMapping[Key, V]):
 
     __slots__ = ("_parts", "_popped", "_slots", "_unvisited")
 
-    def __init__(self) -> None:
+    def __init__(self, items: Iterable[tuple[Key, V]] = ()) -> None:
         self._parts: list[dict[Key, V]] = [new_dict() for _ in range(PARTS)]
         self._slots = list(chain.from_iterable([part] * share for share, part in enumerate(self._parts, PARTS)))
         """Hash modulo `_SLOTS` -> part. The hash is not that of `shard_of`, which all keys of a shard may share."""
@@ -65,6 +67,8 @@ class SplitDict(MutableMapping[Key, V]):
         """The part from which `popitem` has last taken a key."""
         self._unvisited: deque[tuple[dict[Key, V], int]] = deque()
         """The parts that `rotate` has not finished in this round, each with the number of keys that remain."""
+        for key, value in items:
+            self[key] = value
 
     def _part_of(self, key: Key) -> dict[Key, V]:
         return self._slots[xxh32_intdigest(key.encode() if isinstance(key, str) else key) % _SLOTS]
@@ -106,7 +110,7 @@ class SplitDict(MutableMapping[Key, V]):
         """Return an iterator over the keys and their values."""
         return chain.from_iterable(part.items() for part in self._parts)
 
-    def pop(self, key: Key, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, key: Key, *default: Any) -> Any:
         """Remove a key and return its value, as `dict.pop` does."""
         return self._part_of(key).pop(key, *default)
 
@@ -128,3 +132,7 @@ class SplitDict(MutableMapping[Key, V]):
                 self._unvisited.append((part, left - len(moved)))
             keys += moved[:left]
         return keys
+
+
+LargeDict = dict[Key, V] | SplitDict[V]
+"""A dict that its owner replaces with a `SplitDict` when it has become large."""

@@ -13,12 +13,12 @@ from typing import Any
 
 from zkv.core.node.entries import StoredEntry
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, pop_portion
-from zkv.core.node.storage.split_dict import SplitDict, move_to_back, new_dict
+from zkv.core.node.storage.split_dict import LargeDict, move_to_back, new_dict
 
 Key = str | bytes
 Changes = dict[Key, StoredEntry | None]
 """Key -> its entry, or None if the table has no such key."""
-BaseTable = dict[Key, StoredEntry] | SplitDict[StoredEntry]
+BaseTable = LargeDict[StoredEntry]
 
 
 def new_table() -> dict[Key, StoredEntry]:
@@ -31,7 +31,7 @@ def base_of(table: Table) -> BaseTable:
     return table.base if isinstance(table, LayeredTable) else table
 
 
-def rotate(table: Table, count: int) -> list[Key]:
+def rotate(table: LargeDict[Any] | LayeredTable, count: int) -> list[Key]:
     """Return the next keys of a table, so that repeated calls visit all. A large table may give more than `count`."""
     return move_to_back(table, count) if isinstance(table, dict) else table.rotate(count)
 

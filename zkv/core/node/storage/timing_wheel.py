@@ -20,6 +20,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from zkv.core.node.storage.chores import fits_into_step
+from zkv.core.node.storage.split_dict import SPLIT_AT_ONCE_KEYS, LargeDict, SplitDict
 
 BITS: Final = (3, 18, 32)
 """For each level, a slot is 2**bits milliseconds wide: 8 ms, 4.4 minutes and 50 days."""
@@ -51,15 +52,15 @@ class TimingWheel:
         """
         self._expiry_of = expiry_of
         self._now_ms = 0
-        self._slots: tuple[dict[int, dict[Key, int]], ...] = tuple({} for _ in BITS)
+        self._slots: tuple[dict[int, LargeDict[int]], ...] = tuple({} for _ in BITS)
         """For each level, slot number -> key -> shard."""
         self._heaps: tuple[list[int], ...] = tuple([] for _ in BITS)
         """For each level, a heap of its slot numbers."""
-        self._parked: dict[int, dict[Key, None]] = defaultdict(dict)
+        self._parked: dict[int, LargeDict[None]] = defaultdict(dict)
         """Shard -> the expired keys that another node must delete, or that cannot be deleted yet."""
         self._unparked: dict[int, None] = {}
         """The shards whose parked keys `take` has yet to put back, in the order of `unpark`."""
-        self._returning: tuple[int, dict[Key, None]] = (0, {})
+        self._returning: tuple[int, LargeDict[None]] = (0, {})
         """The shard whose keys `take` is putting back, and those that remain. A key that is parked again is not."""
         self.count = 0
 
@@ -78,6 +79,8 @@ class TimingWheel:
         if slot is None:
             slot = self._slots[level][number] = {}
             heappush(self._heaps[level], number)
+        elif type(slot) is dict and len(slot) >= SPLIT_AT_ONCE_KEYS:
+            slot = self._slots[level][number] = SplitDict(slot.items())
         slot[key] = shard
 
     def remove(self, shard: int, key: Key, expires_ms: int) -> None:
@@ -184,7 +187,10 @@ class TimingWheel:
 
     def park(self, shard: int, key: Key) -> None:
         """Keep an expired entry that this node may not delete, or not yet."""
-        self._parked[shard][key] = None
+        parked = self._parked[shard]
+        if type(parked) is dict and len(parked) >= SPLIT_AT_ONCE_KEYS:
+            parked = self._parked[shard] = SplitDict(parked.items())
+        parked[key] = None
 
     def unpark(self, shard: int) -> None:
         """Make `take` return the shard's parked entries again. It puts them back into their slots gradually."""

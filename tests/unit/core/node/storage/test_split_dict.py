@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from zkv.core.node.storage import split_dict
+from zkv.core.namespaces import prefix_of
+from zkv.core.node.storage import ledger, split_dict, timing_wheel
 from zkv.core.node.storage.split_dict import PARTS, SplitDict
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tables import base_of
@@ -80,3 +81,31 @@ def test_cleared_split_table_is_freed(monkeypatch):
     store.clear(0)
     store.chores.finish()
     assert (store.bytes, len(store.cleared)) == (0, 0)
+
+
+def test_split_slot_of_the_timing_wheel_returns_and_parks_every_key(monkeypatch):
+    monkeypatch.setattr(timing_wheel, "SPLIT_AT_ONCE_KEYS", 50)
+    keys, wheel = [f"key{number}" for number in range(300)], timing_wheel.TimingWheel(lambda shard, key: 500_000)
+    for key in keys:
+        wheel.add(0, key, 500_000)
+    wheel.remove(0, keys.pop(), 500_000)
+    for shard, key in wheel.take(600_000, 1000):
+        wheel.park(shard, key)
+    assert type(wheel._parked[0]) is SplitDict
+    wheel.remove(0, keys.pop(), 500_000)
+    wheel.unpark(0)
+    assert sorted(key for _, key in wheel.take(600_001, 1000)) == sorted(keys)
+
+
+def test_split_list_of_a_namespace_stays_exact(monkeypatch):
+    monkeypatch.setattr(ledger, "SPLIT_AT_ONCE_KEYS", 500)
+    store, keys = Store(1), [f"{prefix_of('{shop}')}{number}" for number in range(2000)]
+    store.ledger.track(["{shop}"])
+    store.apply([0] * 2000, keys, range(1, 2001), ["v"] * 2000)
+    assert type(store.ledger.keys_in("{shop}", 0)) is SplitDict
+    assert {key for _ in range(200) for key in store.ledger.rotate("{shop}", 0, 10)} == set(keys)
+    store.apply([0] * 2000, keys, range(2001, 4001), [None] * 2000)
+    assert not store.ledger.accounts["{shop}"].bytes
+    for version, key in enumerate(keys, 2001):
+        store.drop_tombstone(0, key, version)
+    assert store.bytes == 0
