@@ -25,6 +25,7 @@ from zkv.core.manager.shards.disk_rejoin import DiskRejoin
 from zkv.core.manager.shards.lost_shards import LostShards
 from zkv.core.manager.shards.memory_pressure import MemoryPressure
 from zkv.core.manager.shards.moves import SpecialMembers
+from zkv.core.manager.shards.outliers import Cluster, Outliers
 from zkv.core.manager.shards.placement_source import PlacementSource
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.reconfigure import referenced, subset_violation
@@ -83,6 +84,7 @@ class ClusterState:
         self.scheduler.layout = self.placement.layout
         self.memory = MemoryReports(log)
         self.pressure = MemoryPressure(settings, log, self.memory, stored.factors, stored.events)
+        self.outliers = Outliers(log)
         self.users = UserSync(stored.users, log, is_new=is_new)
         self.policies = PolicySync(stored.policies, log, is_new=is_new)
         self.allocator = Allocator(self.map, log, lambda: self.policies.table)
@@ -173,7 +175,9 @@ class ClusterState:
         return text
 
     def update_pressure(self) -> dict[str, float] | None:
-        """Check for nodes that are short of memory, and return the weight factors if they have changed."""
+        """Check for nodes that are short of memory or have several outliers. Return the weight factors if they have
+        changed.
+        """
         self.memory.update(self.roster.members, self.roster.load, self.roster.awake_ms)
         if not self.recovery.is_done or not self.map.version:
             return None
@@ -181,7 +185,12 @@ class ClusterState:
         roster = self.roster
         # A node that has not heard of a higher limit yet only seems to be shorter of memory than the others.
         busy |= self.memory.lacks_settings(self.settings, roster.members)
-        changed = self.pressure.update(self.map, roster.eligible_members(), roster.load, busy, roster.awake_ms)
+        nodes, is_spreading = roster.eligible_members(), self.outliers.move is not None
+        changed = self.pressure.update(self.map, nodes, roster.load, busy or is_spreading, roster.awake_ms)
+        if self.outliers.is_due(roster.awake_ms):
+            busy = busy or changed or self.pressure.relocation is not None or bool(roster.separated_pairs())
+            cluster = Cluster(self.map, {node.boot: node for node in nodes}, roster.load, roster.excluded)
+            self.outliers.update(cluster, roster.awake_ms, is_settled=not busy and self.health().health != "healing")
         return self.pressure.factors if changed else None
 
     @property
@@ -282,8 +291,9 @@ class ClusterState:
             special=SpecialMembers(on_probation, draining, roster.forced),
             excluded=roster.excluded,
             separated=roster.separated_pairs(),
-            heavy=self.pressure.pinned.keys(),
-            relocation=self.pressure.relocation,
+            heavy=self.pressure.pinned.keys() | self.outliers.large,
+            relocation=self.pressure.relocation or self.outliers.move,
+            busy=self.outliers.busy,
         )
 
     def check_invariants(self) -> None:

@@ -25,6 +25,7 @@ The data, and the state that all components share:
 The components:
 
 - `memory_survey`: the largest shards and the largest key of a node that is nearly full.
+- `outlier_survey`: the shards that are much larger or busier than the node's others.
 - `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
 - `map_sync`: fetches newer shard maps.
 - `wal/`: recovery, compaction, and the interface to the runtime that writes the files.

@@ -16,6 +16,7 @@ from typing import Final
 from zkv import __version__
 from zkv.core import features
 from zkv.core.node.memory_survey import MemorySurvey
+from zkv.core.node.outlier_survey import OutlierSurvey
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
@@ -96,6 +97,7 @@ class ManagerLink:
         self._load = Load()
         """The most recent measurement of this node's load."""
         self._survey = MemorySurvey()
+        self._outliers = OutlierSurvey()
         self._time_bound: TimeBound | None = None
         """What to report to a manager that does not know cluster time yet."""
         self.last_request_ms = float("-inf")
@@ -144,6 +146,7 @@ class ManagerLink:
         if self._joined and (self.is_idle or now_ms >= self._heartbeat_ms):
             self._load = state.load()
             self._survey.advance(state.storage, state.stats.refused, now_ms)
+            self._outliers.advance(state)
             if not self.is_idle:
                 self._heartbeat_ms = now_ms + state.settings.heartbeat_ms
                 self._send_heartbeat(state)
@@ -175,6 +178,8 @@ class ManagerLink:
         self._announced_policies = state.quotas.table.digest
         if self._announced_policies:
             announcement = announcement._replace(policies=self._announced_policies)
+        if features.ONE_SHARD in self.features:
+            announcement = announcement._replace(outliers=self._outliers.report())
         if stalls:
             announcement = announcement._replace(stalls=StallReport(*zip(*stalls, strict=True)))
         state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))
@@ -301,7 +306,7 @@ class ManagerLink:
         """Forget the current cluster, for which this node holds no data, so that it can join the manager's cluster."""
         self._joined = False
         self.forget_membership()
-        self._survey = MemorySurvey()
+        self._survey, self._outliers = MemorySurvey(), OutlierSurvey()
 
     def on_refused(self, code: int, text: str, now_ms: float) -> None:
         """Handle a refused JOIN. A name in use may become free shortly, when the manager detects its owner's crash."""

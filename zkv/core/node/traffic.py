@@ -119,11 +119,16 @@ class Traffic:
         while self._slots and self._slots[0][1] <= now_ms - WINDOW_MS:
             self._slots.popleft()
 
-    def summary(self, now_ms: float) -> TrafficSummary:
-        """Add up the samples, over the time since the first slot in the window that has any."""
+    def recent(self, now_ms: float) -> tuple[float, list[Sample]]:
+        """Return the time since the first slot in the window that has any samples, and the samples of that time."""
         slots = [slot for slot in self._slots if slot[1] > now_ms - WINDOW_MS]
         began_ms = slots[0][0] if slots else self._began_ms or now_ms
         samples = [sample for slot in slots for sample in slot[2]] + self.singles.samples + self._batches.samples
+        return min(max(SLOT_MS, now_ms - began_ms), WINDOW_MS + SLOT_MS), samples
+
+    def summary(self, now_ms: float) -> TrafficSummary:
+        """Add up the `recent` samples."""
+        duration_ms, samples = self.recent(now_ms)
         by_namespace: dict[str, int] = {}
         by_key: dict[Key, list[int]] = {}
         for key, op, weight in samples:
@@ -141,5 +146,4 @@ class Traffic:
             for key, (reads, writes, count) in by_key.items()
             if count >= SIGNIFICANT_SAMPLES or (count == reads + writes and len(samples) < SAMPLES_PER_SLOT)
         }
-        duration_ms = min(max(SLOT_MS, now_ms - began_ms), WINDOW_MS + SLOT_MS)
         return TrafficSummary(duration_ms, significant, by_namespace, len(samples))

@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
@@ -97,12 +97,17 @@ def rearrange(
 
 
 def rearrange_in_slices(
-    nodes: Sequence[Candidate], current: Sequence[tuple[int, ...]], replicas: int, scatter_width: int
+    nodes: Sequence[Candidate],
+    current: Sequence[tuple[int, ...]],
+    replicas: int,
+    scatter_width: int,
+    busy: Container[int] = (),
 ) -> Iterator[Arrangement | None]:
     """Compute `rearrange` incrementally, for a caller that must not block for long.
 
     Yield None at each pause, and the result at the end. At the first pause after all missing copies are placed, yield
-    that provisional placement instead, so that repairs need not wait for balancing.
+    that provisional placement instead, so that repairs need not wait for balancing. The primaries of the `busy` shards
+    are not changed to balance the numbers of primaries.
     """
     if replicas < 1 or scatter_width < 0:
         raise ValueError(f"cannot place shards with {replicas} replicas and scatter width {scatter_width}")
@@ -127,7 +132,7 @@ def rearrange_in_slices(
 
     yield from pauses(_trim(copies), _place_missing(copies))
     repaired = Arrangement(sets(), ImbalanceBound(), is_final=False)
-    for number, _ in enumerate(pauses(_balance_copies(copies), _choose_primaries(copies))):
+    for number, _ in enumerate(pauses(_balance_copies(copies), _choose_primaries(copies, busy))):
         yield None if number else repaired
     yield Arrangement(
         sets(),
@@ -442,7 +447,7 @@ def _steps(came_from: dict[int, tuple[int, int]], end: int) -> list[tuple[int, i
 # --- primaries ------------------------------------------------------------------------------------------------------
 
 
-def _choose_primaries(copies: Copies) -> Iterator[None]:
+def _choose_primaries(copies: Copies, busy: Container[int]) -> Iterator[None]:
     """Choose the primary of each shard, and put it first among the shard's replicas."""
     copies.primaries = [0] * len(copies.held)
     for shard, members in enumerate(copies.members):
@@ -455,15 +460,16 @@ def _choose_primaries(copies: Copies) -> Iterator[None]:
         copies.work += 5
         yield
     if any(abs(copies.primary_deficit(node)) >= 1 for node in range(len(copies.held))):
-        yield from _shift_primaries(copies)
+        yield from _shift_primaries(copies, busy)
 
 
-def _shift_primaries(copies: Copies) -> Iterator[None]:
-    """Balance the primaries without moving any copy."""
+def _shift_primaries(copies: Copies, busy: Container[int]) -> Iterator[None]:
+    """Balance the primaries without moving any copy, and without changing those of the `busy` shards."""
     alike = {members: tuple(sorted(members)) for members in set(copies.members)}
     shards_of: dict[tuple[int, ...], list[int]] = {}
     for shard, members in enumerate(copies.members):
-        shards_of.setdefault(alike[members], []).append(shard)
+        if shard not in busy:
+            shards_of.setdefault(alike[members], []).append(shard)
     before = [Counter(copies.members[shard][0] for shard in shards) for shards in shards_of.values()]
     after = [dict(leads) for leads in before]
     copies.work += 5 * len(after)

@@ -428,6 +428,20 @@ class MemoryReport(NamedTuple):
     """The memory of the key, including the members of its collection, or 0 if no key was found."""
 
 
+_Outliers = Annotated[Sequence[int], FieldCodec(wire.pack_u64, _read_reported_counts)]
+
+
+class OutlierReport(NamedTuple):
+    """The shards of a node that are much larger or much busier than its others (`zkv.core.node.outlier_survey`)."""
+
+    large: _Outliers = ()
+    sizes: _Outliers = ()
+    """The estimated memory of each shard in `large`, in bytes."""
+    busy: _Outliers = ()
+    rates: _Outliers = ()
+    """The operations per second of each shard in `busy`, of which the node is the primary."""
+
+
 class SettingsReport(NamedTuple):
     """The settings that a node uses."""
 
@@ -466,7 +480,7 @@ class StallReport(NamedTuple):
     durations_ms: _ReportedCounts
 
 
-@_body(wire.HELLO, partial(open_ended, appended=7, omitted=2))
+@_body(wire.HELLO, partial(open_ended, appended=8, omitted=3))
 class Announcement(NamedTuple):
     """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
 
@@ -490,6 +504,8 @@ class Announcement(NamedTuple):
     """None if the node has no stall, or runs a release before 0.4."""
     policies: Number | None = None
     """The digest of the node's table of policies, or None if the cluster has never had a policy."""
+    outliers: Annotated[OutlierReport, nested(OutlierReport)] | None = None
+    """None if the node has no outlier, or the feature `ONE_SHARD` is not enabled."""
 
 
 @_body(wire.USERS, as_single_field)

@@ -135,8 +135,10 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
         raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
     eligible = state.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
-    pressure, replicas, width = state.pressure, state.settings.replicas, state.settings.scatter_width
-    for plan in rearrange_around(pressure.pinned, pressure.relocation, candidates(eligible), current, replicas, width):
+    view, replicas, width = state.view(), state.settings.replicas, state.settings.scatter_width
+    for plan in rearrange_around(
+        view.heavy, view.relocation, candidates(eligible), current, replicas, width, view.busy
+    ):
         if plan is not None and plan.is_final:
             yield _describe_moves(state, plan.sets, plan.bound)
         elif is_large(len(eligible), len(current)):

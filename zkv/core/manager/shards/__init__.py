@@ -7,6 +7,7 @@
 - `placement_source`: the operator's placement file, if one is in use.
 - `memory_pressure`: weight factors that move copies off nodes that are short of memory.
 - `heavy_shards`: shards that are much larger than the others, and stay in place while those move.
+- `outliers`: moves that spread the largest and the busiest shards over the nodes.
 - `lost_shards`: shards without a replica that is up, and their reset.
 - `starting_shards`: those of them for which a node is on its way back.
 - `disk_rejoin`: the recovery of lost shards from the disks of restarted nodes.

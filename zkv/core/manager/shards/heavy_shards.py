@@ -2,7 +2,8 @@
 
 Placement counts copies and assumes that they are equally large. One collection or partition can make a single shard as
 large as a node. Moving such a *heavy* shard for balance would only fill another node, so an ordinary shard moves in its
-place. A heavy shard moves when its node leaves, or when `memory_pressure` has chosen a node that has room for it.
+place. A heavy shard moves when its node leaves, or when `memory_pressure` or `outliers` has chosen another node.
+Likewise, a *busy* shard keeps its primary, and ordinary shards change theirs to balance the numbers of primaries.
 """
 
 from __future__ import annotations
@@ -28,6 +29,14 @@ MAX_SEARCHED_NODES: Final = 16
 
 class Relocation(NamedTuple):
     """A move of one copy of a shard. The nodes are given by boot id."""
+
+    shard: int
+    donor: int
+    receiver: int
+
+
+class Handover(NamedTuple):
+    """A change of a shard's primary to another of its replicas."""
 
     shard: int
     donor: int
@@ -79,24 +88,36 @@ def _replaced(replicas: tuple[int, ...], donor: int, receiver: int) -> tuple[int
     return tuple(receiver if boot == donor else boot for boot in replicas)
 
 
+def _led_by(replicas: tuple[int, ...], primary: int) -> tuple[int, ...]:
+    """Return `replicas` with `primary` first, if it is among them."""
+    return tuple(sorted(replicas, key=primary.__ne__))
+
+
 def rearrange_around(
     heavy: Collection[int],
-    relocation: Relocation | None,
+    relocation: Relocation | Handover | None,
     nodes: Sequence[Candidate],
     current: Sequence[tuple[int, ...]],
     replicas: int,
     scatter_width: int,
+    busy: Collection[int] = (),
 ) -> Iterator[Arrangement | None]:
-    """Do the work of `rearrange_in_slices`, but carry out `relocation` and otherwise avoid moving `heavy` shards."""
-    start = list(current)
-    if relocation is not None:
+    """Do the work of `rearrange_in_slices`, but carry out `relocation`, and otherwise avoid moving the copies of
+    `heavy` shards and of `busy` shards, and changing the primaries of the latter.
+    """
+    start, heavy, busy = list(current), {*heavy, *busy}, frozenset(busy)
+    if isinstance(relocation, Handover):
+        start[relocation.shard] = _led_by(start[relocation.shard], relocation.receiver)
+    elif relocation is not None:
         shard, donor, receiver = relocation
         start[shard] = tuple(dict.fromkeys(_replaced(start[shard], donor, receiver)))
-    for plan in rearrange_in_slices(nodes, start, replicas, scatter_width):
+    for plan in rearrange_in_slices(nodes, start, replicas, scatter_width, busy):
         if plan is not None and plan.is_final and _take_back(plan.sets, heavy, start, nodes):
+            for shard in busy:
+                plan.sets[shard] = _led_by(plan.sets[shard], start[shard][0])
             yield plan._replace(is_final=False)
             # The numbers of copies are unchanged, so this only balances the primaries again.
-            yield from rearrange_in_slices(nodes, plan.sets, replicas, scatter_width)
+            yield from rearrange_in_slices(nodes, plan.sets, replicas, scatter_width, busy)
         else:
             yield plan
 

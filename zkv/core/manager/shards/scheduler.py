@@ -3,7 +3,8 @@
 After a failure, `reconfigure` leaves each shard with its surviving replicas. The scheduler keeps a *target*, a list of
 nodes for each shard, and changes the shards one move at a time (see `moves`) until all have reached it. The target is
 computed from the eligible nodes, or from the placement file, and from where the copies are or are about to be. It is
-recomputed only when those nodes or the file change, so the map stops changing when nothing else does.
+recomputed only when those nodes or the file change, or when a large or busy shard is to move, so the map stops changing
+when nothing else does.
 
 All missing copies are created at once, because the next failure may occur at any moment. Moves that only improve the
 balance are throttled. In a large cluster the target is computed one slice per tick, because nodes treat a manager that
@@ -17,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
-from zkv.core.manager.shards.heavy_shards import Relocation, rearrange_around
+from zkv.core.manager.shards.heavy_shards import Handover, Relocation, rearrange_around
 from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
@@ -66,7 +67,9 @@ class ClusterView(NamedTuple):
     """Pairs of members that should share no shard."""
     heavy: AbstractSet[int]
     """Shards that should not move for balance."""
-    relocation: Relocation | None
+    relocation: Relocation | Handover | None
+    busy: AbstractSet[int] = frozenset()
+    """Shards whose primary should not change for balance."""
 
 
 class Scheduler:
@@ -144,7 +147,7 @@ class Scheduler:
             return iter([Arrangement(sets, ImbalanceBound())])
         current = self._expected_replicas(view.map, frozenset(member.boot for member in eligible))
         replicas, width = self._settings.replicas, self._settings.scatter_width
-        return rearrange_around(view.heavy, view.relocation, candidates(eligible), current, replicas, width)
+        return rearrange_around(view.heavy, view.relocation, candidates(eligible), current, replicas, width, view.busy)
 
     def _expected_replicas(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
         """Return where the copies are or are about to be. Backfills in progress count as finished, and moves that have

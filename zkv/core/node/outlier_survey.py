@@ -1,0 +1,111 @@
+"""Find the shards of a node that are much larger or much busier than its others, for the manager.
+
+Such a shard is an *outlier*. It typically holds a one-shard namespace, a large collection or a hot key. The manager
+spreads outliers over the nodes (`zkv.core.manager.shards.outliers`). A node whose data and load are even reports none.
+
+Rates come from the sample of `traffic`. Sizes are estimated like those of `memory_survey`, but only for the few shards
+that can be outliers, and only while the node's data changes. No read or write pays for either.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from heapq import nlargest
+from math import ceil, inf
+from statistics import median_low
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from zkv.core import operations
+from zkv.core.node.memory_survey import measure_shard
+from zkv.core.node.state import NodeState
+from zkv.core.protocol.messages import REPORTED_SHARDS, OutlierReport
+from zkv.core.shardmap import shard_of
+
+FACTOR: Final = 4
+"""An outlier is at least this many times as large or as busy as the node's median shard."""
+FRACTION: Final = 0.05
+"""It also has at least this fraction of the node's memory or operations."""
+MIN_BYTES: Final = 16 * 1024 * 1024
+MIN_OPERATIONS_PER_S: Final = 100
+"""A smaller or quieter shard is no outlier, because its place does not matter."""
+PAUSE_MS: Final = 5000.0
+"""The time between two surveys."""
+EXAMINED_SAMPLES: Final = 600
+"""Maximum number of the traffic's samples that one survey examines."""
+
+
+class OutlierSurvey:
+    """The outliers of one node."""
+
+    def __init__(self) -> None:
+        self._rates: dict[int, int] = {}
+        self._sizes: dict[int, int] = {}
+        self._measured: Counter[int] = Counter()
+        """The sizes that the survey in progress has found."""
+        self._unmeasured: list[int] = []
+        """The shards that it has yet to measure. The first is the median shard, which is measured last."""
+        self._surveyed = (0, 0)
+        """The version of the map and the bytes of the store when the sizes were last surveyed."""
+        self._due_ms = -inf
+
+    def advance(self, state: NodeState) -> None:
+        """Measure one more shard, or begin a survey if one is due. Call this with each heartbeat."""
+        store = state.storage.store
+        if self._unmeasured:
+            shard = self._unmeasured.pop()
+            self._measured[shard] = min(max(self._measured[shard], measure_shard(store, shard).bytes), store.bytes)
+            if not self._unmeasured:
+                self._sizes = _outliers(self._measured, self._measured[shard], store.bytes, MIN_BYTES)
+        elif state.now_ms >= self._due_ms:
+            self._due_ms, self._rates = state.now_ms + PAUSE_MS, _busy_shards(state)
+            if store.bytes < MIN_BYTES:
+                self._sizes, self._surveyed = {}, (0, 0)
+            elif self._surveyed != (state.map.version, store.bytes):
+                self._surveyed = (state.map.version, store.bytes)
+                self._choose_shards(state)
+
+    def _choose_shards(self, state: NodeState) -> None:
+        """Choose the shards to measure: those with the most entries or with large values, and the median one."""
+        store = state.storage.store
+        held = sorted(
+            (n for n, shard in enumerate(state.map.shards) if state.boot in shard.replicas), key=store.count_in
+        )
+        self._measured = Counter()
+        for size, shard, _ in store.large_values.ranked():  # a sample of a shard may miss these
+            self._measured[shard] += size
+        with_large_values = [shard for shard, size in self._measured.most_common(REPORTED_SHARDS) if size >= MIN_BYTES]
+        candidates = {*held[-REPORTED_SHARDS:], *with_large_values}
+        self._unmeasured = [held[(len(held) - 1) // 2], *sorted(candidates)] if held else []
+
+    def report(self) -> OutlierReport | None:
+        """Return the outliers that the last survey has found, or None if there are none."""
+        sizes, rates = self._sizes, self._rates
+        if not sizes and not rates:
+            return None
+        return OutlierReport(list(sizes), list(sizes.values()), list(rates), list(rates.values()))
+
+
+def _busy_shards(state: NodeState) -> dict[int, int]:
+    """Return the operations per second of the outliers among the shards of which this node is the primary."""
+    duration_ms, samples = state.stats.traffic.recent(state.now_ms)
+    stride, shards = max(1, ceil(len(samples) / EXAMINED_SAMPLES)), state.map.shards
+    counts: Counter[int] = Counter()
+    for first in range(0, len(samples) - stride + 1, stride) if shards else ():
+        key, op, weight = samples[first + xxh3_64_intdigest(b"", first) % stride]  # a workload may have this period
+        if op not in operations.SHARD_READS:  # the key of a scan is only a prefix
+            counts[shard_of(key, len(shards))] += weight * stride
+    rates = {shard: int(1000 * count / duration_ms) for shard, count in counts.items()}
+    if max(rates.values(), default=0) < MIN_OPERATIONS_PER_S:
+        return {}
+    led = {number: rates.get(number, 0) for number, shard in enumerate(shards) if shard.primary == state.boot}
+    return _outliers(led, median_low(led.values()), sum(led.values()), MIN_OPERATIONS_PER_S) if led else {}
+
+
+def _outliers(figures: Mapping[int, int], median: int, total: int, minimum: int) -> dict[int, int]:
+    """Return the highest of the sizes or rates in `figures` that make their shards outliers."""
+    least = max(FACTOR * median, FRACTION * total, minimum)
+    highest = nlargest(REPORTED_SHARDS, figures, key=figures.__getitem__)
+    return {shard: figures[shard] for shard in highest if figures[shard] >= least}
