@@ -55,7 +55,6 @@ EXTENDED = (
     "tests/process/bench/",
     "tests/process/cli/",
     "tests/process/cli/test_namespace_commands.py",
-    "tests/process/runtime/test_outliers.py",
     "tests/process/client/connections/",
     "tests/process/client/interruptions/",
     "tests/process/client/recipes/",

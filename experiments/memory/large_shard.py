@@ -13,7 +13,7 @@ restart      Start that node again. It replays its WAL, clears its outdated copy
 drain        Start a fourth node and drain the primary, so that the shard is copied again.
 quota        Give the full namespace a quota, and wait until its keys are counted.
 quota-evict  Lower the quota to the size of the namespace, and write a fifth more keys.
-limit-evict  Remove the quota, lower the memory limit to what the nodes hold, and write a fifth more keys.
+limit-evict  Remove the quota, set a memory limit at which the nodes are just full, and write a fifth more keys.
 flush        Scan and delete the keys, and wait until their tombstones are dropped.
 expire       Write the keys again, with TTLs that end in the same second, and wait until they are gone.
 
@@ -52,6 +52,7 @@ from tests.support.load import Load, loaded
 from tests.support.memory_workloads import peak_bytes
 from tests.support.processes import Children
 from zkv import Client
+from zkv.core.node.memory.memory_limit import EVICT_AHEAD_THRESHOLD
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of_namespace
 from zkv.dump.dumping import dump
@@ -171,7 +172,8 @@ class Testbed:
         self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=None, eviction=None)
 
     def limit_evict(self, kv: Client) -> None:
-        self._link.change_settings({"memory_limit_bytes": self._largest("bytes"), "eviction": "lru"})
+        limit_bytes = int(self._largest("bytes") / EVICT_AHEAD_THRESHOLD)
+        self._link.change_settings({"memory_limit_bytes": limit_bytes, "eviction": "lru"})
         self._write_until_evicted(kv)
         self._link.change_settings({"memory_limit_bytes": 0, "eviction": "none"})
 
@@ -197,7 +199,7 @@ class Testbed:
 
     def _usage(self) -> dict[str, Any]:
         """Return what the manager knows about the size of the namespace."""
-        rows = self._link.ask("namespace-list")["namespaces"]
+        rows = self._link.ask("namespaces")["namespaces"]
         usage: dict[str, Any] = next(row for row in rows if row["name"] == NAMESPACE)
         return {"keys": usage["keys"] or 0, "bytes": usage["bytes"] or 0}
 

@@ -9,7 +9,7 @@ import pytest
 from tests.scenario.harness import S2, S3, T2, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.memory import expiration
-from zkv.core.node.peers import streams
+from zkv.core.node.peers import peers, streams
 from zkv.core.shardmap import shard_of
 
 
@@ -177,6 +177,18 @@ def test_rule_28_expiry_deletes_respect_replication_window(monkeypatch: pytest.M
     bench.advance(1500)
     assert bench.get("P", keys).results == [None] * 20
     assert not set(keys) & set(bench.node("B").state.storage.store.tables[0])
+
+
+def test_mass_expiry_waits_for_a_backup_that_lags(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
+    bench, keys = Bench(s="PB", t="PB"), [f"k{number}" for number in range(100)]
+    bench.put("P", keys, ["v"] * 100, ttls=[100] * 100)
+    slow = bench.drop("P", "B", "BATCH")
+    bench.advance(250)
+    assert peers.BACKLOG_BATCHES < bench.node("P").state.stats.expired <= peers.BACKLOG_BATCHES + 10
+    bench.heal(slow)
+    bench.advance(600)
+    assert bench.node("P").state.stats.expired == 100
 
 
 # --- backups ---------------------------------------------------------------------------------------------------------

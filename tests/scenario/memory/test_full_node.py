@@ -28,6 +28,7 @@ from zkv.client.plans import Many, One
 from zkv.client.transactions.commit import Conflict
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
 from zkv.core import operations
+from zkv.core.namespaces import prefix_of
 from zkv.core.node.invariants import check_node
 from zkv.core.node.memory.memory_limit import RESERVE
 from zkv.core.node.storage.overflow import SPILL_THRESHOLD
@@ -353,6 +354,21 @@ def test_backups_do_not_displace_the_keys_of_the_fullest_node():
     cores = [node.core for node in cluster.nodes.values()]
     counts = [len(core.state.storage.store.tables[shard]) for core in cores for shard in core.primary.active]
     assert min(counts) > max(counts) / 3
+    assert cluster.take_extremes()[1] <= LIMIT_BYTES
+
+
+def test_backups_of_a_one_shard_cache_keep_their_own_keys():
+    cluster = FullCluster(1, "lru", "none", replicas=3, shards=12)
+    writer, put = Writer(cluster), plain(operations.PUT, b"v" * 100)
+    others = [f"other{number}" for number in range(24)]
+    for batch in range(100):
+        keys = [f"{prefix_of('{cache}')}{batch} {number}" for number in range(50)]
+        assert writer.send([put._replace(key=key) for key in (keys if batch else others)]) == {"OK"}
+        cluster.advance(25)
+    cores = [node.core for node in cluster.nodes.values()]
+    primary, *backups = sorted(cores, key=lambda core: shard_of(keys[0], 12) not in core.primary.active)
+    assert primary.state.stats.evicted > 1000
+    assert [core.state.stats.evicted for core in backups] == [0, 0]
     assert cluster.take_extremes()[1] <= LIMIT_BYTES
 
 

@@ -17,6 +17,12 @@ from zkv.core.node.replication.primary import Primary
 UPDATE_MS: Final = 20.0
 MAX_GIVEN: Final = 0.02
 """The fraction of the limit that a primary gives up at a time. A single large write elsewhere must not empty it."""
+SLIGHT_FRACTION: Final = 0.25
+MIN_BACKED_UP_KEYS: Final = 1024
+"""A node's primary shards are *slight* if they have less than that fraction of their part of the keys, and it backs up
+a shard with at least this many keys."""
+SLIGHT_MS: Final = 250.0
+"""Interval at which that is checked."""
 
 
 class Share:
@@ -28,6 +34,15 @@ class Share:
         self._of_shards = 1.0
         self._of_keys = 1.0
         """The fraction of this node's keys that are in its primary shards."""
+        self._is_slight, self._slight_ms = False, -inf
+
+    @property
+    def is_slight(self) -> bool:
+        """Whether this node's memory is filled by its backup replicas, such as that of a one-shard namespace."""
+        if self._state.now_ms >= self._slight_ms + SLIGHT_MS:
+            self._slight_ms = self._state.now_ms
+            self._update()
+        return self._is_slight
 
     @property
     def of_shards(self) -> float:
@@ -59,3 +74,5 @@ class Share:
                 (own if entry.primary == state.boot else others).append(keys)
         self._of_shards = len(own) / (len(own) + len(others)) if own else 0.0
         self._of_keys = sum(own) / max(1, sum(own) + sum(others))
+        has_large_backup = max(others, default=0) >= MIN_BACKED_UP_KEYS
+        self._is_slight = has_large_backup and self._of_keys < SLIGHT_FRACTION * self._of_shards

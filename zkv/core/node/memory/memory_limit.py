@@ -42,6 +42,9 @@ WRITE_THRESHOLD: Final = 0.9
 """The fraction of the limit that a primary's own writes may use."""
 EVICT_AHEAD_THRESHOLD: Final = 0.88
 """Above this fraction of the limit, entries are evicted ahead of need."""
+SLIGHT_ALLOWANCE: Final = 0.04
+"""A node of a cache may exceed the thresholds by this fraction of the limit while its primary shards are slight (see
+`eviction_share`). It is as full as the primary that it backs up, and would otherwise evict all of its own few keys."""
 RESERVE: Final = 0.05
 """The fraction of the limit that transient memory may use on a full node."""
 EVICTED_TOMBSTONE_MS: Final = 200.0
@@ -157,6 +160,8 @@ class MemoryLimit:
         """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
         state, overflow = self.state, self.state.storage.overflow
         excess = state.storage.used_bytes - state.storage.store.collections.pubsub_bytes - max_bytes
+        if excess > 0 and self.policies.evicts and self._share.is_slight:
+            excess -= SLIGHT_ALLOWANCE * state.storage.limit_bytes
         if excess <= 0 or not overflow.max_bytes:
             return excess
         if overflow.lacks_locations:
@@ -253,6 +258,8 @@ class MemoryLimit:
         excess = max(excess, self._share.take_bytes_to_give(self.max_bytes))
         if excess <= 0:
             self.evictor.sweep.restart()
+        elif not wanted and state.peers.is_backlogged:
+            return inf  # other writes would wait behind the evictions; an acknowledgement causes the next tick
         elif self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
             self._evict(excess, EVICTED_AT_ONCE // 4, (), include_recent=wanted > 0)
             return state.now_ms if self.policies.has_victims else inf

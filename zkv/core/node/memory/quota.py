@@ -235,6 +235,8 @@ class Quota:
             excess += self._wanted_bytes + self.reservations.bytes
         if excess <= 0 or not (evictor.has_victims or now_ms >= self._searched_ms + SEARCH_MS):
             return inf
+        if not is_wanted and self.state.peers.is_backlogged:
+            return now_ms + RESUME_MS  # other writes would wait behind the evictions
         # The keys that are being written go last, because the other primaries may have keys that are used less.
         spared = self._spared if self._others_may_evict() else ()
         if self._evict(excess, EVICTED_AT_ONCE // 4, spared, include_recent=is_wanted):
