@@ -182,7 +182,8 @@ def test_lowered_quota_is_approached_in_bounded_steps_while_writes_succeed(monke
     cluster.set_policy("{one}", QUOTA, "lru")
     assert len(cluster.write("{one}", 50)) == 50
     assert cluster.until(lambda: 0.9 * QUOTA < cluster.size_of("{one}") <= QUOTA)
-    assert len(counts) > 10 and max(counts) <= EVICTED_AT_ONCE
+    assert len(counts) > 10
+    assert max(counts) <= EVICTED_AT_ONCE
 
 
 @pytest.mark.parametrize("name", NAMES)
