@@ -36,6 +36,7 @@ from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.node.storage.selections import Selection, namespace_of_dump, namespace_of_scan
+from zkv.core.node.storage.split_dict import SplitDict
 from zkv.core.node.storage.store import TableView
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
@@ -54,6 +55,8 @@ LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
 MAX_WAITING_COPIES: Final = 4
 """A scan does not start while so many copies of its shard have not been begun yet. Dumps may add some more."""
+MAX_COPIED_KEYS: Final = 65_536
+"""A scan copies this many keys of its namespace at once. A longer list is normally split, and a chore copies it."""
 MAX_SELECTED_ENTRIES: Final = 16_384
 """A frozen scan looks up this many entries of its namespace at once. With more, it has the whole shard copied."""
 MAX_SCANS: Final = 256
@@ -387,9 +390,11 @@ class Scans:
         """Begin a copy that has at least the keys with a prefix. Return None if too many copies are waiting."""
         store = self.state.storage.store
         keys = Selection(store, namespace_of_scan(prefix)).list_in(shard)
-        if keys is not None and len(keys) <= MAX_SELECTED_ENTRIES:
+        if keys is not None and not isinstance(keys, SplitDict) and len(keys) <= MAX_COPIED_KEYS:
             return store.copier.copy_of(keys)
-        return store.copier.copy_keys(shard) if store.copier.count_waiting(shard) < MAX_WAITING_COPIES else None
+        if store.copier.count_waiting(shard) >= MAX_WAITING_COPIES:
+            return None
+        return store.copier.copy_list(shard, keys) if isinstance(keys, SplitDict) else store.copier.copy_keys(shard)
 
     def _copy_entries(self, shard: int, prefix: Key, is_dump: bool) -> TableCopy | None:
         """Do what `_copy_keys` does for the entries that a frozen scan needs."""

@@ -18,6 +18,7 @@ from itertools import chain, compress
 from weakref import WeakSet
 
 from zkv.core.node.entries import StoredEntry
+from zkv.core.node.sizes import add_to
 from zkv.core.node.storage import split_dict
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, fits_into_step, pop_portion, portions
 from zkv.core.node.storage.split_dict import SplitDict
@@ -93,6 +94,8 @@ class Copier:
         self._chores = chores
         self._waiting: dict[int, tuple[LayeredTable, list[TableCopy]]] = {}
         """Shard -> the table and the copies of its next round."""
+        self._waiting_lists: dict[int, int] = {}
+        """Shard -> the number of unfinished copies that `copy_list` has begun."""
         self._in_use: defaultdict[int, WeakSet[TableCopy]] = defaultdict(WeakSet)
         self.layered = 0
         """The number of chores for which a `LayeredTable` may stand in `tables`. Read-only for other classes."""
@@ -116,9 +119,22 @@ class Copier:
         copy.is_complete = True
         return copy
 
+    def copy_list(self, shard: int, keys: SplitDict[int]) -> TableCopy:
+        """Begin a copy of a long list of keys in a shard. The list may change, but only a chore may free it."""
+        copy = TableCopy(self._chores, len(keys), with_entries=False)
+        add_to(self._waiting_lists, shard, 1)
+        self._chores.add(self._copy_parts(shard, keys, copy))
+        return copy
+
+    def _copy_parts(self, shard: int, keys: SplitDict[int], copy: TableCopy) -> Chore:
+        for part in keys.keys_by_part():
+            yield len(part) + copy.extend(part, ())
+        yield from copy.complete()
+        add_to(self._waiting_lists, shard, -1)
+
     def count_waiting(self, shard: int) -> int:
-        """Return the number of copies that wait for a round. Callers that act for clients must limit it."""
-        return len(self._waiting[shard][1]) if shard in self._waiting else 0
+        """Return the number of copies that wait for a chore. Callers that act for clients must limit it."""
+        return self._waiting_lists.get(shard, 0) + (len(self._waiting[shard][1]) if shard in self._waiting else 0)
 
     def count_in_use(self, shard: int) -> int:
         """Return the number of copies of a shard that have not been dropped, and so keep its objects in memory."""

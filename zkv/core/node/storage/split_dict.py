@@ -102,6 +102,10 @@ class SplitDict(MutableMapping[Key, V]):
     def __reversed__(self) -> Iterator[Key]:
         return chain.from_iterable(map(reversed, reversed(self._parts)))
 
+    def keys_by_part(self) -> Iterator[tuple[Key, ...]]:
+        """Yield the keys of each part. The mapping may change in between, and no key is yielded twice."""
+        return map(tuple, self._parts)
+
     def values(self) -> Any:
         """Return an iterator over the values. Unlike a view, it looks up no key."""
         return chain.from_iterable(part.values() for part in self._parts)

@@ -11,7 +11,7 @@ from tests.unit.core.node.storage.test_ledger import stored
 from zkv.core.keys import PARTITION_TYPES, member_prefix, with_partition_prefix
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.serving import scan as scan_module
-from zkv.core.node.storage.ledger import Ledger
+from zkv.core.node.storage import chores, ledger
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import HASH, Header
 
@@ -92,8 +92,7 @@ def test_scan_reads_the_whole_table_while_its_namespace_is_being_listed() -> Non
     node = Node()
     put_all(node, keys := [f"k{number}" for number in range(10)])
     put_all(node, [stored("shop", f"k{number}") for number in range(OTHERS_KEYS)])
-    ledger: Ledger = node.state.storage.store.ledger
-    assert not ledger.is_listed("")
+    assert not node.state.storage.store.ledger.is_listed("")
     assert sorted(node.scan_all("")) == keys
 
 
@@ -103,3 +102,29 @@ def test_scan_that_goes_back_before_its_first_cursor_misses_no_key(monkeypatch: 
     put_all(node, keys := [f"k{number}" for number in range(40)])
     node.scan("", cursor=2**63)
     assert sorted(node.scan_all("")) == sorted(keys)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_long_list_is_copied_in_parts_while_it_changes(is_dropped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ledger, "SPLIT_AT_ONCE_KEYS", 1000)
+    node = Node()
+    store = node.state.storage.store
+    store.ledger.track(["blog"])
+    put_all(node, lasting := [stored("blog", f"k{number}") for number in range(1100)])
+    add_neighbour(node, "shop", "keys")
+    monkeypatch.setattr(chores, "STEP_COST", 100)
+    examined = []
+
+    def between() -> None:
+        examined.append(node.scans.examined)
+        node.put(stored("blog", f"new{len(examined)}"))
+        if is_dropped:
+            store.ledger.track([])
+        store.chores.advance()
+
+    seen = node.scan_all(prefix_of("blog"), between=between)
+    assert len(examined) > 10
+    assert len(seen) == len(set(seen))
+    assert set(seen) >= set(lasting)
+    assert sum(examined) < OTHERS_KEYS
+    assert store.copier.count_waiting(0) == 0
