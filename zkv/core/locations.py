@@ -76,8 +76,8 @@ def checked_gateway_namespace(namespace: str) -> str:
     """Return the namespace of a gateway's database 0. Raises SettingError unless all databases get valid names."""
     if len(checked_namespace(namespace)) > _GATEWAY_NAMESPACE_CHARS:
         raise SettingError(
-            f"the gateway's namespace is {namespace!r}: use at most {_GATEWAY_NAMESPACE_CHARS} characters, "
-            "because the number of a database is appended to it"
+            f"namespace is {namespace!r}: use at most {_GATEWAY_NAMESPACE_CHARS} characters, "
+            "because the gateway appends the number of a database"
         )
     return namespace
 
