@@ -1,6 +1,7 @@
 """`zkv-admin namespace`, and how the status, the event log and the metrics show quotas."""
 
 import json
+import re
 import shlex
 
 import pytest
@@ -108,5 +109,6 @@ def test_refusals_appear_in_the_status_the_events_and_the_metrics(cluster):
 
     eventually(lambda: while_refusing(has_metrics), "the metrics show the quota")
     eventually(lambda: "orders REFUSES" in while_refusing(lambda: execute(cluster, "admin status")), "it is shown")
+    assert re.search(r"orders +64.0 KiB +none", execute(cluster, "admin top"))  # the page shows the same table
     assert "orders refuses writes" in execute(cluster, "admin events")
     assert cluster.health()["health"] == "healthy"

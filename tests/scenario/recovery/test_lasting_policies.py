@@ -226,3 +226,14 @@ def test_the_largest_table_is_distributed_and_takes_no_further_policy(cluster):
     assert cluster.until(lambda: all(row["keys"] is not None for row in cluster.listed().values()))
     assert len(cluster.listed()) == MAX_POLICIES
     cluster.check_divided()
+
+
+def test_refusals_are_shown_for_a_while_and_not_again_for_a_new_quota(cluster):
+    cluster.check_divided()
+    flood(cluster, "shop", 15)
+    assert cluster.until(lambda: cluster.listed()["shop"]["refusing"])
+    assert cluster.until(lambda: not cluster.listed()["shop"]["refusing"])
+    cluster.change("shop", quota_bytes=None)
+    cluster.advance(100)
+    cluster.change("shop", quota_bytes=2 * QUOTA)
+    assert not cluster.until(lambda: cluster.listed()["shop"]["refusing"], 2000)

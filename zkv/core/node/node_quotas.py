@@ -43,6 +43,7 @@ class NodeQuotas:
             self.allowances = {
                 name: Allowance(quotas[name]) if name in self.provisional else self.allowances[name] for name in quotas
             }
+            self.refused = Counter({name: count for name, count in self.refused.items() if name in quotas})
             self._notify()
 
     def allow(self, allowances: Mapping[str, Allowance]) -> None:

@@ -92,6 +92,8 @@ class Allocator:
         self._logged_ms: dict[str, float] = {}
         self._totals: dict[str, tuple[int, int]] = {}
         """Namespace -> (keys, bytes) when `status` last had a report of every primary."""
+        self._unsummed: set[str] = set()
+        """The namespaces whose use has changed since then."""
 
     @property
     def due_ms(self) -> float:
@@ -110,7 +112,7 @@ class Allocator:
         if (table := self._current_table()).digest != self._table.digest:
             self._table = table
             self._primaries, self._changed, self._waiting_since_ms = {}, {}, {}
-            self._addressees.clear()
+            self._addressees, self._unsummed = set(), set()
             for by_name in (self._refused_ms, self._logged_ms, self._totals):
                 for name in by_name.keys() - table.policies.keys():
                     del by_name[name]
@@ -145,8 +147,9 @@ class Allocator:
             return
         before, primary.report = primary.usage, report.number
         primary.usage = dict(zip(self._table.policies, map(Usage, *report[3:]), strict=True))
-        self._changed.update((name, None) for name, usage in primary.usage.items() if usage != before.get(name))
-        self._changed.update(dict.fromkeys(self._waiting_since_ms))
+        changed = [name for name, usage in primary.usage.items() if usage != before.get(name)]
+        self._unsummed.update(changed)
+        self._changed.update(dict.fromkeys((*changed, *self._waiting_since_ms)))
         if primary.message is not None and report.applied < primary.message.number:
             self._addressees.add(boot)  # the message may have been lost
         elif primary.message is not None:
@@ -254,8 +257,9 @@ class Allocator:
         self._follow_table()
         rows = []
         for name, policy in self._table.policies.items():
-            reports = self._reports_about(name).values()
+            reports = self._reports_about(name).values() if name in self._unsummed else ()
             if reports and len(reports) == len(self._shards):
+                self._unsummed.remove(name)
                 self._totals[name] = sum(usage.keys for usage in reports), sum(usage.used_bytes for usage in reports)
             keys, size = self._totals.get(name, (None, None))
             is_refusing = policy.quota_bytes is not None and self._is_refusing(name, now_ms)

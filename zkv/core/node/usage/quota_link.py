@@ -50,7 +50,7 @@ class QuotaLink:
         self._needed: dict[str, tuple[int, float]] = {}
         """Namespace -> (the allowance that a waiting write needs, until when to ask for it)."""
         self._reported: dict[str, Usage] = {}
-        self._reported_ms = -inf
+        self._reported_ms = self._examined_ms = -inf
         self._number = 0
         """The number of the last report."""
         self._first_valid = 1
@@ -154,8 +154,11 @@ class QuotaLink:
         if quotas.provisional:
             self._replace_provisional()
         pause_ms = min(REPEAT_MS, max(MIN_PAUSE_MS, PAUSE_PER_MEMBER_MS * len(state.map.members)))
-        if state.now_ms < self._reported_ms + pause_ms:
-            return self._reported_ms + pause_ms
+        # Ticks can be frequent, and building the rows takes time for each policy.
+        due_ms = pause_ms + (self._reported_ms if self._has_news or quotas.wanted_bytes else self._examined_ms)
+        if state.now_ms < due_ms:
+            return due_ms
+        self._examined_ms = state.now_ms
         self._update_needs()
         if not self._own_shards or features.QUOTAS not in self._manager_link.features:
             return inf
